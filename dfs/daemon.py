@@ -37,6 +37,7 @@ from dfs.logs import start_logging
 from dfs.memory import give_back_often, tune_allocator
 from dfs.metrics import MetricsServer, Page, measure_disk, measure_rpc, parse_listen
 from dfs.notify import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
+from dfs.poller import current_poller
 from dfs.rpc.audit import Audit
 from dfs.rpc.credentials import FILE as CREDENTIAL_FILE
 from dfs.rpc.credentials import LENIENT, NODE, OPERATOR, Credential, Peer
@@ -157,6 +158,7 @@ class _Service:
     audit: Audit | None
 
     async def run(self, disk: RealDisk, cluster: ClusterMap) -> None:
+        await current_poller().enable()
         clock, random = SystemClock(), SystemRandom()
         endpoint = RpcEndpoint(
             cluster_id=cluster.cluster_id,

@@ -29,6 +29,7 @@ from dfs.logs import start_logging
 from dfs.memory import give_back_often, tune_allocator
 from dfs.metrics import parse_listen
 from dfs.notify import READY, notify, status
+from dfs.poller import current_poller
 
 log = logging.getLogger("fuse")
 
@@ -180,6 +181,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
     if arguments.survive and arguments.at is not None:
         raise ConfigError("--at and --survive exclude each other")
     check_system()
+    await current_poller().enable()
     held = None if turn is None else Held(turn)
     if held is None or held.device < 0:
         check_mountpoint(options.mountpoint)

@@ -347,7 +347,10 @@ class Link:
                 nursery.start_soon(channel.send_loop)
                 self._promote()
                 while True:
-                    self._handle(await channel.receive())
+                    if channel.trickles:
+                        await channel.deliver(self._handle)
+                    else:
+                        self._handle(await channel.receive())
         except* trio.TooSlowError:
             silent = True
             why = Unreachable(
@@ -423,7 +426,8 @@ class Link:
         if self._held:
             self._promote()
 
-    def _handle(self, events: list[Event]) -> None:
+    def _handle(self, events: list[Event]) -> bool:
+        """Hand out answers; True, as there is always room for more."""
         streams, cancel = self._streams, self._timers.cancel
         breaker = self._breaker
         now = self._now()
@@ -446,6 +450,7 @@ class Link:
                 pending.finish(value)
             else:
                 raise RemoteProtocolError(f"unexpected frame of kind {kind}")
+        return True
 
     def _come_again_if_renewed(self) -> None:
         """Connect anew if the credential that was refused has been replaced since."""

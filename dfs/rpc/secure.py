@@ -14,7 +14,7 @@ from trio.lowlevel import current_task, wait_task_rescheduled
 
 from dfs.errors import DeadlineExceeded, Forbidden
 from dfs.rpc.transport import SENDS, SMALL_RECEIVE, Channel
-from dfs.wire.connection import Connection, Event
+from dfs.wire.connection import Connection
 
 HANDSHAKE = b"\x16"  # the first byte of TLS; frames begin with another one
 _PIECE = 256 << 10  # bytes that are encrypted, or received, at a time
@@ -61,12 +61,12 @@ class SecureChannel(Channel):
             if refused is not None:
                 raise _explained(refused) from refused
             if done:
+                self._drained = False  # frames may have come with its last message
                 return
             while not self._fill(_NOWHERE):
                 await self._wait(0)
 
-    async def receive(self) -> list[Event]:
-        """See `Channel.receive`."""
+    def _receive_nowait(self) -> int:
         connection, read, incoming = self.connection, self._read, self._incoming
         buffer = connection.next_buffer()
         size, n = len(buffer), 0
@@ -75,12 +75,8 @@ class SecureChannel(Channel):
                 if not (self._more or incoming.pending):
                     if n:
                         break
-                    # Of a large frame it waits for much.  A part of that may have come with a
-                    # record that was begun, and must not be waited for.
-                    if self._drained:
-                        await self._wait(size - _BEGUN)
-                    while not self._fill(buffer):
-                        await self._wait(size - _BEGUN)
+                    if not self._fill(buffer):
+                        return -1
                 try:
                     got = cast("int", read(size - n, buffer[n:] if n else buffer))
                 except ssl.SSLWantReadError:  # a part of a record
@@ -99,10 +95,13 @@ class SecureChannel(Channel):
         if not n:
             connection.eof()
             raise EOFError
-        events = connection.received(n)
-        if n == size:
-            await trio.lowlevel.checkpoint()  # a fast peer must not starve the other tasks
-        return events
+        if self._more or incoming.pending:
+            self._drained = False
+        return n
+
+    async def _wait(self, wanted: int) -> None:
+        # A part of what is wanted may have come with a record that was begun.
+        await super()._wait(wanted - _BEGUN)
 
     def _fill(self, buffer: memoryview) -> bool:
         """Hand what the kernel has to the decryption; False if that is nothing.

@@ -308,7 +308,6 @@ class _Session:
     async def _converse(self, events: list[Event]) -> None:
         channel = self._channel
         connection = channel.connection
-        turn = self._server.turn
         self._handle(events)
         channel.flush()
         while True:
@@ -318,17 +317,23 @@ class _Session:
                 self._drained = trio.Event()
                 await self._drained.wait()
             if self._charge:
-                events = await self._receive_more()
+                self._take_turn(await self._receive_more())
+            elif channel.trickles:
+                await channel.deliver(self._take_turn)
             else:
-                events = await channel.receive()
-            if events:
-                turn.begin()
-                try:
-                    self._handle(events)
-                    channel.flush()
-                finally:
-                    turn.end()
-                events = []  # a chunk that came last would stay until something else comes
+                self._take_turn(await channel.receive())
+
+    def _take_turn(self, events: list[Event]) -> bool:
+        """Handle what came together; whether there is room for the answers to more."""
+        channel, turn = self._channel, self._server.turn
+        if events:
+            turn.begin()
+            try:
+                self._handle(events)
+                channel.flush()
+            finally:
+                turn.end()
+        return channel.connection.queue.size <= REPLY_LIMIT
 
     async def _receive_more(self) -> list[Event]:
         """Of a large request."""

@@ -19,6 +19,7 @@ import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
+from dfs.poller import current_poller
 from dfs.wire.connection import Connection, Event
 
 _BACKLOG = 1024
@@ -258,30 +259,47 @@ class Channel:
 
     async def receive(self) -> list[Event]:
         """Events of the next bytes, perhaps none; raises `EOFError` at a clean end."""
-        connection, sock = self.connection, self.sock
-        buffer = connection.next_buffer()
-        size = len(buffer)
+        size = len(self.connection.next_buffer())
+        if self._drained:
+            await self._wait(size)
+        while (n := self._receive_nowait()) < 0:
+            await self._wait(size)
+        events = self.connection.received(n)
+        if n == size:
+            await trio.lowlevel.checkpoint()  # a fast peer must not starve the other tasks
+        return events
+
+    @property
+    def trickles(self) -> bool:
+        """Whether small messages came last and all of them are out: the time for `deliver`."""
+        return self._drained and self._low <= 1 and self.connection.idle
+
+    async def deliver(self, handle: Callable[[list[Event]], bool]) -> None:
+        """Hand events to a function while it `trickles` and that says True; raises as `receive`.
+
+        The task need not be woken for them: see `dfs.poller`.
+        """
+        connection = self.connection
+
+        def read() -> bool:
+            n = self._receive_nowait()
+            return n < 0 or (handle(connection.received(n)) and self._drained and connection.idle)
+
+        await current_poller().serve(self.sock.fileno(), read)
+
+    def _receive_nowait(self) -> int:
+        """Fill the connection's buffer: with how many bytes, -1 if there are none now."""
         try:
-            if self._drained:
-                await self._wait(size)
-            while True:
-                try:
-                    n = sock.recv_into(buffer)
-                    break
-                except BlockingIOError:
-                    await self._wait(size)
-        finally:
-            del buffer  # a traceback would keep it: see `Connection.release`
+            n = self.sock.recv_into(self.connection.next_buffer())
+        except BlockingIOError:
+            return -1
         if not n:
-            connection.eof()
+            self.connection.eof()
             raise EOFError
         # After a few small messages the socket is nearly always empty: trying again right away
         # would cost a system call and an exception.  Bulk keeps coming.
         self._drained = n < SMALL_RECEIVE
-        events = connection.received(n)
-        if n == size:
-            await trio.lowlevel.checkpoint()  # a fast peer must not starve the other tasks
-        return events
+        return n
 
     async def _wait(self, wanted: int) -> None:
         """Wait for bytes; within a large frame for many, or the loop wakes for every 100 KiB."""
@@ -342,14 +360,11 @@ class Channel:
 
     def flush(self) -> None:
         """Send what is queued as far as the kernel takes it; the sender does the rest."""
-        if self._blocked:
-            return
         queue = self.connection.queue
-        batch = queue.batch()
-        if not batch:
+        if self._blocked or not queue.size:
             return
         try:
-            queue.sent(self.sock.sendmsg(batch))
+            queue.sent(self.sock.sendmsg(queue.batch()))
         except OSError:  # full, or broken: the sender meets it again and deals with it
             self.wake()
             return

@@ -164,6 +164,11 @@ class Connection:
         return self._decoder.waiting
 
     @property
+    def idle(self) -> bool:
+        """Whether no large frame is under way, and no error waits to be raised."""
+        return self._error is None and self._decoder.idle
+
+    @property
     def waiting_deadline(self) -> int:
         """Deadline, in ms, of the large frame that is waiting; 0 = none."""
         return self._decoder.head[5]

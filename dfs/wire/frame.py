@@ -128,6 +128,11 @@ class Decoder:
         return 0 if head is None or self._body is not None or self._skip else head[6] + head[7]
 
     @property
+    def idle(self) -> bool:
+        """Whether no large frame is under way, and no error waits to be raised."""
+        return self._head is None and self._error is None
+
+    @property
     def head(self) -> Head:
         """Header of the large frame that is under way."""
         if self._head is None:
@@ -156,6 +161,9 @@ class Decoder:
             body[: len(have)] = have
             self._start = self._end = 0
             return body[self._filled :]
+        if start == end:
+            self._start = self._end = 0
+            return self._view
         if start:
             self._scratch[: end - start] = self._view[start:end]
             self._start, self._end = 0, end - start

@@ -35,6 +35,7 @@ from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.desk import Desk
 from dfs.fuse.kernel.protocol import Feature, Opcode
 from dfs.fuse.kernel.requests import PATIENT, Beginner, Handler, Head
+from dfs.poller import current_poller
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +76,7 @@ class RequestLoop:
         self._size = 0  # of the request in it
         self._poll = select.poll()
         self._poll.register(device, select.POLLIN)
+        self._poller = current_poller()
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._listener: trio.lowlevel.Task | None = None
@@ -136,7 +138,7 @@ class RequestLoop:
 
     async def wait_request(self) -> None:
         """Wait until there seems to be a request, or the end."""
-        await trio.lowlevel.wait_readable(self.device)
+        await self._poller.wait_readable(self.device)
 
     async def _greet(self) -> None:
         """The first request, before which there is no other, is INIT."""
