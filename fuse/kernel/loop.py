@@ -8,7 +8,8 @@ waiting, and then it reads the next one, without a pass of the scheduler.  A han
 says so first (`pass_on`, called by `dfs.fuse.listen.first_wait`), and another worker listens from
 then on: one that rests, or a new one as long as there are fewer than `WORKERS`.  When all of them
 wait no request is taken: programs wait then, and their data in their own memory.  Between a read
-and a handler's first wait nothing else runs, so all workers share one buffer.
+and a handler's first wait nothing else runs, so all workers share one buffer.  While the listener
+waits for a request it also takes the answers of the cluster (`dfs.poller`).
 
 A request that only waits for a commit (`beginners`) needs no worker at all: whoever learns that the
 commit has taken place answers it, in the same step.  Only if that is not the outcome it is handled.

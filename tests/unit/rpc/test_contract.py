@@ -8,6 +8,7 @@ import trio
 
 from dfs.authority import Authority
 from dfs.clock import SystemClock
+from dfs.poller import current_poller
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.testing.contract import RpcContract, World
 from dfs.testing.network import SimNetwork
@@ -69,3 +70,21 @@ class TestTls(RpcContract):
 
     def world(self):
         return real_world("tcp://127.0.0.1:0", "tcp://127.0.0.1:1", self.credentials)
+
+
+class Led:
+    """As in daemons and mounts: whoever waits serves the other connections."""
+
+    @asynccontextmanager
+    async def world(self):
+        await current_poller().enable()
+        async with super().world() as world:
+            yield world
+
+
+class TestTcpLed(Led, TestTcp):
+    pass
+
+
+class TestTlsLed(Led, TestTls):
+    pass
