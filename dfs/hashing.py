@@ -8,6 +8,8 @@ DIGEST_SIZE = 32
 PARTITION_BITS = 12
 PARTITIONS = 1 << PARTITION_BITS
 
+crc32 = zlib.crc32  # (data, start): detects torn writes; not a guard against tampering
+
 
 def digest(data: bytes | bytearray | memoryview) -> bytes:
     """BLAKE3-256 of the bytes."""
@@ -26,11 +28,6 @@ def digest_parts(*parts: bytes) -> bytes:
 def hash64(salt: bytes, data: bytes) -> int:
     """Salted 64-bit hash (BLAKE3 keyed by a salt of up to 32 bytes)."""
     return int.from_bytes(blake3(data, key=salt.ljust(32, b"\0")).digest(8), "big")
-
-
-def crc32(data: bytes | bytearray | memoryview, start: int = 0) -> int:
-    """CRC-32 (zlib) for torn-write detection; not a guard against tampering."""
-    return zlib.crc32(data, start)
 
 
 def partition_of(object_digest: bytes) -> int:

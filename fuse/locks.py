@@ -66,10 +66,11 @@ class MountLocks:
     def idle(self, handle: int) -> bool:
         """Most files are never locked, and each is closed."""
         try:
-            through = self._fs.handles.file(handle).locks
+            opened = self._fs.handles.file(handle)
         except FsError:  # whoever does the rest says so
             return False
-        return not through and not self._fs.session.locks
+        locks = self._fs.session.locks
+        return not (opened.locks or (locks and locks.held(opened.file.ino)))
 
     async def closed(self, _ino: int, handle: int, owner: int) -> None:
         """Its range locks end."""

@@ -191,7 +191,9 @@ class LockTable:
     def _cut(self, place: Place, what: Lock) -> None:
         """Take a range from its owner."""
         start, end, _, owner = what
-        before = self._held.get(place, [])
+        before = self._held.get(place)
+        if before is None:
+            return
         left: list[Lock] = []
         for lock in before:
             if lock.owner != owner or lock.end < start or lock.start > end:
@@ -235,6 +237,8 @@ class LockTable:
 
     def _serve(self, place: Place) -> None:
         """Grant what nothing is in the way of any more, and end circles that this closed."""
+        if place not in self._queues:
+            return
         granted = True
         while granted:  # who gets a lock may give up a stronger one by that
             granted = False

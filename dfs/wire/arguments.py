@@ -6,6 +6,7 @@ depends on the state of a node, or on the inside of large arguments, is the hand
 
 from collections.abc import Callable
 from enum import Flag, auto
+from operator import call
 from typing import Any, NamedTuple
 
 from dfs.errors import InvalidArgument
@@ -91,13 +92,8 @@ def checker(name: str, method: Method) -> Callable[[tuple[Any, ...]], None]:
     least = most if method.needed < 0 else method.needed
 
     def check(args: tuple[Any, ...]) -> None:
-        if least <= len(args) <= most:
-            for test, value in zip(tests, args, strict=False):
-                if not test(value):
-                    break
-            else:
-                return
-        raise InvalidArgument(_wrong(name, method, args))
+        if not (least <= len(args) <= most and all(map(call, tests, args))):
+            raise InvalidArgument(_wrong(name, method, args))
 
     return check
 

@@ -202,9 +202,11 @@ class Requests:
     async def getattr(self, head: Head, body: memoryview) -> Buffer:
         """The answer is attributes."""
         opened = bool(wire.GETATTR_IN.unpack_from(body)[0] & wire.OF_HANDLE)
-        with through_handle() if opened else nullcontext():
+        try:
             found = await self._operations.getattr(head[3], _caller(head), opened)
-            return answers.attributes(found)
+        except FUSEError as e:
+            raise FUSEError(errno_through_handle(e.errno) if opened else e.errno) from None
+        return answers.attributes(found)
 
     async def statx(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is attributes and a birth time, whatever is asked for."""

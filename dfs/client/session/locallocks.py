@@ -4,7 +4,7 @@ import errno
 
 from dfs.client.session.waiter import Waiter
 from dfs.volume.lockasks import DONE, QUEUED, Ask, Outcome, answer
-from dfs.volume.locks import LockTable
+from dfs.volume.locks import Full, Lock, LockTable, Place
 
 
 class Wish(Waiter):
@@ -39,6 +39,26 @@ class LocalLocks:
             self._waits[wish.asked[1]] = wish
         else:
             wish.decide(outcome)
+        self._wake()
+
+    def take(self, place: Place, lock: Lock) -> bool:
+        """Lock if nothing speaks against it; otherwise `do` has to say what does."""
+        try:
+            taken = self.table.take(place, lock) is None
+        except Full:
+            return False
+        self._wake()
+        return taken
+
+    def free(self, place: Place, lock: Lock) -> None:
+        """Unlock a range."""
+        self.table.free(place, lock)
+        self._wake()
+
+    def _wake(self) -> None:
+        """Tell those whose wait the table has ended."""
+        if not self.table.decided:
+            return
         decided, self.table.decided = self.table.decided, {}
         for (_, ticket), granted in decided.items():
             self._waits.pop(ticket).decide(DONE if granted else errno.EDEADLK)

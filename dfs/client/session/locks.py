@@ -73,6 +73,8 @@ class Locks:
         Whoever is cancelled has not got it.  Raises `FsError` EIO without an answer of a majority.
         """
         self._standing.check()
+        if what != TEST and self.alone and self._here.take(place, lock):
+            return DONE
         wish = self._wish(what, place, lock)
         self._begin(wish)
         try:
@@ -85,10 +87,11 @@ class Locks:
     def free(self, place: Place, lock: Lock) -> None:
         """Unlock a range; the home hears of it in time."""
         self.lost.free(place, lock)
-        wish = self._wish(FREE, place, lock)
-        if not self.alone:  # what is told before it is sent must not have it any more
-            self._here.table.drop(place, lock)
-        self._begin(wish)
+        if self.alone:
+            self._here.free(place, lock)
+            return
+        self._here.table.drop(place, lock)  # what is told before it is sent must not have it
+        self._begin(self._wish(FREE, place, lock))
 
     def stay(self) -> None:
         """No home is ever asked: locks hold among the users of this session."""

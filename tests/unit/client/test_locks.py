@@ -218,3 +218,16 @@ async def test_what_a_truncation_has_cut_does_not_come_back_when_the_lock_is_los
         assert bytes(await fs.read(handle, 0, 99)) == b"new"
         await fs.release(handle)
         assert await read_file(other, ino) == b"new"
+
+
+async def test_a_lock_that_is_weakened_here_lets_in_who_waits_and_too_many_are_refused(monkeypatch):
+    async with filesystem(new_home(), mode="rwx") as fs:
+        one, two = await opened(fs), await opened(fs)
+        await fs.lock(one, Claim(1))
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(lambda: fs.lock(two, Claim(2), shared=True))
+                await trio.sleep(1)
+                await fs.lock(one, Claim(1), shared=True)
+        monkeypatch.setattr("dfs.volume.locks.MOST", 2)
+        await refused(errno.ENOLCK, fs.lock(two, Claim(3), shared=True))

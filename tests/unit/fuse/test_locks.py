@@ -6,9 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from dfs.client.data.filelocks import Claim
 from dfs.errors import FsError
 from dfs.fuse.kernel.locks import Lock
 from dfs.fuse.locks import MountLocks
+from dfs.ids import ROOT_INO
+from tests.unit.client.support import filesystem, new_home
 
 
 @pytest.mark.parametrize("willing", [True, False])
@@ -36,3 +39,13 @@ async def test_nobody_has_a_lock_before_the_kernel_has_forgotten_old_pages(willi
         await table.set(5, 1, 7, wanted, flock=True, wait=True)
     assert caught.value.errno == errno.EIO
     assert done == ["locked", 5, "unlocked"]
+
+
+async def test_a_close_concerns_the_locks_of_its_own_file_only():
+    async with filesystem(new_home()) as fs:
+        handles = [
+            (await fs.create(ROOT_INO, name, 0o644, exclusive=False))[1]
+            for name in (b"database", b"database", b"journal")
+        ]
+        await fs.lock(handles[0], Claim(1))
+        assert [*map(MountLocks(fs, None).idle, handles)] == [False, False, True]
