@@ -18,6 +18,10 @@ import trio
 from dfs.env import Disk
 from dfs.errors import DfsError, StoreFailed
 
+# Bytes beyond which a sync is never done inline: however quick the medium is with small ones, the
+# loop would stand still for milliseconds.  Nor does its time say anything about small ones.
+BULK = 128 << 10
+
 
 class Syncable(Protocol):
     """What can be synced: a `dfs.env.DiskFile`, or several of them behind one method."""
@@ -34,10 +38,18 @@ class GroupSync:
     because callers that wrote to it may still wait.
     """
 
-    __slots__ = ("_calls", "_disk", "_file", "_running", "_syncs", "_waiting", "failed")
+    __slots__ = (
+        "_calls", "_disk", "_file", "_running", "_syncs", "_unsynced", "_waiting", "failed",
+    )  # fmt: skip
 
-    def __init__(self, disk: Disk, file: Syncable | Callable[[], Syncable]) -> None:
-        """Sync `file` through `disk.sync`."""
+    def __init__(
+        self,
+        disk: Disk,
+        file: Syncable | Callable[[], Syncable],
+        unsynced: Callable[[], int] = lambda: 0,
+    ) -> None:
+        """Sync `file` through `disk.sync`; `unsynced` tells how many bytes that would cover now."""
+        self._unsynced = unsynced
         self._disk = disk
         self._file = file
         self._running = False
@@ -73,7 +85,10 @@ class GroupSync:
         try:
             file = self._file() if callable(self._file) else self._file
             self._syncs += 1
-            await self._disk.sync(file.fdatasync, turn=turn)
+            if self._unsynced() > BULK:
+                await self._disk.run(file.fdatasync)
+            else:
+                await self._disk.sync(file.fdatasync, turn=turn)
         except BaseException as e:
             self._fail(e, followers)
             if isinstance(e, DfsError) or not isinstance(e, Exception):

@@ -28,7 +28,7 @@ from dfs.rpc.arrivals import Arrivals
 
 PREFIX = b"b"  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept
-BATCH = 1 << 20  # bytes checked or written to the store at once: others wait for a ms or two
+BATCH = 128 << 10  # bytes checked or written to the store at once: commits wait meanwhile
 REPLY = 48 << 20  # bytes of data in one answer
 LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
 

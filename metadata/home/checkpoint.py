@@ -34,7 +34,7 @@ from dfs.volume.slices import settle, slices
 
 CACHE_BYTES = 16 << 20  # of nodes; a slice touches some 10 MiB, and needs them at the same time
 ROUNDS = 16  # of fetching nodes for one slice, after which it gets twice the room
-PUT_BYTES = 4 << 20  # of nodes that are stored at a time
+PUT_BYTES = 512 << 10  # of nodes that are stored at a time: commits queue behind their sync
 SMALL = 16 << 10  # bytes of entries: folded within milliseconds, where a process takes a second
 TIMEOUT = 60.0  # seconds for each exchange of blobs
 SAMPLE = 256  # nodes of a level that an estimate looks at
@@ -85,9 +85,22 @@ async def fold(
         final, held = settle(held, root, beyond)
         made.update(final)
         if not beyond or sum(map(len, made.values())) >= PUT_BYTES:
-            await blobs.put_many(list(made.values()), timeout=TIMEOUT)
+            await _store(blobs, made.values())
             made = {}
     return root, estimate(cache.get, root)
+
+
+async def _store(blobs: BlobClient, nodes: Iterable[bytes]) -> None:
+    """Make nodes durable, `PUT_BYTES` at a time."""
+    batch: list[bytes] = []
+    size = 0
+    for node in nodes:
+        batch.append(node)
+        size += len(node)
+        if size >= PUT_BYTES:
+            await blobs.put_many(batch, timeout=TIMEOUT)
+            batch, size = [], 0
+    await blobs.put_many(batch, timeout=TIMEOUT)
 
 
 def estimate(get_node: GetNode, root: bytes) -> int:
@@ -142,7 +155,7 @@ def process_folder(
     async def folder(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
         if sum(map(len, entries)) <= SMALL:
             return await in_place(root, salt, entries)
-        with spool(entries) as path:
+        async with spool(entries) as path:
             new_root, tree_bytes = await processes.run(WORKER, get_map().encode(), root, salt, path)
         return new_root, tree_bytes
 

@@ -7,23 +7,30 @@ there and unpacked.  Whoever reads them may do so again and again, and has one a
 import contextlib
 import os
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
+
+import trio
 
 from dfs.errors import Corrupt
 
+STEP = 256 << 10  # bytes written without giving others a turn
 _LENGTH = struct.Struct("<I")
 
 
-@contextlib.contextmanager
-def spool(entries: Iterable[bytes]) -> Iterator[str]:
+@contextlib.asynccontextmanager
+async def spool(entries: Iterable[bytes]) -> AsyncIterator[str]:
     """Write entries down; the path by which processes of this user read them within the block."""
     fd = os.memfd_create("dfs-entries", os.MFD_CLOEXEC)
     try:
         with os.fdopen(fd, "wb", closefd=False) as file:
+            written = 0
             for entry in entries:
                 file.write(_LENGTH.pack(len(entry)))
-                file.write(entry)
+                written += file.write(entry)
+                if written >= STEP:
+                    written = 0
+                    await trio.lowlevel.checkpoint()
         yield f"/proc/{os.getpid()}/fd/{fd}"
     finally:
         os.close(fd)

@@ -71,6 +71,7 @@ def write_table(
             waiting += len(stored)
             if waiting >= WRITE_BYTES:
                 file.append(out)
+                file.fdatasync()  # or commits would queue behind one sync of all of it
                 out.clear()
                 waiting = 0
             return at

@@ -102,7 +102,7 @@ class Log:
         self._prefix = prefix
         self._current: _Segment | None = None
         self._unsynced: list[_Segment] = []
-        self._group = GroupSync(disk, self._begin)
+        self._group = GroupSync(disk, self._begin, lambda: self.written - self.durable)
         self.number = number
         self.written = position  # log position after the last record
         self.durable = position  # log position that is on stable storage

@@ -10,18 +10,19 @@ a session compacts one window at a time: files that are written together are due
 
 import logging
 from collections.abc import Callable
+from operator import methodcaller
 
 import trio
 
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.contents import Contents, crowded_windows, overlapping, scan_extents
+from dfs.client.data.contents import Contents, crowded_windows, overlapping, reaching
 from dfs.client.data.openfile import File
 from dfs.client.data.reader import Reader
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import extents
-from dfs.volume.items import MAX_EXTENT
+from dfs.volume.items import MAX_EXTENT, extent_key
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -30,6 +31,7 @@ TRANQUILITY = 3.0  # rest after a window, in multiples of the time it took; less
 CALM = 0.1  # seconds without a sync of the session, or a commit, in which a window is begun
 HURRY = 3.0  # seconds after which it is begun all the same
 ATTEMPTS = 6
+STRIDE = 128 << 10  # bytes of a file whose extents are fetched at a time
 # Bytes of an extent that is not joined with others: with those, and what lies between, a window
 # of 4 MiB stays below what calls for compaction (`contents.CROWDED`).
 LARGE = 512 << 10
@@ -107,9 +109,11 @@ class Compactor:
 
     async def _compact(self, ino: int, start: int, end: int) -> bool:
         async def look(start: int, end: int) -> list[extents.Extent]:
+            await self._fetch(ino, start, end)
+
             def op(txn: Txn) -> list[extents.Extent]:
                 get_inode(txn, ino)
-                found = overlapping(scan_extents(txn, ino, start, end), start, end)
+                found = overlapping(reaching(txn, ino, start, end), start, end)
                 # What is large stays as it is: a file that grows by small appends is not written
                 # again and again, but once.
                 return [e for e in found if e.length < LARGE]
@@ -140,6 +144,16 @@ class Compactor:
                 took = trio.current_time() - began
                 await trio.sleep(took * TRANQUILITY / (1 + waiting))
         return done
+
+    async def _fetch(self, ino: int, start: int, end: int) -> None:
+        """Get the tree's nodes with the extents of a range, a few at a time.
+
+        Inline extents make them megabytes, and a look at all of them would begin anew for each
+        batch that it misses.
+        """
+        for at in range(start, end, STRIDE):
+            scan = methodcaller("scan_range", extent_key(ino, at), extent_key(ino, at + STRIDE))
+            await self._session.read(scan)
 
     async def _calm(self) -> None:
         """Wait for a while in which nobody syncs, or changes anything.

@@ -37,13 +37,14 @@ class FakeBlobs:
 
     def __init__(self):
         self.stored = {}
-        self.gets = 0
+        self.gets = self.largest_put = 0
         self.broken = False
 
     async def put_many(self, blobs, *, timeout):
         await trio.lowlevel.checkpoint()
         if self.broken:
             raise NoQuorum("broken")
+        self.largest_put = max(self.largest_put, sum(map(len, blobs)))
         self.stored.update((digest(b), b) for b in blobs)
         return [digest(b) for b in blobs]
 
@@ -207,3 +208,13 @@ async def test_a_worker_process_folds_over_the_network_what_is_worth_it():
             assert root == tree.build(sorted(target.items()), SALT)[0]
             assert size > 0
             nursery.cancel_scope.cancel()
+
+
+async def test_nodes_are_stored_a_little_at_a_time():
+    blobs = FakeBlobs()
+    items = {extent_key(2, i << 12): encode_inline(bytes(4096)) for i in range(1000)}
+    root, _ = await fold(blobs, b"", SALT, [data((PUT, *item) for item in items.items())])
+    assert blobs.largest_put < 1 << 20
+    cache = NodeCache()
+    cache.add(blobs.stored)
+    assert dict(tree.scan(cache.get, root)) == items

@@ -1,43 +1,50 @@
 """Entries for another process: read as often as it likes, gone afterwards."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import trio.testing
 
 from dfs.errors import Corrupt
-from dfs.metadata.home.spool import Spooled, spool
+from dfs.metadata.home.spool import STEP, Spooled, spool
 
+pytestmark = pytest.mark.realtime
 ENTRIES = [b"one", b"", bytes(100_000), b"four"]
 READ = "import sys; from dfs.metadata.home.spool import Spooled; print([len(e) for e in Spooled(sys.argv[1])])"
 
 
-def test_another_process_reads_them_in_order_and_again():
-    with spool(iter(ENTRIES)) as path:
+async def test_another_process_reads_them_in_order_and_again():
+    async with spool(iter(ENTRIES)) as path:
         spooled = Spooled(path)
         assert [*spooled] == [*spooled] == ENTRIES
         first, second = iter(spooled), iter(spooled)
         assert (next(first), next(second), next(first)) == (b"one", b"one", b"")
         root = Path(__file__).parents[4]
-        done = subprocess.run(
-            [sys.executable, "-c", READ, path], cwd=root, capture_output=True, text=True, check=True
+        done = await trio.run_process(
+            [sys.executable, "-c", READ, path], cwd=root, capture_stdout=True
         )
-        assert done.stdout.split() == ["[3,", "0,", "100000,", "4]"]
-    assert not Path(path).exists()
+        assert done.stdout.decode().split() == ["[3,", "0,", "100000,", "4]"]
+    assert not await trio.Path(path).exists()
     with pytest.raises(FileNotFoundError):
         next(iter(spooled))
-    with spool([]) as path:
+    async with spool([]) as path:
         assert [*Spooled(path)] == []
 
 
 @pytest.mark.parametrize("missing", [1, 4, 6])
-def test_what_is_cut_off_is_refused(tmp_path, missing):
-    with spool([b"one", b"four"]) as path:
-        data = Path(path).read_bytes()
+async def test_what_is_cut_off_is_refused(tmp_path, missing):
+    async with spool([b"one", b"four"]) as path:
+        data = await trio.Path(path).read_bytes()
     cut = tmp_path / "cut"
     cut.write_bytes(data[:-missing])
     entries = iter(Spooled(str(cut)))
     assert next(entries) == b"one"
     with pytest.raises(Corrupt, match="cut off"):
         next(entries)
+
+
+async def test_others_have_a_turn_while_much_is_written():
+    with trio.testing.assert_checkpoints():
+        async with spool([bytes(STEP // 2)] * 3) as path:
+            assert len([*Spooled(path)]) == 3

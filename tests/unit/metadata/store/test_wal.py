@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dfs.errors import Corrupt, DiskFull, StoreFailed
+from dfs.groupsync import BULK
 from dfs.metadata.store import wal
 from dfs.metadata.store.wal import Log
 from dfs.testing.disk import SimDisk
@@ -206,3 +207,22 @@ async def test_a_newer_version_is_refused():
     file.pwrite(head + wal.crc32(head).to_bytes(4, "little"), 0)
     with pytest.raises(Corrupt, match="version 3"):
         replay(disk)
+
+
+@pytest.mark.parametrize(("size", "inline"), [(100, 2), (BULK, 1)])
+async def test_much_is_never_synced_on_the_loop(size, inline):
+    class Quick(SimDisk):
+        inline = 0
+
+        async def sync(self, fdatasync, *, turn=True):
+            self.inline += 1
+            fdatasync()
+
+    disk = Quick(Random(1))
+    disk.mkdir("d")
+    log = Log(disk, "d", 0, 0)
+    await log.rotate()
+    for i in (size, 1):
+        await append(log, i)
+        assert log.durable == log.written
+    assert disk.inline == inline
