@@ -12,14 +12,14 @@ import json
 import multiprocessing
 import os
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve()
-sys.path.insert(0, str(HERE.parents[1]))
+sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent)]
 
-from localcluster import LocalCluster, end_in_order
+from localcluster import end_in_order
+from versions import THIS, running
 
 
 def write(path, until, found):
@@ -61,33 +61,25 @@ def main():
     parser.add_argument("--against", type=Path, help="a checkout of another version")
     args = parser.parse_args()
     end_in_order()
-    for tree in [HERE.parents[2], args.against]:
+    for tree in [THIS, args.against]:
         if tree is not None:
             print(f"\n| {tree.name} | syncs a second | median, ms | p99 | p99.9 | longest |")
             print("|---|---|---|---|---|---|", flush=True)
-            os.environ["PYTHONPATH"] = str(tree.resolve())
-            run(args.writers, args.seconds)
+            run(tree, args.writers, args.seconds)
 
 
-def run(writers, seconds):
+def run(tree, writers, seconds):
     """All rows of one version."""
-    with tempfile.TemporaryDirectory(prefix="dfs-bench-") as folder:
-        cluster = LocalCluster(folder)
-        try:
-            cluster.init().up()
-            cluster.dfs("volume", "create", "v")
-            where = cluster.mount("v", Path(folder) / "m")
-            homes = cluster.dfs("volume", "info", "v", "--json")
-            first, *_, last = json.loads(homes.stdout)["homes"]
-            measure(where, "one writer", 1, seconds)
-            measure(where, f"{writers} writers", writers, seconds)
-            for what, node in (("a voter", last), ("the home", first)):
-                name = f"{writers} writers, {what} is killed"
-                measure(where, name, writers, seconds, lambda node=node: cluster.kill(node))
-                cluster.up(node)
-                time.sleep(5)  # it catches up
-        finally:
-            cluster.destroy()
+    with running(tree) as (cluster, where):
+        homes = cluster.dfs("volume", "info", "v", "--json")
+        first, *_, last = json.loads(homes.stdout)["homes"]
+        measure(where, "one writer", 1, seconds)
+        measure(where, f"{writers} writers", writers, seconds)
+        for what, node in (("a voter", last), ("the home", first)):
+            name = f"{writers} writers, {what} is killed"
+            measure(where, name, writers, seconds, lambda node=node: cluster.kill(node))
+            cluster.up(node)
+            time.sleep(5)  # it catches up
 
 
 if __name__ == "__main__":
