@@ -190,6 +190,11 @@ class Journal:
         if not self._over:
             self._run(self.replica.hand_over(self._host.now()))
 
+    def catch_up(self, nodes: tuple[int, ...]) -> None:
+        """Ask these for chosen entries, as the members known here may be gone; repeat it."""
+        if not self._over:
+            self._run(self.replica.catch_up(nodes, self._host.now()))
+
     async def trim(self, below: int) -> None:
         """Drop the chosen entries with seq < `below` here, when a checkpoint covers them.
 

@@ -65,6 +65,11 @@ class Learner:
             self.behind = (sender, seq)
             self.turn.out.append((SEND, sender, (NEED, self.held.chosen)))
 
+    def catch_up(self, nodes: Collection[int]) -> None:
+        """Ask these, members or not, for whatever was chosen after what is known here."""
+        held = self.held
+        self.turn.out.extend((SEND, node, (NEED, held.chosen)) for node in nodes if node != held.me)
+
     def tick(self) -> None:
         """Ask again for what did not come, one member after the other."""
         held, now = self.held, self.turn.now

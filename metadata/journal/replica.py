@@ -13,7 +13,7 @@ from left to right, and all roles read and change what is held:
 What a message means for a role further left than the one it is for is said here, in `_on_*`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from dfs.errors import InvalidArgument
@@ -195,6 +195,12 @@ class Replica:
         """
         self._turn.now = now
         self.learner.hand_over()
+        return self._turn.end()
+
+    def catch_up(self, nodes: Collection[int], now: float) -> list[Effect]:
+        """Ask nodes that may be members by a config which this replica has missed."""
+        self._turn.now = now
+        self.learner.catch_up(nodes)
         return self._turn.end()
 
     def trim(self, seq: int, now: float) -> list[Effect]:

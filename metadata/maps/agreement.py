@@ -191,6 +191,13 @@ class MapService:
         newest = self.newest
         if journal is None or newest is None:
             return
+        current = self.keeper()
+        if (
+            current.epoch > newest.epoch
+            and self._number in current.voters
+            and set(journal.members) != set(current.voters)
+        ):
+            journal.catch_up(current.voters)  # they changed without us: those we know may be gone
         if self._number not in journal.members:
             journal.hand_over()
             return

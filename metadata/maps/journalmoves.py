@@ -116,6 +116,9 @@ class JournalMoves:
             log.info("volume %s moved to nodes %s", volume.hex(), target)
         except DfsError as e:
             self._later(volume, str(e))
+            # It may have moved without us, and then the members that we ask may be gone for good.
+            if (journal := self._journals.get(volume)) is not None:
+                journal.catch_up(current.volume_homes(volume))
         finally:
             self._moving.discard(volume)
 

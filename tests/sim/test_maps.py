@@ -6,9 +6,10 @@ from dfs.testing import scenario_maps
 
 SEEDS = 4  # in which each broken rule must show
 FIRST = {"no_boot_check": 1, "climbing": 1}  # tried first, because it shows there
+MISSED_CONFIG = 937201263482  # a member is away while both others are replaced
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, 1, MISSED_CONFIG])
 def test_no_run_goes_wrong(seed):
     world, found = scenario_maps.play(seed)
     assert found == []
