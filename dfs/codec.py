@@ -24,7 +24,8 @@ Buffer = bytes | bytearray | memoryview
 
 def pack(value: Any) -> bytes:
     """Encode one value; raises TypeError or OverflowError on a type outside the module's list."""
-    return bytes(_packer.pack(value))
+    packed: bytes = _packer.pack(value)
+    return packed
 
 
 def unpack(data: Buffer) -> Any:

@@ -16,7 +16,6 @@ import errno
 import fcntl
 import os
 import weakref
-from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import perf_counter
@@ -36,6 +35,7 @@ _UNTRIED, _NONE = -2, -1
 RWF_DONTCACHE = 0x80  # <linux/fs.h>
 ZEROS = bytes(1 << 16)
 SYNCS = 8  # the last ones, whose median tells whether the medium is quick
+_ALL_SLOW = (1 << SYNCS) - 1
 QUICK_SYNC = 0.001  # seconds
 STALL = 0.02  # seconds of a single sync after which the medium has to prove itself again
 
@@ -129,6 +129,13 @@ class RealFile:
                     os.ftruncate(self._fd, end)
             self._fail(e, f"append {len(pages)} bytes to")
         return start
+
+    def write_pages(self, pages: memoryview, offset: int) -> None:
+        """See `DiskFile.write_pages`; O_DIRECT where the file system has it."""
+        try:
+            self._write_all_pages(pages, offset)
+        except OSError as e:
+            self._fail(e, f"write {len(pages)} bytes at {offset} of")
 
     def write_again(self, data: Buffer, offset: int) -> None:
         """See `DiskFile.write_again`; O_DIRECT where the file system has it.
@@ -261,7 +268,8 @@ class RealDisk:
         self._root = os.fspath(Path(root).absolute())
         self._pool = ThreadPool(threads, name="disk")
         self._lock = -1
-        self._sync_times: deque[float] = deque(maxlen=SYNCS)  # seconds
+        self._slow = _ALL_SLOW  # a bit for each of the last syncs that was not quick
+        self._unproven = SYNCS  # syncs that have yet to show what the medium is
         self._syncs = 0
         self._sync_seconds = 0.0  # two threads may add at once and lose one: for people only
         self._quick = False
@@ -418,11 +426,9 @@ class RealDisk:
         took = perf_counter() - start
         self._syncs += 1
         self._sync_seconds += took
-        times = self._sync_times
-        if took > STALL:
-            times.clear()
-        times.append(took)
-        self._quick = len(times) == SYNCS and sorted(times)[SYNCS // 2] < QUICK_SYNC
+        self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
+        self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)
+        self._quick = not self._unproven and self._slow.bit_count() < SYNCS // 2
 
     def statistics(self) -> dict[str, float]:
         """Syncs and their seconds, and numbers of the thread pool, see `ThreadPool.statistics`."""

@@ -52,6 +52,10 @@ class DiskFile(Protocol):
         """
         ...
 
+    def write_pages(self, pages: memoryview, offset: int) -> None:
+        """Write pages, as of `append_pages`, at a multiple of a page; same errors."""
+        ...
+
     def pwrite(self, data: Buffer, offset: int) -> None:
         """Overwrite bytes; same errors as `append`."""
         ...

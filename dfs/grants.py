@@ -44,7 +44,9 @@ _READS = _OPENS | {
     "vol.lock",
     "vol.granted",
 }
-_CHANGES = frozenset(("vol.commit", "vol.delegate", "vol.return", "vol.lead"))
+_CHANGES = frozenset(
+    ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
+)
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
 _TOLD = frozenset(
     [

@@ -1,9 +1,10 @@
 """Requests that a dead process had read: whether they were done is not always known.
 
-To do most of them again changes nothing.  Of those that change names the volume's home mostly says
-whether they were done (`dfs.fuse.held`).  Else, where it does not work a second time, what is there
-tells: the file has the inode number that was meant for it, or the name is gone.  Others may have
-given that name to another file since, which is left alone.
+To do most of them again changes nothing.  Of an append the slate says whether its data is kept.
+Of those that change names the volume's home mostly says whether they were done (`dfs.fuse.held`).
+Else, where it does not work a second time, what is there tells: the file has the inode number that
+was meant for it, or the name is gone.  Others may have given that name to another file since, which
+is left alone.
 """
 
 import errno
@@ -50,13 +51,16 @@ async def repeat(
 ) -> Buffer | None:
     """Handle such a request; `minted`: the inode that it was to make, 0 if it had come to none.
 
-    `done`: whether it has changed the names that it was to change, None if nobody knows.
+    `done`: whether it has changed the names that it was to change, or appended its data; None if
+    nobody knows.
     """
     opcode = head[1]
     if done and opcode in _REMOVES:
         return b""
     if done and opcode in _CREATES:
         return await _made_for_sure(operations, head, body, minted)
+    if done and opcode == Opcode.WRITE:
+        return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
     if done is False and opcode in _REMOVES:  # whoever has taken the name since was somebody else
         return await handler(head, body)
     if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _EXCHANGE:

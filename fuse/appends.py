@@ -17,7 +17,10 @@ from dfs.fuse.handles import OpenInodes
 from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.sizes import Sizes
 
-PAGE = 4096  # where it does, the kernel may end a request in the midst of what is written
+# The kernel ends a request in the midst of what is written only where a page ends: after one that
+# it has filled in part, or when the request is long.
+PAGE = 4096
+LONG = 64 << 10  # bytes; kernels take 128 KiB at least
 MOST = 100  # sizes that the kernel may have for a file; beyond that it may have any
 
 
@@ -98,7 +101,8 @@ class Appends:
             return await self._fs.write(handle, offset, data)
         self._ends[ino] = {end}
         right = not (self._fs.session.company or self._sizes.doubtful(ino))
-        at, more = offset if right else -1, not end % PAGE
+        at = offset if right else -1
+        more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self._move(ino)
         return len(data)

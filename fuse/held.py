@@ -43,7 +43,7 @@ from dfs.fuse.operations import Operations
 from dfs.fuse.slate import Full, Slate
 from dfs.fuse.squashed import SquashedOperations
 from dfs.fuse.turns import Turn, end_with
-from dfs.fuse.unsaved import KeptChanges
+from dfs.fuse.unsaved import WRITTEN, KeptChanges
 
 if TYPE_CHECKING:
     from dfs.client.data.openfile import File
@@ -54,9 +54,10 @@ log = logging.getLogger(__name__)
 REQUEST, MINTED, HANDLE, NONCE, MOUNT, STARTS, AGREED, OWNER, PATH = range(10, 19)
 ASTRAY = 22  # threads that were told to look their path up again, which they do once
 AWAITED = 24  # inodes that are held for who was told to look again, and found them
-DID = 23  # requests that changed names: by which commit the home would know it, and where in that
+DID = 23  # requests that changed names, or appended: by which commit, and where in that
 # Instead of a commit: under the delegation; it is in the journal; nobody knows.
 HERE, SURE, DOUBT = 0, (1 << 64) - 1, (1 << 64) - 2
+KEEPING = (1 << 64) - 3  # an append: it is SURE once there is a WRITTEN record of that number
 NAMED = 4  # newest sessions that are named to the home: one may have been about to open
 GENERATION = 40  # bits of a handle's number that count those of one process
 MARK = 32  # bits of the flags of open(2); above them is which request has made the handle
@@ -92,6 +93,11 @@ class KeptDesk(Desk):
         self._doubted: set[int] = set()  # what it may have done
         self._unanswered: dict[int, int] = {}  # handles that requests made, by their marks
         self._back: dict[int, int] = {}  # threads that have come back, by their requests
+        kept = {number for number, _ in slate.records(WRITTEN)}  # before any of them is committed
+        for unique, did in list(slate.records(DID)):
+            no, number = _HANDLE.unpack(did)
+            if no == KEEPING and number in kept:
+                slate.put(DID, unique, _HANDLE.pack(SURE, 0))
         for _, agreed in slate.records(AGREED):
             minor, features = _HANDLE.unpack(agreed)
             self.agreement = wire.Agreement(minor, wire.Feature(features))
@@ -136,6 +142,13 @@ class KeptDesk(Desk):
         if unique is not None and unique not in self._sent:
             self._sent.add(unique)
             self._slate.put(DID, unique, _HANDLE.pack(HERE, 0))
+
+    def appends(self, no: int, number: int = 0) -> None:
+        """Note how far the request at hand has come with an append: it must not be done twice."""
+        unique = self.at_hand
+        self._noted.add(unique)
+        with contextlib.suppress(Full):  # then its data cannot be kept either, which is told
+            self._did(unique, no, number)
 
     def _did(self, unique: int, no: int, index: int) -> None:
         if no:
@@ -254,7 +267,7 @@ class KeptDesk(Desk):
                     await close(unknown)
 
     def _was_done(self, unique: int) -> bool | None:
-        """Whether the process before has changed the names; None if nobody knows."""
+        """Whether the process before has changed the names, or appended; None if nobody knows."""
         if unique in self._done:
             return True
         noted = unique in self._minted and unique not in self._doubted
@@ -329,6 +342,14 @@ class _Changes(KeptChanges):
 
     def trace(self) -> Sent | None:
         return self.desk.trace()
+
+    def wrote(self, ino: int, offset: int, data: Buffer) -> None:
+        if not (self._keeps and self.desk.operations.appends):
+            super().wrote(ino, offset, data)
+            return
+        self.desk.appends(KEEPING, self.mark() + 1)
+        super().wrote(ino, offset, data)
+        self.desk.appends(SURE)
 
     def changed(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int

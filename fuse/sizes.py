@@ -66,7 +66,9 @@ class Sizes:
         Threads take attributes in by themselves.  If one with old ones is late, the kernel has the
         old size again, and ignores the new one that another thread had asked for before.
         """
-        return ino in self._changes or trio.current_time() < self._told.get(ino, -DOUBT) + DOUBT
+        if ino in self._changes:
+            return True
+        return ino in self._told and trio.current_time() < self._told[ino] + DOUBT
 
     def __bool__(self) -> bool:
         """Whether somebody was sent back and is expected."""

@@ -7,7 +7,8 @@ else can have changed anything since, because the delegation went from the dead 
 Then the data of files is written again, as far as no commit had it.
 
 If the home does not know the session any more, others may have changed the volume meanwhile.  Then
-what was done is lost, and who syncs, closes or writes one of the files concerned gets EIO, once.
+what was done and not synced is lost, and who syncs, closes or writes one of the files concerned
+gets EIO, once.
 """
 
 import logging
@@ -16,6 +17,7 @@ from itertools import takewhile
 from struct import Struct
 
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.delegation import inodes_of
 from dfs.client.session.sent import arrived
 from dfs.client.session.succession import Outcome
 from dfs.client.session.unsaved import Ranges, Unsaved
@@ -26,8 +28,10 @@ from dfs.volume.items import inode_key
 
 log = logging.getLogger(__name__)
 
-# Kinds of records.  The last two are of commits on their way, with and without something appended.
-WRITTEN, CHANGED, SENT, VOID, APPENDING, COMMITTING = 1, 2, 3, 4, 5, 6
+# Kinds of records.  APPENDING and COMMITTING: commits on their way, with and without something
+# appended.  PLACING: one under the delegation, which is the CHANGED record with the next number.
+WRITTEN, CHANGED, SENT, VOID, APPENDING, COMMITTING, PLACING = 1, 2, 3, 4, 5, 6, 7
+WITNESSED = 0  # the number of a SENT record that names the last operation which witnesses have
 _COMMIT = Struct("@QQQQ")  # inode, number of the last piece, commit and place in it
 _PIECE = Struct("@QQQ")  # inode, offset, whether what is beyond was cut
 _NUMBER = Struct("@Q")
@@ -81,11 +85,16 @@ class KeptChanges(Unsaved):
         if numbers := self._batches.get(batch):
             self._slate.put(SENT, numbers[-1], _NUMBER.pack(no))
 
+    def witnessed(self, upto: int) -> None:
+        """Note that they cannot be lost."""
+        if self._keeps:
+            self._slate.put(SENT, WITNESSED, _NUMBER.pack(upto))
+
     def saved(self, batch: int) -> None:
         """Forget a batch."""
         if numbers := self._batches.pop(batch, None):
             self._slate.drop(CHANGED, *numbers)
-            self._slate.drop(SENT, numbers[-1])
+            self._slate.drop(SENT, *numbers)
 
     def lost(self) -> None:
         """Forget all of them."""
@@ -116,6 +125,12 @@ class KeptChanges(Unsaved):
                 kind = APPENDING if appended else COMMITTING
                 self._committing[ino] = kind, self._put(kind, _COMMIT.pack(ino, upto, no, index))
 
+    def placing(self, ino: int, upto: int) -> None:
+        """Note it: the process may die after that is kept and before the pieces are forgotten."""
+        if self._keeps:
+            self._arrived(ino)
+            self._committing[ino] = PLACING, self._put(PLACING, _COMMIT.pack(ino, upto, 0, 0))
+
     def _arrived(self, ino: int) -> None:
         record = self._committing.pop(ino, None)
         if record is not None:
@@ -137,8 +152,12 @@ class KeptChanges(Unsaved):
 
     def committed(self, ino: int, upto: int) -> None:
         """Forget what was written until then."""
+        if self._keeps:  # what is being restored is not all there yet
+            self._forget(ino, upto)
+
+    def _forget(self, ino: int, upto: int) -> None:
         numbers = self._written.get(ino)
-        if not numbers or not self._keeps:  # what is being restored is not all there yet
+        if not numbers:
             return
         done = numbers if numbers[-1] <= upto else [*takewhile(lambda n: n <= upto, numbers)]
         if len(done) == len(numbers):
@@ -183,9 +202,12 @@ class KeptChanges(Unsaved):
         if lacking or pieces:
             log.info("%d operations and %d writes were not committed", len(lacking), len(pieces))
         if not known:
-            lost = {int.from_bytes(key[:8], "big") for _, (_, _, items) in done for key, _ in items}
+            durable = dict(sent).get(WITNESSED, 0)
+            lost = inodes_of(key for n, (_, _, items) in done if n > durable for key, _ in items)
             fs.session.forfeit(lost, dirty=bool(done) or fs.session.exclusive)
-        for kind in (APPENDING, COMMITTING):
+        for ino, upto in there.items():  # first: nothing else tells the next process of them
+            self._forget(ino, upto)
+        for kind in (APPENDING, COMMITTING, PLACING):
             slate.drop(kind, *(number for number, _ in slate.records(kind)))
         slate.drop(CHANGED, *(number for number, _ in done))
         slate.drop(SENT, *(number for number, _ in sent))
@@ -209,6 +231,11 @@ class KeptChanges(Unsaved):
                     there[ino] = upto
                 elif arrived(outcome, no, index):
                     there[ino] = upto
+        done = {number for number, _ in self._slate.records(CHANGED)}
+        for number, data in self._slate.records(PLACING):
+            if number + 1 in done:
+                ino, upto, _, _ = _COMMIT.unpack(data)
+                there[ino] = upto
         return there, unknown
 
 

@@ -50,6 +50,10 @@ HOMES = (
     Row("take_overs", COUNTER, "volume_take_overs", "Volumes taken over"),
     Row("forwarded", COUNTER, "volume_forwarded", "Requests forwarded to the owner"),
 )
+INTENTS = (
+    Row("taken", COUNTER, "intents", "Syncs that this node has witnessed"),
+    Row("bytes", GAUGE, "intent_bytes", "Bytes of those that are not known to be in a journal"),
+)
 COLLECTOR = (
     Row("round", GAUGE, "gc_round", "The collector's last round; at the node that collects"),
     Row("chunk_bytes", GAUGE, "gc_used_bytes", "Bytes of file data in use, history included"),
@@ -91,6 +95,7 @@ def measure(
     store: Mapping[str, Any],
     journals: Mapping[str, Any],
     homes: Mapping[str, Any],
+    intents: Mapping[str, Any] | None = None,
     kv: Mapping[str, Any] | None = None,
     collector: Mapping[str, Any] | None = None,
     waits: int = 0,
@@ -111,5 +116,6 @@ def measure(
     page.table(STORE, store)
     page.table(JOURNALS, journals)
     page.table(HOMES, homes)
+    page.table(INTENTS, intents or {})
     page.table(KV, kv or {})
     page.table(COLLECTOR, collector or {})

@@ -2,9 +2,9 @@
 
 The node is composed here and nowhere else.  Start order is what recovery needs: the store first
 (session counters, blobs), then the journals (their log is replayed), then the homes, which only
-act once somebody asks for a volume; the address is served last, so that nobody meets a half-started
-node.  Everything runs in one nursery: an error in any part ends the node, because a node that lost
-a part must not go on answering for it.
+act once somebody asks for a volume, and the witness; the address is served last, so that nobody
+meets a half-started node.  Everything runs in one nursery: an error in any part ends the node,
+because a node that lost a part must not go on answering for it.
 """
 
 from collections.abc import Callable
@@ -23,6 +23,8 @@ from dfs.metadata.admission import Admission
 from dfs.metadata.collector import Collect, Collector, in_process
 from dfs.metadata.home.checkpoint import process_folder
 from dfs.metadata.home.routing import Folder, Homes
+from dfs.metadata.intents.ring import RING_SIZE
+from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import Boot
@@ -79,13 +81,16 @@ class MetadataNode:
         folder: Folder | None = None,
         collect: Collect | None = None,
         reserve: int = 0,
+        ring: int = RING_SIZE,
     ) -> None:
         """Keep what the node is made of; nothing is opened before `run`.
 
         `collect` overrides how a round of the collector is run.
 
-        `reserve` is how many bytes at most are set aside for work on a full disk.
+        `reserve` is how many bytes at most are set aside for work on a full disk, `ring` how many
+        an intent log has that is made.
         """
+        self._ring = ring
         self._reserve = reserve
         self._env = env
         self._number = number
@@ -98,6 +103,7 @@ class MetadataNode:
         self.store: Store
         self.journals: JournalHost
         self.homes: Homes
+        self.witness: Witness
         self.kv: KV
         self.sync: Synchroniser
         self.workers: tuple[Listed, ...] = ()
@@ -146,6 +152,9 @@ class MetadataNode:
             env, self._number, self._get_map, journals, client, store,
             folder=folder, is_up=self.is_up,
         )  # fmt: skip
+        self.witness = witness = Witness(
+            env, self._number, self._get_map, journals, homes, self._ring
+        )
         scrub = StoreScrub(env, store)
         collect = self._collect or in_process(env, self._get_map)
         self.collector = collector = Collector(env, homes, self._get_map, collect)
@@ -162,6 +171,7 @@ class MetadataNode:
             **blobs.handlers(),
             **journals.handlers(),
             **homes.handlers(),
+            **witness.handlers(),
             **collector.handlers(),
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
@@ -176,6 +186,7 @@ class MetadataNode:
             else:
                 await nursery.start(journals.run)
                 await nursery.start(homes.run)
+                await nursery.start(witness.run)
                 await nursery.start(kv.run)
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
@@ -229,6 +240,7 @@ class MetadataNode:
         await boot.check()
         await nursery.start(self.journals.run)
         await nursery.start(self.homes.run)
+        await nursery.start(self.witness.run)
         await nursery.start(self.kv.run)
         await nursery.start(life.run)
         await sync.start()
@@ -284,6 +296,7 @@ class MetadataNode:
             store=self.store.statistics(),
             journals=self.journals.statistics(),
             homes=self.homes.statistics(),
+            intents=self.witness.statistics(),
             kv={**self.kv.statistics(), **self.sync.statistics()},
             collector=self.collector.statistics(),
             waits=len(self._redundancy().get("waits", ())),

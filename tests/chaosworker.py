@@ -621,6 +621,8 @@ class Database(Worker):
             record = self.random.randbytes(self.random.choice([200, 3000, 8192, 8192, 16384]))
             self.model.write(name, record)
             n = self.call("pwrite", os.pwrite, self.fd, record, size)
+            if n < len(record) and self.generation_killed(self.generation):
+                raise Died  # between two pages of it
             assert n == len(record), f"a record of {len(record)} bytes: {n}"
             self.call("fdatasync", os.fdatasync, self.fd)
             self.model.ack(name)

@@ -9,6 +9,8 @@ import inspect
 import os
 import random
 import sys
+import threading
+import traceback
 from pathlib import Path
 
 import pytest
@@ -24,6 +26,12 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     os.environ["PYTHONPYCACHEPREFIX"] = sys.pycache_prefix
     sys.dont_write_bytecode = False
 
+# gRPC would start its threads anew in every child, and they abort it when its descriptors are closed
+# before it has become another program.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
+LONG = 400  # seconds of a test after which it is shown where it is
+STDERR = pytest.StashKey[int]()  # the real one, which is not captured
 
 # How long an example takes says how busy the machine is.
 settings.register_profile("dfs", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -36,6 +44,26 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
+    config.stash[STDERR] = os.dup(sys.__stderr__.fileno())
+
+
+def show_stacks(test, fd):
+    for thread, frame in sys._current_frames().items():
+        if thread != threading.get_ident():
+            stack = "".join(traceback.format_stack(frame))
+            os.write(fd, f"\n{test} has run for {LONG} s; thread {thread:x}:\n{stack}".encode())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Not `faulthandler_timeout`: that reads stacks while they change, which ends the process."""
+    timer = threading.Timer(LONG, show_stacks, (item.nodeid, item.config.stash[STDERR]))
+    timer.start()
+    try:
+        return (yield)
+    finally:
+        timer.cancel()
+        timer.join()
 
 
 def pytest_collection_modifyitems(config, items):

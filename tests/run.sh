@@ -28,8 +28,8 @@ stage() {
     durations+=("$(printf '%5d s  %s' $((SECONDS - start)) "$name")")
 }
 
-# pytest_in_lanes: three lanes of real clusters, which mostly wait, beside two that compute (unit; property
-# and simulations) when those leave them time.  The output of all but one is kept and shown at the end.
+# pytest_in_lanes: three lanes of real clusters, which mostly wait, beside two that compute (unit and
+# property; simulations) when those leave them time.  The output of all but one is kept and shown at the end.
 pytest_in_lanes() {
     local logs failed=0 lane
     local -A beside
@@ -37,9 +37,9 @@ pytest_in_lanes() {
     logs=$(mktemp -d) || return
     set -m # a process group for each, to end it as one
     nice "${pytest[@]}" cache_dir=.pytest_cache/models tests \
-        --ignore=tests/unit --ignore=tests/integration --ignore=tests/mount >"$logs/models" 2>&1 &
+        --ignore=tests/{unit,property,integration,mount} >"$logs/models" 2>&1 &
     beside[models]=$!
-    nice "${pytest[@]}" cache_dir=.pytest_cache/unit tests/unit >"$logs/unit" 2>&1 &
+    nice "${pytest[@]}" cache_dir=.pytest_cache/unit tests/unit tests/property >"$logs/unit" 2>&1 &
     beside[unit]=$!
     {
         others=0

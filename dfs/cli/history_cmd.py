@@ -57,6 +57,7 @@ def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
     Its data is deleted with the next rounds of garbage collection, if nothing else has the same.
     Snapshots that have it are named: delete those yourself. Clones of the volume are volumes of
     their own: purge it there, too. What was moved into a directory PLACE had another name before.
+    No disk is erased: whoever reads one may still find the data, unless it is encrypted.
 
     \b
     Example:

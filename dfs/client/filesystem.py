@@ -697,7 +697,7 @@ class FileSystem:
         def settled(answer: bool | DfsError) -> None:
             then(answer is True and not (h.untold or self.files.has_loss(h.file.ino)))
 
-        return self._flush_here(h) and self.session.settle_soon(settled)
+        return self._flush_here(h) and self.session.sync_soon(settled)
 
     async def fsync(self, handle: int) -> None:
         """Commit what was written; on return it is on stable storage of a majority."""

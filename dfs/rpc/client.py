@@ -199,11 +199,7 @@ class Link:
                 pending.timer = self._timers.at(now, self._fail, pending, refused)
             return
         if channel is not None and not self._held and channel.connection.queue.size < QUEUE_LIMIT:
-            self._send(channel, pending, now)
-            if len(self._streams) <= FEW:
-                channel.flush()
-            else:
-                channel.wake()
+            self._send(channel, pending, now, at_once=len(self._streams) + wanted <= FEW)
             if wanted:
                 pending.timer = self._timers.at(deadline, self._expire, pending)
             return
@@ -224,21 +220,28 @@ class Link:
             self._running = True
             self._nursery.start_soon(self._run)
 
-    def _send(self, channel: Channel, pending: Pending, now: float) -> None:
+    def _send(self, channel: Channel, pending: Pending, now: float, *, at_once: bool) -> None:
+        """`at_once`: and not with what else is queued until the sender has its turn."""
+        connection, priority = channel.connection, pending.priority
         milliseconds = min(max(int((pending.deadline - now) * 1000), 1), 0xFFFFFFFF)
-        if pending.cast:
-            channel.connection.send(
-                CAST, 0, pending.meta, pending.data,
-                priority=pending.priority, epoch=pending.epoch, deadline=milliseconds,
+        kind, stream = (CAST, 0) if pending.cast else (REQUEST, self._stream + 1)
+        if at_once and not pending.data:
+            frame = connection.head(
+                kind, stream, pending.meta, 0, priority, pending.epoch, milliseconds
+            )
+            channel.send_now(priority, frame)
+        else:
+            connection.send(
+                kind, stream, pending.meta, pending.data,
+                priority=priority, epoch=pending.epoch, deadline=milliseconds,
             )  # fmt: skip
-            return
-        stream = self._stream + 1
-        channel.connection.send(
-            REQUEST, stream, pending.meta, pending.data,
-            priority=pending.priority, epoch=pending.epoch, deadline=milliseconds,
-        )  # fmt: skip
-        self._stream = pending.stream = stream
-        self._streams[stream] = pending
+            if at_once:
+                channel.flush()
+            else:
+                channel.wake()
+        if stream:
+            self._stream = pending.stream = stream
+            self._streams[stream] = pending
 
     def _promote(self) -> None:
         """Send what was held back, as far as there is room."""
@@ -253,7 +256,7 @@ class Link:
             pending.size = 0
             if pending.deadline > now and (pending.cast or pending.timer is not None):
                 try:
-                    self._send(channel, pending, now)
+                    self._send(channel, pending, now, at_once=False)
                 except LocalProtocolError as e:
                     self._fail(pending, e)
         channel.wake()

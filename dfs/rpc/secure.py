@@ -176,6 +176,11 @@ class SecureChannel(Channel):
         self._rest = self._outgoing.read()
         return True
 
+    def send_now(self, priority: int, frame: bytes) -> None:
+        """See `Channel.send_now`."""
+        self.connection.queue.put(priority, frame, (), 0)
+        self.flush()
+
     def flush(self) -> None:
         """See `Channel.flush`."""
         queue = self.connection.queue

@@ -414,7 +414,7 @@ class _Session:
                 continue
             if isinstance(made, tuple):
                 if wanted:
-                    self._reply(stream, priority, method, made)
+                    self._reply(stream, priority, method, made, at_once=len(events) == 1)
             elif self._tasks >= TASK_LIMIT:
                 if not isinstance(made, Deferred):
                     made.close()  # type: ignore[attr-defined]  # what is neither is a coroutine
@@ -429,7 +429,8 @@ class _Session:
                 self._nursery.start_soon(
                     self._finish, made, wanted, stream, priority, method, taken
                 )
-        self._uncharge(charge)
+        if charge:
+            self._uncharge(charge)
 
     def _answered(
         self,
@@ -481,13 +482,20 @@ class _Session:
         else:
             self._channel.wake()
 
-    def _reply(self, stream: int, priority: int, method: str, reply: Reply) -> None:
+    def _reply(
+        self, stream: int, priority: int, method: str, reply: Reply, *, at_once: bool = False
+    ) -> None:
+        """Queue an answer; `at_once`: there is no other to wait for."""
         if self._closed:
             return
         try:
             result, data = reply
-            meta = encode_value(result)
-            self._channel.connection.send(REPLY, stream, meta, data, priority=priority)
+            channel, meta = self._channel, encode_value(result)
+            if at_once and not data:
+                frame = channel.connection.head(REPLY, stream, meta, 0, priority, 0, 0)
+                channel.send_now(priority, frame)
+            else:
+                channel.connection.send(REPLY, stream, meta, data, priority=priority)
         except (TypeError, ValueError, LocalProtocolError) as e:
             self._refuse(True, stream, priority, method, e)
 

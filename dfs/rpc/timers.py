@@ -27,7 +27,7 @@ _BURST = 0.1  # seconds' worth of them at once
 class Timers:
     """Calls functions at given trio times, in order of (time, registration)."""
 
-    __slots__ = ("_dead", "_heap", "_next", "_ready", "_scope", "_serial")
+    __slots__ = ("_alarm", "_dead", "_heap", "_next", "_ready", "_scope", "_serial")
 
     def __init__(self) -> None:
         """Empty; nothing fires until `run`."""
@@ -37,15 +37,15 @@ class Timers:
         self._dead = 0
         self._next = -inf  # when the alarm may be set anew for a cancelled timer
         self._scope: trio.CancelScope | None = None  # its deadline is the alarm
+        self._alarm = -inf  # that deadline, which costs a call to ask for; -inf: there is no scope
 
     def at(self, when: float, fn: Callable[..., object], *args: Any) -> Timer:
         """Call `fn(*args)` from the timer task once trio's clock reaches `when`."""
         self._serial = serial = self._serial + 1
         timer: Timer = [when, serial, fn, args]
         heappush(self._heap, timer)
-        scope = self._scope
-        if scope is not None and when < scope.deadline:
-            scope.deadline = when
+        if when < self._alarm and self._scope is not None:
+            self._scope.deadline = self._alarm = when
         return timer
 
     def soon(self, fn: Callable[..., object], *args: Any) -> None:
@@ -65,13 +65,12 @@ class Timers:
             self._heap = [t for t in self._heap if t[2] is not None]
             heapify(self._heap)
             self._dead = 0
-        scope = self._scope
-        if scope is not None and timer[0] <= scope.deadline:
+        if timer[0] <= self._alarm and self._scope is not None:
             now = trio.current_time()
             turn = max(self._next, now - _BURST)
             if turn <= now:
                 self._next = turn + 1 / _ALARMS
-                scope.deadline = self._first()
+                self._scope.deadline = self._alarm = self._first()
 
     def _first(self) -> float:
         """When the first live timer is due; forgets the dead ones before it."""
@@ -106,8 +105,8 @@ class Timers:
                 await trio.lowlevel.checkpoint()
                 continue
             with trio.CancelScope(deadline=self._first()) as scope:
-                self._scope = scope
+                self._scope, self._alarm = scope, scope.deadline
                 try:
                     await trio.sleep_forever()
                 finally:
-                    self._scope = None
+                    self._scope, self._alarm = None, -inf

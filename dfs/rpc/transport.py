@@ -228,7 +228,7 @@ class Channel:
 
     `wake()` is called after queueing; the sender then runs at the scheduler's next turn, so that
     everything queued meanwhile leaves in one system call.  `flush()` sends at once instead, for a
-    receiver that has just answered a whole batch.
+    receiver that has just answered a whole batch; `send_now` is both for a frame that comes alone.
     """
 
     __slots__ = (
@@ -369,4 +369,19 @@ class Channel:
             self.wake()
             return
         if queue.size:
+            self.wake()
+
+    def send_now(self, priority: int, frame: bytes) -> None:
+        """Queue a frame without data, and `flush`; where nothing waits, it needs no queue."""
+        queue = self.connection.queue
+        if queue.size:
+            queue.put(priority, frame, (), 0)
+            self.flush()
+            return
+        try:
+            n = self.sock.sendmsg((frame,))
+        except OSError:  # as in `flush`
+            n = 0
+        if n < len(frame):
+            queue.begun(frame, n)
             self.wake()

@@ -55,6 +55,16 @@ class DiskContract:
         assert file.pread(file.size(), 0) == wanted
         assert disk.open("a").pread(5, 4 * PAGE - 2) == b"\0\0qqq"
 
+    def test_pages_are_written_over_what_was_read(self, disk: Disk) -> None:
+        """Whatever a cache had of them; what is around them stays."""
+        file = disk.open("a", create=True)
+        file.append([b"o" * 3 * PAGE])
+        assert file.pread(2, PAGE - 1) == b"oo"
+        pages = allocate_aligned(PAGE)
+        pages[:] = b"n" * PAGE
+        file.write_pages(pages, PAGE)
+        assert file.pread(4 * PAGE, 0) == b"o" * PAGE + b"n" * PAGE + b"o" * PAGE
+
     def test_append_sees_other_handles(self, disk: Disk) -> None:
         """Two handles of one file append after each other's bytes."""
         one, two = disk.open("a", create=True), disk.open("a")

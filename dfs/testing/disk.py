@@ -185,6 +185,10 @@ class SimFile:
         self.pwrite(pages, offset)
         return offset
 
+    def write_pages(self, pages: memoryview, offset: int) -> None:
+        """See `DiskFile.write_pages`."""
+        self.write_again(pages, offset)
+
     def pwrite(self, data: Buffer, offset: int) -> None:
         """See `DiskFile.pwrite`."""
         self._check("write")

@@ -279,6 +279,8 @@ class FakeHome:
         return v.epoch, seq, 0.0, 1
 
     async def _return(self, v: FakeVolume, sid: int, epoch: int) -> Any:
+        if sid not in v.sessions:
+            raise Fenced(f"session {sid:x} is over")
         if (v.holder, v.epoch) == (sid, epoch):
             self._check_disks()
             v.delegate(0)

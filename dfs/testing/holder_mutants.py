@@ -16,7 +16,7 @@ from dfs.volume.view import LOCAL, View
 
 HOLDERS = {
     "newest_first": "batches are sent out of order",
-    "early_sync": "fsync does not wait until the batches are in the journal",
+    "early_sync": "fsync does not wait until what was done is durable",
     "past_lease": "a holder serves although its lease is over",
     "returned_first": "a recalled delegation is returned before what is pending was sent",
     "old_lease": "a lease counts from the answer, not from the question",
@@ -34,21 +34,14 @@ def _newest_first() -> list[Patch]:
         self._close(view)
         return self.batches[-1]
 
-    def confirmed(self: Delegation, batch: Batch) -> None:
-        self.batches.remove(batch)
-        self.pending -= batch.size
-        for waiter in batch.waiters:
-            waiter.resolve(True)
-        self._changed.unpark_all()
-
-    return [(Delegation, "first", first), (Delegation, "confirmed", confirmed)]
+    return [(Delegation, "first", first)]
 
 
 def _early_sync() -> list[Patch]:
-    async def settle(_: Committer) -> None:
+    async def sync(_: Committer) -> None:
         await trio.lowlevel.checkpoint()
 
-    return [(Committer, "settle", settle)]
+    return [(Committer, "sync", sync)]
 
 
 def _past_lease() -> list[Patch]:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 CLUSTER_ID = b"maps that change"
 SALT = b"salt of volumes."
+RING = 256 << 10  # bytes; small, so that intent logs are written round
 
 
 def member(number: int) -> Node:
@@ -113,7 +114,7 @@ class Machine(SimHost):
         cluster.observe_map(initial, self.number)
         folder = inline_folder(BlobClient(endpoint, keeper, cluster.clock))
         self.node = node = self.node_class(
-            env, self.number, keeper, folder=folder, collect=_collects_nothing
+            env, self.number, keeper, folder=folder, collect=_collects_nothing, ring=RING
         )
         observe = staticmethod(cluster.observe_entry)
         node.journals_class = type("_Host", (_WatchedHost,), {"watch": observe})

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from dfs.metadata.home.checkpoint import Folder
 
 SEGMENT_SIZE = 1 << 20  # bytes; small, so that segments are sealed while a scenario runs
+RING = 512 << 10  # likewise, so that intent logs are written round
 
 
 whole_map = cache(cluster_map)
@@ -74,7 +75,7 @@ class Machine:
             if role == METADATA:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
                 folder = world.wrap_folder(inline_folder(blobs))
-                service = MetadataNode(env, self.number, world.get_map, folder=folder)
+                service = MetadataNode(env, self.number, world.get_map, folder=folder, ring=RING)
             else:
                 options = StoreOptions(segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16)
                 service = world.chunk_node(env, self.number, world.get_map, options=options)

@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 
 from dfs.volume import tree
+from dfs.volume.items import GROUP_SIZE
 from dfs.volume.node import GetNode
 from dfs.volume.overlay import Item
 from dfs.volume.view import View
@@ -21,18 +22,18 @@ SAMPLE = 1024  # items that `Stretch.sample` looks at, at most
 
 
 def last_before(view: View, low: bytes, key: bytes) -> Item | None:
-    """The last item in [low, key), which lie in one group; None if there is none.
+    """The last item in [low, key), which have suffixes in one group; None if there is none.
 
     May raise `Missing`.
     """
     overlay = view._overlay
     changed = overlay.items
-    keys = overlay.keys(low, key)
-    at = len(keys) - 1
-    while at >= 0 and changed[keys[at]][1] is None:
+    keys = overlay.indexed(low[:GROUP_SIZE])
+    at = bisect_left(keys, key) - 1
+    while at >= 0 and keys[at] >= low and changed[keys[at]][1] is None:
         at -= 1
     own: Item | None = None
-    if at >= 0:
+    if at >= 0 and keys[at] >= low:
         value = changed[keys[at]][1]
         assert value is not None  # noqa: S101 - the loop above saw to it
         own = (keys[at], value)

@@ -6,10 +6,10 @@ transaction's own effects (in a `Txn`) and for the journal that a checkpoint fol
 
 Removing a range does not look at the base: the overlay keeps the range, with its sequence number,
 and hides the base's items in it.  An item of the overlay always wins over a range: those the range
-removed are marked removed when it comes, those put later are later.
+removed are forgotten when it comes, those put later are later.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from dfs.volume.items import GROUP_SIZE, group_end
@@ -43,7 +43,7 @@ class Overlay:
     def put(self, key: bytes, value: bytes | None) -> None:
         """Set or remove an item."""
         items = self.items
-        if key not in items and len(key) > GROUP_SIZE:
+        if len(key) > GROUP_SIZE and key not in items:
             group = key[:GROUP_SIZE]
             keys = self._index.get(group)
             if keys is None:
@@ -58,9 +58,8 @@ class Overlay:
         """Remove the items in [start, end), which lie in one group."""
         if start >= end:
             return
-        gone = (self.seq, None)
-        for key in self.keys(start, end):
-            self.items[key] = gone
+        if gone := self.keys(start, end):
+            self._forget(start[:GROUP_SIZE], gone)
         # Ranges of a group are kept disjoint and sorted: where two overlap the newer one counts,
         # since it will be forgotten later.
         ranges = self.ranges.setdefault(start[:GROUP_SIZE], [])
@@ -76,6 +75,15 @@ class Overlay:
             if last[1] > end:
                 middle.append((end, last[1], last[2]))
         ranges[low:high] = middle
+
+    def _forget(self, group: bytes, gone: list[bytes]) -> None:
+        """Drop items that follow each other in a group; `keys` has just sorted it."""
+        for key in gone:
+            del self.items[key]
+        if (keys := self._index.get(group)) is not None:
+            del keys[bisect_left(keys, gone[0]) : bisect_right(keys, gone[-1])]
+            if not keys:
+                del self._index[group]
 
     def absorb(self, other: "Overlay") -> None:
         """Take over the changes of an overlay that was based on this one, under our `seq`."""
@@ -105,14 +113,9 @@ class Overlay:
         """What was changed, and removed, under the sequence number `old` was changed by `new`."""
         items = self.items
         for key in keys:
-            item = items[key]
-            if item[0] == old:
+            item = items.get(key)  # a later range may have removed it
+            if item is not None and item[0] == old:
                 items[key] = (new, item[1])
-        for start, end in ranges:
-            for key in self.keys(start, end):  # those that the range removed bear its number
-                item = items[key]
-                if item[0] == old:
-                    items[key] = (new, item[1])
         for group in dict.fromkeys(start[:GROUP_SIZE] for start, _ in ranges):
             self.ranges[group] = [
                 (start, end, new if seq == old else seq) for start, end, seq in self.ranges[group]
@@ -144,20 +147,22 @@ class Overlay:
         after = bisect_left(ranges, (key + b"\0",))
         return after > 0 and ranges[after - 1][1] > key
 
+    def indexed(self, group: bytes) -> list[bytes]:
+        """Changed keys of a group that have a suffix, in order; the list is not to be changed."""
+        if group in self._unsorted:
+            self._unsorted.discard(group)
+            self._index[group].sort()
+        return self._index.get(group) or []
+
     def keys(self, start: bytes, end: bytes | None) -> list[bytes]:
         """Changed keys in [start, end), in order; those removed too."""
         if len(start) >= GROUP_SIZE:
             group = start[:GROUP_SIZE]
-            if end is not None and end <= group_end(group):
-                keys = self._index.get(group)
-                if keys is None:
-                    return [start] if start in self.items and start < end else []
-                if group in self._unsorted:
-                    self._unsorted.discard(group)
-                    keys.sort()
+            if end is not None and (end.startswith(group) or end <= group_end(group)):
+                keys = self.indexed(group)
                 low = bisect_left(keys, start)
                 found = keys[low : bisect_left(keys, end, low)]
-                if len(start) == GROUP_SIZE and start in self.items:
+                if len(start) == GROUP_SIZE and start < end and start in self.items:
                     found.insert(0, start)  # keys without a suffix are not in the index
                 return found
         return sorted(key for key in self.items if key >= start and (end is None or key < end))

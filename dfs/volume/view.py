@@ -164,21 +164,28 @@ class View:
         """What an item that was changed since the tree is now."""
         return self._overlay.items[key][1]
 
+    def changed_between(self, start: bytes, end: bytes) -> list[bytes]:
+        """Keys in [start, end) of the items that were changed since the tree."""
+        return self._overlay.keys(start, end)
+
     def journaled(self, key: bytes) -> bool:
         """Whether an item is, as it is here, in the journal already."""
         known = self._overlay.items.get(key)
         return known is None or known[0] < LOCAL
 
-    def confirm_local(
-        self, seq: int, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], number: int
-    ) -> None:
-        """Entry `seq`, which must be the next, is the batch `number`: nothing changes by it."""
+    def pass_over(self, seq: int) -> None:
+        """Entry `seq`, which must be the next, holds what was done here: nothing changes by it."""
         if seq != self.seq + 1:
             raise ValueError(f"entry {seq} is not the next one after {self.seq}")
         self.seq = seq
-        self._overlay.renumber(keys, ranges, LOCAL + number, seq)
         # What was read before is not compared with these entries: it counts as changed.
         self._window.forget(seq)
+
+    def confirm_local(
+        self, seq: int, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], number: int
+    ) -> None:
+        """The entries up to `seq`, which the view has passed or jumped, hold the batch `number`."""
+        self._overlay.renumber(keys, ranges, LOCAL + number, max(seq, self.root_seq))
 
     def jump(self, root: bytes, seq: int) -> None:
         """Start over from a checkpoint as `reset`, and keep what is ahead of the journal.
@@ -191,12 +198,6 @@ class View:
         self._stand_on(root, seq)
         overlay.seq = self.seq = seq
         self._window = Window(seq, WINDOW)
-
-    def confirm_covered(
-        self, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], number: int
-    ) -> None:
-        """An entry that the view has jumped over was the batch `number`."""
-        self._overlay.renumber(keys, ranges, LOCAL + number, self.root_seq)
 
     # ----------------------------------------------------------------------- reading
 

@@ -63,6 +63,7 @@ ROOMS = {
     "the owner, and counts `hops`. While one session holds the delegation, `vol.open`, `vol.commit` and `vol.watch` "
     "of others and `vol.sync` make the home want it back; they wait for up to a second, then fail with Busy: ask "
     "again. `metadata/home/README.md` has the rules.",
+    "Intents": "At the members of a volume's journal, see `metadata/intents/README.md`.",
     "Collection": "From the collector, see `metadata/collect/README.md`.",
     "Synchronisation": "Between metadata nodes, see `metadata/sync/README.md`; the header carries the epoch. For "
     "registers both must be homes of the partitions by the map here (NotHome, StaleEpoch).",
@@ -354,7 +355,8 @@ METHODS: dict[str, dict[str, Method]] = {
             PROGRAM,
             (_VOLUME, _SID, ("epoch", COUNT), _HOPS),
             "(seq, owner)",
-            "Fine if it is not held any more. What the holder has not committed by then is lost to it. No heartbeat.",
+            "Fine if it was returned before. What the holder has not committed by then is lost to it. No heartbeat. Errors: "
+            "Fenced (the session is over, as after a revocation).",
             needed=3,
         ),
         "vol.lead": Method(
@@ -363,6 +365,21 @@ METHODS: dict[str, dict[str, Method]] = {
             "(owner,)",
             "From the holder of the delegation, to a home that is nearer than the owner: it becomes the owner. For what the "
             "old one has under way it is a take-over as any other. Errors: NotHome, Busy, DiskFull; the owner stays then.",
+        ),
+        "vol.permit": Method(
+            NODE,
+            (_VOLUME, ("epoch", COUNT), _HOPS),
+            "(generation, (member, ...), round)",
+            "From a witness: whether it may take intents of the holder of that epoch. Errors: Busy, not now.",
+            needed=2,
+        ),
+        "vol.replay": Method(
+            NODE,
+            (_VOLUME, ("epoch", COUNT), ("upto", COUNT), _HOPS),
+            "()",
+            "From a witness that holds intents up to that one: on return the journal has those that were acknowledged, "
+            "or ever will be.",
+            needed=3,
         ),
         "vol.lock": Method(
             PROGRAM,
@@ -439,6 +456,30 @@ METHODS: dict[str, dict[str, Method]] = {
             "sid: an exclusive session without the delegation. Errors: Fenced, and InUse while another session that lives "
             "has the volume open; force ends those.",
             needed=4,
+        ),
+    },
+    "Intents": {
+        "intent.open": Method(
+            PROGRAM,
+            (_VOLUME, ("epoch", COUNT)),
+            "(generation, (member, ...), round)",
+            "From the holder of the delegation: the node takes its intents of that generation from now on. round: of the "
+            "collector, for as long as the generation lasts. Errors: Busy, NotHome, DiskFull; ask again later.",
+        ),
+        "intent.log": Method(
+            PROGRAM,
+            (_VOLUME, ("node", COUNT), ("generation", COUNT), ("after", COUNT), ("upto", COUNT), ("journaled", COUNT),
+             ("effects", BYTES)),
+            "()",
+            "Answered when it is durable at `node`. journaled: the holder's last operation that it knows to be in the "
+            "journal. effects: encoded, of the holder's operations after `after`, up to `upto`. Errors: Busy, DiskFull; "
+            "`intent.open` then.",
+        ),
+        "intent.seal": Method(
+            NODE,
+            (_VOLUME, ("generation", COUNT)),
+            "(node, ((epoch, generation, after, upto, effects), ...))",
+            "The node takes no more intents of generations up to that one, and hands over those that it holds.",
         ),
     },
     "Collection": {

@@ -131,15 +131,28 @@ class Connection:
         deadline: int = 0,
     ) -> None:
         """Queue a frame with encoded `meta`; raises `LocalProtocolError` and queues nothing."""
+        parts, length = frame.gather(data)
+        head = self.head(kind, stream, meta, length, priority, epoch, deadline)
+        self.queue.put(priority, head, parts, length)
+
+    def head(
+        self,
+        kind: int,
+        stream: int,
+        meta: bytes,
+        size: int,
+        priority: int,
+        epoch: int,
+        deadline: int,
+    ) -> bytes:
+        """A frame without its `size` bytes of data, for who sends it next; raises as `send`."""
         if kind not in self._sendable:
             raise LocalProtocolError(
                 f"a {self.role.value} may not send {KIND_NAMES[kind]} while {self.state.value}"
             )
-        parts, length = frame.gather(data)
-        head = frame.encode(
-            kind, stream, meta, length, priority=priority, epoch=epoch, deadline=deadline
+        return frame.encode(
+            kind, stream, meta, size, priority=priority, epoch=epoch, deadline=deadline
         )
-        self.queue.put(priority, head, parts, length)
 
     def release(self) -> None:
         """Let go of all buffers, sent or not; the connection is over.
@@ -197,7 +210,8 @@ class Connection:
         events: list[Event] = []
         try:
             greeting = self.state is State.GREETING
-            events.extend(map(self._event, self._decoder.received(n)))
+            for received in self._decoder.received(n):
+                events.append(self._event(received))  # noqa: PERF401 - those before an error count
             if greeting and self.state is State.OPEN:  # what follows HELLO has other limits
                 events.extend(map(self._event, self._decoder.received(0)))
         except DfsError as e:

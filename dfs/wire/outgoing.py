@@ -76,6 +76,11 @@ class SendQueue:
         self.size = 0
         return b"".join(parts)
 
+    def begun(self, frame: bytes, n: int) -> None:
+        """Nothing waited, and `n` bytes of a frame went past the queue: its rest comes first."""
+        self._batch = [memoryview(frame)[n:]]
+        self.size = len(frame) - n
+
     def sent(self, n: int) -> None:
         """`n` bytes of what `batch()` gave are with the kernel."""
         self.size -= n

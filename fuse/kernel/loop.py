@@ -34,6 +34,7 @@ from dfs.codec import Buffer
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.desk import Desk
+from dfs.fuse.kernel.eagerness import Eagerness
 from dfs.fuse.kernel.protocol import Feature, Opcode
 from dfs.fuse.kernel.requests import PATIENT, Beginner, Handler, Head
 from dfs.poller import current_poller
@@ -77,6 +78,7 @@ class RequestLoop:
         self._size = 0  # of the request in it
         self._poll = select.poll()
         self._poll.register(device, select.POLLIN)
+        self._eagerness = Eagerness(self._poll.poll)
         self._poller = current_poller()
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
@@ -250,7 +252,9 @@ class RequestLoop:
                     await self._rest(me)
             if self._over:
                 break
-            self._size = size = self._read()
+            # After an answer there is seldom a request at once, and a read in vain is dear.
+            there = not streak or (self._poll.poll(0) if self._begun else self._eagerness.look())
+            self._size = size = self._read() if there else 0
             if not size:
                 streak = 0
                 if not self._over:
@@ -394,17 +398,14 @@ class RequestLoop:
     def _answer(self, unique: int, reply: Buffer) -> None:
         size = len(reply)
         head = wire.OUT.pack(wire.OUT.size + size, 0, unique)
-        if size <= _JOIN:
-            self._write(head + reply)
-        else:
-            self._write(head, reply)
+        self._write((head + reply,) if size <= _JOIN else (head, reply))
         self._desk.answered(unique)
 
     def _refuse(self, unique: int, error: int) -> None:
-        self._write(wire.OUT.pack(wire.OUT.size, -error, unique))
+        self._write((wire.OUT.pack(wire.OUT.size, -error, unique),))
         self._desk.answered(unique)
 
-    def _write(self, *parts: Buffer) -> None:
+    def _write(self, parts: tuple[Buffer, ...]) -> None:
         try:
             os.writev(self.device, parts)
         except OSError as e:

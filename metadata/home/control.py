@@ -25,6 +25,7 @@ from dfs.metadata.home.requests import (
     Flush,
     Mark,
     Open,
+    Replay,
     Request,
     Rollback,
     Succeed,
@@ -78,6 +79,8 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
         return Plan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
         return Plan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
+    if isinstance(request, Replay):  # it has had one if there was need: see `Generations`
+        return Plan(())
     if isinstance(request, Rollback):
         return _plan_rollback(core, request)
     if isinstance(request, Mark):

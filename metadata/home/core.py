@@ -24,7 +24,8 @@ Three rules follow, and each has a mutant that breaks it (`dfs.testing.scenario_
 While a session holds the volume's *delegation* (`metadata.home.delegation`), its commits that name
 the epoch are accepted as they are: nobody else can have written since it last looked.  Other
 sessions are told nothing and commit nothing until it is back; `form` and `settle` see to that,
-since the holder may change while a request waits.
+since the holder may change while a request waits.  What it has synced may be with witnesses only:
+requests that need it in the journal wait in `intents` until the term has replayed it.
 
 There is one batch in flight at most.  `absorb` must see every chosen entry, in order, before the
 next batch is formed; nothing here waits or does I/O.  The module is longer than most
@@ -42,6 +43,7 @@ from dfs.metadata.home.control import plan, settled
 from dfs.metadata.home.delegation import refuse
 from dfs.metadata.home.deletion import over, users
 from dfs.metadata.home.exclusion import rivals
+from dfs.metadata.home.generations import Generations
 from dfs.metadata.home.requests import (
     Close,
     Commit,
@@ -96,6 +98,7 @@ class HomeCore:
         # Called with (old, heir) in the step in which a session takes another's place: what a home
         # remembers of the old one, and is in no entry, is the heir's from then on.
         self.on_succeeded: list[Callable[[SessionId, SessionId], None]] = []
+        self.intents = Generations()
         self._window = Window(seq, UNBOUNDED)
         self._data: deque[Commit] = deque()
         self._control: deque[Request] = deque()
@@ -269,11 +272,20 @@ class HomeCore:
             for r in self._undone()
         )
 
+    @property
+    def controlling(self) -> bool:
+        """Whether a control request waits or is in flight."""
+        return bool(self._undone())
+
     def _undone(self) -> list[Request]:
         flight = self._flight
         if flight is None or flight.control is None:
-            return list(self._control)
-        return [flight.control, *self._control]
+            return [*self.intents.waiting, *self._control]
+        return [flight.control, *self.intents.waiting, *self._control]
+
+    def replayed(self) -> None:
+        """The journal has all that witnesses hold: what waited for that is first in line again."""
+        self._control.extendleft(reversed(self.intents.end(done=True)))
 
     # ------------------------------------------------------------------------------- the queue
 
@@ -301,7 +313,8 @@ class HomeCore:
 
     def give_up(self) -> list[Request]:
         """Every request without an outcome, to be told so; a batch in flight stays in flight."""
-        left: list[Request] = [*self._control, *self._data]
+        left: list[Request] = [*self.intents.waiting, *self._control, *self._data]
+        self.intents.waiting.clear()
         self._data.clear()
         self._control.clear()
         if self._flight is not None:
@@ -400,6 +413,8 @@ class HomeCore:
             return None
         if request.no == session.no:
             return session.seq, session.verdicts
+        if request.epoch and request.epoch == self.epoch:  # a replay may have overtaken it
+            return session.seq, (True,) * len(request.txns)
         return InvalidArgument(
             f"request {request.no} of session {request.sid} was answered before its"
             f" request {session.no}"
@@ -480,6 +495,9 @@ class HomeCore:
     # ------------------------------------------------------------------------ control requests
 
     def _form_control(self, request: Request, now: int, formed: Formed) -> None:
+        if self.intents.holds_back(self, request):
+            self.intents.waiting.append(request)
+            return
         planned = plan(self, request)
         if planned is None:
             formed.confirm.append(request)

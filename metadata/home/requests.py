@@ -188,6 +188,12 @@ class Flush(Request):
     __slots__ = ()
 
 
+class Replay(Request):
+    """What witnesses hold of the holder's work goes into the journal: `vol.replay`."""
+
+    __slots__ = ()
+
+
 class Rollback(Request):
     """The volume is what an older tree of it holds: `vol.rollback`."""
 

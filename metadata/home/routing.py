@@ -41,6 +41,7 @@ from dfs.metadata.home.checkpoint import Folder, inline_folder
 from dfs.metadata.home.checkpointer import Checkpointer
 from dfs.metadata.home.deletion import answer
 from dfs.metadata.home.foreign import FreeIds
+from dfs.metadata.home.replay import sealing
 from dfs.metadata.home.requests import Open
 from dfs.metadata.home.service import MAX_WATCH, VolumeService
 from dfs.metadata.home.sessionids import SessionIds
@@ -60,6 +61,7 @@ FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits o
 DOUBT = 0.4  # seconds for a ping to a node that gossip or another call found silent
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
 MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
+PERMIT = 3.0  # seconds that a witness waits for a permit: as long as the holder waits for it
 STAYS = 5.0  # seconds between take-overs that sessions ask for
 CLOSED = 30.0  # seconds after which users may ask for the delegation of a closed volume again
 TICK = 1.0  # seconds between rounds of housekeeping
@@ -125,6 +127,7 @@ class Homes:
         self._journals = journals
         self._folder = folder or inline_folder(blobs)
         self._is_up = is_up
+        self._seal = sealing(env.rpc, get_map)
         self._silence = silence_of(env.rpc, env.clock)
         self._sids = SessionIds(store, number)
         self._free_ids = FreeIds(self._sids, blobs)
@@ -160,6 +163,8 @@ class Homes:
             "vol.delegate": self._delegate,
             "vol.return": self._return,
             "vol.lead": self._lead,
+            "vol.permit": self._permit,
+            "vol.replay": self._replay,
             "vol.lock": self._lock,
             "vol.granted": self._granted,
             "vol.close": self._close,
@@ -222,7 +227,7 @@ class Homes:
             args = (*args, 0)
         volume, own, hops = _parse(args, 7)
         if ctx.grants is not None:
-            check_user(own[4], self._closed.get(volume))
+            self.check_user(volume, own[4])
         service = self._services.get(volume)
         if service is not None and service.home.ready():
             later = Deferred()
@@ -256,7 +261,8 @@ class Homes:
         async def local(service: VolumeService) -> tuple[Any, ...]:
             return await service.watch(sid, have, wait)
 
-        return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=MAX_WATCH)
+        waits = min(wait, MAX_WATCH)
+        return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
     async def _follow(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 4)
@@ -265,7 +271,8 @@ class Homes:
         async def local(service: VolumeService) -> tuple[Any, ...]:
             return await service.watch(sid, have, wait, held)
 
-        return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=MAX_WATCH)
+        waits = min(wait, MAX_WATCH)
+        return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
 
     async def _held(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
@@ -306,6 +313,14 @@ class Homes:
             await service.home.take_over(prepared=True)
             route.reset()
         return (self._number,), b""
+
+    async def _permit(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.permit", volume, own, hops, lambda s: s.permit(*own))
+
+    async def _replay(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(ctx, "vol.replay", volume, own, hops, lambda s: s.replay(*own))
 
     async def _lock(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 5)
@@ -405,9 +420,26 @@ class Homes:
         """
         home = self.find(volume)
         if home is not None and self._number in home.journal.members:
-            deadline = self._env.clock.monotonic() + MAX_HANDLING
-            ctx = Context(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
-            await self._sync(ctx, (volume,), memoryview(b""))
+            await self._sync(self._own_context(), (volume,), memoryview(b""))
+
+    async def permit(self, volume: bytes, epoch: int) -> tuple[int, tuple[int, ...], int]:
+        """`vol.permit`, asked by this node's witness."""
+        ctx = self._own_context(PERMIT)
+        answer: tuple[int, tuple[int, ...], int]
+        answer, _ = await self._permit(ctx, (volume, epoch), memoryview(b""))
+        return answer
+
+    async def replay(self, volume: bytes, epoch: int, upto: int) -> None:
+        """`vol.replay`, likewise."""
+        await self._replay(self._own_context(), (volume, epoch, upto), memoryview(b""))
+
+    def _own_context(self, patience: float = MAX_HANDLING) -> Context:
+        deadline = self._env.clock.monotonic() + patience
+        return Context(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
+
+    def check_user(self, volume: bytes, txns: tuple[Any, ...]) -> None:
+        """Raise `InvalidArgument` if transactions hold what is not for users of the volume."""
+        check_user(txns, self._closed.get(volume))
 
     def find(self, volume: bytes) -> VolumeHome | None:
         """The volume here, if its journal has a replica here."""
@@ -430,7 +462,7 @@ class Homes:
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting")
             clock, nursery = self._env.clock, self._nursery
-            home = VolumeHome(volume, journal, self._number, clock, nursery)
+            home = VolumeHome(volume, journal, self._number, clock, nursery, self._seal)
             checkpoints = Checkpointer(home, clock, nursery, self._folder)
             service = VolumeService(home, checkpoints, clock, nursery)
             self._services[volume] = service
@@ -459,6 +491,7 @@ class Homes:
                     return answer(method, volume, own), b""
                 return await self._serve_blank(method, volume, own, hops, deadline, waits)
             home, route, started = service.home, self._routes[volume], clock.monotonic()
+            owner = home.journal.owner
             try:
                 if home.ready():
                     return await local(service), b""
@@ -481,7 +514,8 @@ class Homes:
                 if hops:
                     raise
                 error = e
-                if not home.ready():
+                # What its predecessor left unanswered says nothing against a new owner.
+                if not home.ready() and home.journal.owner in (owner, None, self._number):
                     hint = self._failed(route, e, started)
             except DfsError:
                 route.reset()  # an answer, if no good one: the owner is alive

@@ -31,6 +31,7 @@ from dfs.metadata.home.requests import (
     Flush,
     Mark,
     Open,
+    Replay,
     Return,
     Rollback,
     Succeed,
@@ -341,10 +342,33 @@ class VolumeService:
         return core.epoch, core.seq, 0.0, home.number
 
     async def give_back(self, sid: SessionId, epoch: int) -> tuple[Any, ...]:
-        """End a delegation, if it has not ended; the answer of `vol.return`."""
+        """End a delegation, if it has not ended; the answer of `vol.return`.
+
+        Who was too late has to know: it would commit what it has written over what others have.
+        """
         term = self.home.current()
+        core = term.core
         await term.run(Return(sid, epoch), sid)
-        return term.core.seq, self.home.number
+        if sid not in core.sessions:
+            raise deletion.over(sid, core.params, core.end)
+        return core.seq, self.home.number
+
+    async def permit(self, epoch: int) -> tuple[Any, ...]:
+        """Let a witness take the intents of an epoch; the answer of `vol.permit`."""
+        term = self.home.current()
+        await term.confirm()
+        core = term.core
+        return core.intents.permit(core, epoch), self.home.journal.members, core.round
+
+    async def replay(self, epoch: int, upto: int) -> tuple[Any, ...]:
+        """Have the journal hold what matters of the intents up to one; `vol.replay`."""
+        term = self.home.current()
+        core = term.core
+        holder = core.sessions.get(core.holder)
+        if (epoch, upto) > (core.epoch, holder.no if holder else 0):
+            await term.confirm()
+            await term.run(Replay())
+        return ()
 
     async def mark(self, number: int) -> tuple[Any, ...]:
         """Keep a state, and begin a round of the collector here; the answer of `vol.mark`."""

@@ -11,6 +11,8 @@ outcome.  Concurrency contract (one trio loop; what happens between two awaits i
   error that leaves it unknown, or `OwnershipLost` when the ballot went to another home.
 - Whatever is told a session is told in one piece with the look at who has the delegation
   (`Recall.admitted`); a request that may not be answered waits for its return, then fails `Busy`.
+- One replay of intents runs at a time, begun by `_go` when the core holds a request back for it.
+  Commits go on meanwhile, the holder's too.
 - A term ends once and for all (`end`), at any await.  `confirm` and `admitted` raise then; whoever
   awaited anything else looks at `over`.
 """
@@ -21,14 +23,15 @@ from functools import partial
 import trio
 
 from dfs.clock import Clock
-from dfs.errors import Busy, DfsError, DiskFull, InvalidArgument, NotHome
-from dfs.ids import SessionId
+from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NotHome
+from dfs.ids import SYSTEM_VOLUME, SessionId
 from dfs.metadata.home.batches import Answer
 from dfs.metadata.home.core import HomeCore
 from dfs.metadata.home.delegation import Delegated
 from dfs.metadata.home.holdings import Holdings
 from dfs.metadata.home.lockbook import LockBook
 from dfs.metadata.home.recall import RECALL_WAIT, Recall
+from dfs.metadata.home.replay import Seal, lacking, pieces
 from dfs.metadata.home.requests import Commit, Request
 from dfs.metadata.home.waiter import Waiter
 from dfs.metadata.journal.host import Journal
@@ -53,6 +56,7 @@ class Term:
         nursery: trio.Nursery,
         alert: Callable[[SessionId], None],
         ended: Callable[[], None],
+        seal: Seal,
     ) -> None:
         """`core` has seen all that is chosen.
 
@@ -66,7 +70,9 @@ class Term:
             (s.sid for s in core.sessions.values() if s.tells_locks), clock.time_ns()
         )
         core.on_succeeded.append(self._succeeded)
+        core.intents.inherit(core)
         self.over = False
+        self._seal = seal
         self._volume = volume
         self._journal = journal
         self._clock = clock
@@ -161,6 +167,8 @@ class Term:
                 request.token.set(answer)
             if formed.confirm:
                 self._nursery.start_soon(self._settle_all, formed.confirm)
+            if core.intents.waiting and not core.intents.replaying:
+                self._nursery.start_soon(self._replay, core.intents.seal(core))
             if formed.payload is not None:
                 ended = partial(self._ended, core.launched)
                 self._journal.launch(formed.payload, PROPOSE_TIMEOUT, ended)
@@ -218,3 +226,35 @@ class Term:
             self._go()
         else:
             request.token.set(answer)
+
+    # ------------------------------------------------------------------------------- the intents
+
+    async def _replay(self, generation: int) -> None:
+        """Get into the journal what witnesses hold, then go on with what waits for that."""
+        core = self.core
+        try:
+            await self._commit_intents(generation)
+        except DfsError as e:
+            for request in core.intents.end(done=False):
+                request.token.set(e)
+        else:
+            core.replayed()
+        self._go()
+
+    async def _commit_intents(self, generation: int) -> None:
+        core = self.core
+        sid, epoch = core.holder, core.epoch
+        found = await self._seal(self._volume, self._journal.members, generation)
+        await self.confirm()  # what witnesses have forgotten is in the journal as it is known here
+        if not sid or core.epoch != epoch:
+            return  # it was returned, which the holder does when the journal has everything
+        wanted = lacking(found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME)
+        for no, effects in pieces(wanted):
+            waiter, request = Waiter(), Commit(sid, no, core.seq, (((), (), effects),), 0, epoch)
+            request.token = waiter
+            self._check()
+            self.submit(request)
+            try:
+                await waiter.wait()
+            except Fenced:
+                return  # likewise

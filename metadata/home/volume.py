@@ -15,6 +15,7 @@ from dfs.errors import Busy, Corrupt, DfsError
 from dfs.ids import SessionId
 from dfs.metadata.home.core import HomeCore
 from dfs.metadata.home.deletion import users
+from dfs.metadata.home.replay import Seal
 from dfs.metadata.home.requests import Configure
 from dfs.metadata.home.tail import ANSWER_BYTES, Numbered, Tail, kind_of
 from dfs.metadata.home.term import OwnershipLost, Term
@@ -45,7 +46,13 @@ class VolumeHome:
     core_class: type[HomeCore] = HomeCore
 
     def __init__(
-        self, volume: bytes, journal: Journal, number: int, clock: Clock, nursery: trio.Nursery
+        self,
+        volume: bytes,
+        journal: Journal,
+        number: int,
+        clock: Clock,
+        nursery: trio.Nursery,
+        seal: Seal,
     ) -> None:
         """Follow the journal; `number` is this node's."""
         self.volume = volume
@@ -58,6 +65,7 @@ class VolumeHome:
         self.stirred_at = 0.0  # when somebody opened or closed the volume last, or the term began
         self._clock = clock
         self._nursery = nursery
+        self._seal = seal
         self._watchers: dict[Waiter, SessionId] = {}
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
@@ -203,6 +211,7 @@ class VolumeHome:
                     self._nursery,
                     self._alert,
                     self._ended,
+                    self._seal,
                 )
                 self.take_overs += 1
                 self.checkpoint_at = self.stirred_at = self._clock.monotonic()

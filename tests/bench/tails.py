@@ -4,7 +4,8 @@
 
 Programs append 4 KiB to files of their own and sync them, on the mount of a three-node cluster: one, then many, then many
 while a node is killed half-way, first one that only votes, then the home of the volume.  --against: another version
-does the same in turn.
+does the same in turn.  The last columns tell for how much of the time the machine stood still (`standstill.py`), and
+what is left of the waits without that.
 """
 
 import argparse
@@ -19,7 +20,13 @@ HERE = Path(__file__).resolve()
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent)]
 
 from localcluster import end_in_order
+from standstill import Sentinels
 from versions import THIS, running
+
+COLUMNS = (
+    *("syncs a second", "median, ms", "p99", "p99.9", "longest"),
+    *("machine stood still", "p99 without that", "p99.9"),
+)
 
 
 def write(path, until, found):
@@ -29,7 +36,7 @@ def write(path, until, found):
         while (began := time.monotonic()) < until:
             file.write(data)
             os.fdatasync(file.fileno())
-            took.append(1000 * (time.monotonic() - began))
+            took.append((began, time.monotonic()))
     found.put(took)
 
 
@@ -40,18 +47,28 @@ def measure(where, name, writers, seconds, halfway=lambda: None):
         multiprocessing.Process(target=write, args=(where / f"{name} {i}", until, found))
         for i in range(writers)
     ]
+    sentinels = Sentinels(until)
     for program in programs:
         program.start()
     time.sleep(seconds / 2)
     halfway()
-    took = sorted(ms for _ in programs for ms in found.get())
+    waits = [wait for _ in programs for wait in found.get()]
     for program in programs:
         program.join()
-    shown = (f"{took[int(part * len(took))]:.1f}" for part in (0.5, 0.99, 0.999))
-    print(
-        f"| {name} | {len(took) / seconds:,.0f} | {' | '.join(shown)} | {took[-1]:.0f} |",
-        flush=True,
+    still = sentinels.wait()
+    took = sorted(end - begin for begin, end in waits)
+    own = sorted(end - begin - still.between(begin, end) for begin, end in waits)
+    cells = (
+        *(name, f"{len(took) / seconds:,.0f}", *quantiles(took, 0.5, 0.99, 0.999)),
+        *(f"{1000 * took[-1]:.0f}", f"{100 * still.between(0, until) / seconds:.0f} %"),
+        *quantiles(own, 0.99, 0.999),
     )
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def quantiles(seconds, *parts):
+    """Of sorted times, in ms."""
+    return [f"{1000 * seconds[int(part * len(seconds))]:.1f}" for part in parts]
 
 
 def main():
@@ -63,8 +80,8 @@ def main():
     end_in_order()
     for tree in [THIS, args.against]:
         if tree is not None:
-            print(f"\n| {tree.name} | syncs a second | median, ms | p99 | p99.9 | longest |")
-            print("|---|---|---|---|---|---|", flush=True)
+            print(f"\n| {tree.name} | {' | '.join(COLUMNS)} |")
+            print("|---" * (1 + len(COLUMNS)) + "|", flush=True)
             run(tree, args.writers, args.seconds)
 
 

@@ -27,18 +27,18 @@ from versions import THIS, pids, running
 
 APPENDS = 100  # in one turn
 # What each does for a commit, in the order in which they first do something.
-MOUNT = ["send", "receive"]
-HOME = ["receive", "send", "sync", "synced", "receive", "send"]
-VOTER = ["receive", "sync", "synced", "send"]
+KEEPER = ["receive", "sync", "synced", "send"]  # a voter, or a witness
+BY_JOURNAL = [["send", "receive"], ["receive", "send", "sync", "synced", "receive", "send"], KEEPER]
+BY_INTENT = [["send", "send", "receive", "receive"], KEEPER, KEEPER]
 STEPS = (
-    "`write` is called, until the mount sends the commit",
-    "the home wakes up and has it",
+    "`write` is called, until the mount sends",
+    "the home wakes up and has the commit",
     "it checks it, and sends the entry",
-    "a voter wakes up and has it",
+    "a voter, or the later of two witnesses, wakes up and has it",
     "it writes it to its log",
-    "its `fdatasync`, beside that of the home",
-    "it sends its vote",
-    "the home has the vote",
+    "its `fdatasync`, beside that of the other",
+    "it sends its answer",
+    "the home has the answer",
     "it sends the verdict",
     "the mount wakes up and has it",
     "`fdatasync` returns",
@@ -73,10 +73,16 @@ def steps(stamps, began, ended):
     done = {}
     for at, pid, what in stamps[bisect_left(stamps, (began,)) : bisect_left(stamps, (ended,))]:
         done.setdefault(pid, []).append((at, what))
-    if [[what for _, what in its] for its in done.values()] != [MOUNT, HOME, VOTER]:
+    way = [[what for _, what in its] for its in done.values()]
+    if way not in (BY_JOURNAL, BY_INTENT):
         return None
-    mount, home, voter = ([at for at, _ in its] for its in done.values())
-    times = began, mount[0], *home[:2], *voter, *home[-2:], mount[1], ended
+    mount, *nodes = ([at for at, _ in its] for its in done.values())
+    if way == BY_JOURNAL:
+        home, voter = nodes
+        times = began, mount[0], *home[:2], *voter, *home[-2:], mount[-1], ended
+    else:  # no home is on the way: its steps take no time
+        witness = max(nodes, key=lambda its: its[-1])
+        times = began, *3 * mount[:1], *witness, *2 * witness[-1:], mount[-1], ended
     return [*(later - earlier for earlier, later in pairwise(times)), ended - began]
 
 

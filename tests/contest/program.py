@@ -58,7 +58,8 @@ def renameat2(old, new, flags):
 
 def wholly(fd, data, at):
     """Write all of it."""
-    if os.pwrite(fd, data, at) != len(data):
+    if (done := os.pwrite(fd, data, at)) != len(data):
+        os.pwrite(fd, data[done:], at + done)  # says why: the mount may have died between two pages
         raise AssertionError("a short write")
 
 

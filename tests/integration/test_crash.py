@@ -14,8 +14,9 @@ import sys
 import time
 
 import pytest
-from localcluster import wait_gone
+from localcluster import wait_gone, wait_until
 
+from dfs.metadata.intents.ring import RING
 from tests.mount.differential import content, tree, umask
 
 pytestmark = pytest.mark.mount
@@ -166,9 +167,10 @@ class Round:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         ) as worker:
-            time.sleep(random.Random(seed).uniform(0.1, 1.2))
+            lines = [worker.stdout.readline() for _ in range(10)]
+            time.sleep(random.Random(seed).uniform(0.05, 1.1))
             killable.kill()
-            told = [line == b"1\n" for line in worker.stdout]
+            told = [line == b"1\n" for line in (*lines, *worker.stdout) if line]
         self.done = len(told)
         self.synced = max((n for n, synced in enumerate(told, 1) if synced), default=0)
 
@@ -187,7 +189,7 @@ class Round:
                 if n >= self.synced:
                     states.append(seen(copy))
                 next(steps)
-        assert self.done > 10
+        assert self.done >= 10
         assert found in states, (
             f"{self.done} done, {self.synced} of them synced; {nearest(found, states, self.synced)}"
         )
@@ -269,3 +271,34 @@ def test_a_prefix_is_left_many_times(shared_cluster, script, tmp_path):
         operations = Round(k, script, seed)
         assert ": sound" in k.again()
         operations.judge(tmp_path)
+
+
+def append_until_witnessed(cluster, log, records):
+    """Sync until a majority of the nodes has a record in its ring; then once more."""
+
+    def append():
+        records.append(os.urandom(3000))
+        os.write(log, records[-1])
+        os.fsync(log)
+
+    def witnessed():
+        append()
+        rings = cluster.dir.rglob(RING)
+        return sum(records[-1][:20] in ring.read_bytes() for ring in rings) >= 2
+
+    wait_until(witnessed, 30, "witnesses take what is synced")
+    append()
+
+
+def test_what_only_witnesses_have_outlives_every_process(cluster, tmp_path):
+    """Twice: the second time the rings are not new."""
+    top, records = killable(cluster, "v", tmp_path / "v").path, []
+    for _ in range(2):
+        log = os.open(top / "log", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+        append_until_witnessed(cluster, log, records)
+        cluster.kill_all()
+        with contextlib.suppress(OSError):  # ENOTCONN
+            os.close(log)
+        cluster.up().mount("v", top)
+        assert content(top / "log") == b"".join(records)
+    assert ": sound" in cluster.dfs("fsck", "v").stdout

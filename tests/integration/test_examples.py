@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 import yaml
@@ -65,7 +66,8 @@ def claimed(driver, claim, group):
 
 def writers(log):
     """Who has written to it: the last word of each line."""
-    return {line.split()[-1] for line in log.read_text().splitlines()}
+    lines = log.read_text().splitlines() if log.exists() else []
+    return {line.split()[-1] for line in lines}
 
 
 def test_pods_on_all_machines_write_to_one_file(driver):
@@ -91,9 +93,13 @@ def test_pods_on_all_machines_write_to_one_file(driver):
                 start_new_session=True,
             )
             programs.append(program)
+
+        def all_have_written(pod):
+            assert [program.poll() for program in programs] == [None] * len(programs)
+            return writers(pod.where / "log") == {*names}
+
         for pod in pods:
-            wait_until(lambda at=pod.where: writers(at / "log") == {*names}, 60, "all have written")
-        assert all(program.poll() is None for program in programs)
+            wait_until(partial(all_have_written, pod), 60, "all have written")
     finally:
         for program in programs:
             os.killpg(program.pid, signal.SIGKILL)

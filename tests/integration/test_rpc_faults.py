@@ -243,6 +243,7 @@ async def test_killed_server_fails_what_waits_at_once_and_comes_back():
                 nursery.start_soon(doomed)
             await client.call(to, "echo", timeout=5)
             process.kill()
+            await process.wait()  # until then it may have closed our connection, and still listen
             await until(lambda: len(errors) == 5)
             assert all(isinstance(e, Unreachable) and "unknown" in str(e) for e in errors)
             with pytest.raises(Unreachable, match="running"):

@@ -195,6 +195,9 @@ def test_what_the_released_version_deleted_gives_its_space_back(released, tmp_pa
             cluster.exchange(node, ROOT)
             cluster.tree = released
         cluster.tree = ROOT
+        for name in cluster.dfs("ls", "v:/").stdout.split():
+            if name.startswith(".dfs-put-"):  # it names what was written a second before the kill
+                cluster.dfs("rm", f"v:/{name}")
         cluster.dfs("volume", "set", "--history", "none", "v")
         for _ in range(60):  # the killed program is taken for dead after 15 s
             cluster.dfs("gc", "run")

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
+from localcluster import wait_until
 
 from dfs.client.posix import acl
 from dfs.errors import ConfigError
@@ -19,6 +20,7 @@ from dfs.fuse.kernel import mounting
 from dfs.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
+from tests.mount.kernelcaches import drop_caches
 
 pytestmark = pytest.mark.mount
 HERE = Path(__file__).parent
@@ -233,7 +235,7 @@ def test_a_small_file_that_is_written_all_the_time_is_never_read_as_it_was_befor
                 if len(content) != 3000 or min(seen) < least or max(seen) > most:
                     wrong.append((path, least, len(content), sorted(seen)))
             if len(reads) % 40 == 0:  # the kernel forgets pages and inodes: they are pushed again
-                Path("/proc/sys/vm/drop_caches").write_text("3\n")
+                drop_caches()
 
     for path in paths:
         path.write_bytes(body(0))
@@ -242,11 +244,13 @@ def test_a_small_file_that_is_written_all_the_time_is_never_read_as_it_was_befor
     for thread in threads:
         thread.start()
     time.sleep(4)
-    stop.set()
+    try:
+        wait_until(lambda: len(reads) > 100, 60, "a hundred reads")
+    finally:
+        stop.set()
     for thread in threads:
-        thread.join(20)
+        thread.join(60)
     assert wrong == []
-    assert len(reads) > 100
     for path in paths:
         assert m.other("read", path.name) == body(done[path]).decode()
         assert path.read_bytes() == body(done[path])

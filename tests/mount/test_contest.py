@@ -1,7 +1,10 @@
-"""Programs on two mounts and what they saw; and that the judge of it sees what is wrong."""
+"""Programs on two mounts and what they saw; and that the judge of it sees what is wrong.
 
-import copy
-import random
+No two histories are alike, and faults leave outcomes unknown.  So a mutant must make something that is
+impossible in any history, whatever else happened at that time.
+"""
+
+from dataclasses import replace
 
 import pytest
 
@@ -13,7 +16,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers 
 
 @pytest.fixture(scope="module")
 def history(sides, tmp_path_factory):
-    """A short run, with a home and a mount that are killed, and others that stop for a moment."""
+    """A short run, in which processes stop for a moment."""
     contest = Contest(sides.cluster, tmp_path_factory.mktemp("contest"), seed=1, programs=2)
     try:
         wrong = contest.run(12, stops=(0.3, 1, 2))
@@ -24,15 +27,15 @@ def history(sides, tmp_path_factory):
 
 
 def pick(judge, kind, test=lambda _: True):
-    """A random call that went well."""
+    """The first call that went well: before it, faults have left the least in doubt."""
     found = [c for c in judge.calls(kind) if c.result == "ok" and test(c)]
-    return random.Random(7).choice(found)
+    return min(found, key=lambda c: c.returned)
 
 
 def last_log(judge):
     """The last look at a log that has some lines."""
-    return next(
-        c for c in judge.calls("read") if c.who.startswith("last") and len(unpacked(c.value)) > 500
+    return pick(
+        judge, "read", lambda c: c.who.startswith("last") and unpacked(c.value).count(b"\n") > 3
     )
 
 
@@ -55,10 +58,10 @@ def a_line_is_torn(judge):
 
 
 def a_lock_is_granted_twice(judge):
-    locked = pick(judge, "lock", lambda c: not c.what[2])
-    other = copy.copy(locked)
-    other.who = "99.1.0"
-    judge.programs.append([other])
+    locked = pick(
+        judge, "lock", lambda c: not c.what[2] and not judge.lost(c.mount, c.called, c.returned)
+    )
+    judge.programs.append([replace(locked, who="99.1.0")])
 
 
 def who_has_a_lock_reads_what_was_there_before(judge):
@@ -67,11 +70,11 @@ def who_has_a_lock_reads_what_was_there_before(judge):
 
 
 def a_name_is_made_twice(judge):
-    made = pick(judge, "create")
-    other = copy.copy(made)
-    other.called = other.returned = made.returned + 1e-6
-    settled = copy.copy(pick(judge, "settle"))
-    judge.programs.append([other, settled])
+    """It is one that no program uses: another may have been removed in between."""
+    made, settled = pick(judge, "create"), pick(judge, "settle")
+    for mount in (0, 1):
+        call = replace(made, who=f"99.{mount}.0", what=("create", "0/twice", mount))
+        judge.programs.append([call, settled])
 
 
 def an_open_file_becomes_another(judge):
@@ -91,19 +94,19 @@ def test_what_programs_on_two_mounts_see_can_be_true(history):
 
 
 @pytest.mark.parametrize(
-    "mutant",
+    ("mutant", "words"),
     [
-        a_line_is_lost,
-        a_line_is_there_twice,
-        a_line_is_torn,
-        a_lock_is_granted_twice,
-        who_has_a_lock_reads_what_was_there_before,
-        a_name_is_made_twice,
-        an_open_file_becomes_another,
-        a_program_is_told_estale,
+        (a_line_is_lost, "differs between mounts"),
+        (a_line_is_there_twice, "a line is there twice"),
+        (a_line_is_torn, "a line that nobody wrote"),
+        (a_lock_is_granted_twice, "locked twice at once"),
+        (who_has_a_lock_reads_what_was_there_before, "not what its last owner"),
+        (a_name_is_made_twice, "0/twice"),
+        (an_open_file_becomes_another, "a file that is open has changed"),
+        (a_program_is_told_estale, "an error for no reason"),
     ],
 )
-def test_what_cannot_be_true_is_found(history, mutant):
+def test_what_cannot_be_true_is_found(history, mutant, words):
     judge = read(history)
     mutant(judge)
-    assert judge.run()
+    assert words in "\n".join(judge.run())

@@ -223,8 +223,12 @@ def test_disks_full_of_the_past_take_writes_again_by_themselves(small, mounted):
 
 def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
     _, where = mounted
-    small.fill("chunks", FLOOR - MIB, ["node2"])
-    wait_until(lambda: "disk full: node2" in small.cluster.dfs("cluster", "status").stdout, 10, "")
+    small.fill("chunks", FLOOR // 4, ["node2"])  # whatever is collected of other tests meanwhile
+
+    def status():
+        return small.cluster.dfs("cluster", "status").stdout
+
+    wait_until(lambda: "disk full: node2" in status(), what=status)
     for i in range(10):
         assert write_synced(where / f"f{i}", b"x" * MIB) == 0
     assert os.statvfs(where).f_bavail > 0

@@ -6,6 +6,8 @@ import os
 import pytest
 from localcluster import wait_until
 
+from tests.mount.kernelcaches import caches_kept
+
 pytestmark = pytest.mark.mount
 COUNT = 3000  # the kernel asks for some 800 at a time
 WANTED = {f"f{n}" for n in range(COUNT)}
@@ -25,6 +27,7 @@ def lookups(m):
     return int(m.other("lookups"))
 
 
+@caches_kept()
 def test_who_wants_names_gets_names_numbers_and_types(large):
     os.mkdir(large.path / "sub")
     before = lookups(large)
@@ -39,6 +42,7 @@ def test_who_wants_names_gets_names_numbers_and_types(large):
     assert large.unmount() == 0
 
 
+@caches_kept()
 def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
     before = lookups(large)
     with os.scandir(large.path) as entries:

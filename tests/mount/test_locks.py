@@ -1,6 +1,7 @@
 """Locks between two mounts of a volume, and the programs that rely on them."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import signal
@@ -11,6 +12,8 @@ import sys
 import time
 
 import pytest
+
+from tests.mount.differential import errno_of
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers no locks")]
 
@@ -154,12 +157,13 @@ def test_two_who_wait_for_each_other_are_told(pair):
     fcntl.lockf(one, fcntl.LOCK_EX, 1, 0)
     code = (
         "f = open(sys.argv[1], 'r+b'); fcntl.lockf(f, fcntl.LOCK_EX, 1, 1); print(flush=True)\n"
-        "fcntl.lockf(f, fcntl.LOCK_EX, 1, 0)"
+        "try: fcntl.lockf(f, fcntl.LOCK_EX, 1, 0)\n"
+        "except OSError as e: sys.exit(e.errno)"
     )
-    with program(code, two.name):
+    with program(code, two.name) as process:
         time.sleep(1)
-        with pytest.raises(OSError, match="deadlock"):
-            fcntl.lockf(one, fcntl.LOCK_EX, 1, 1)
+        told = errno_of(fcntl.lockf, one, fcntl.LOCK_EX, 1, 1) or process.wait(30)  # who came last
+        assert told == errno.EDEADLK
 
 
 def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):

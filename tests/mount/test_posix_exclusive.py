@@ -9,6 +9,7 @@ import inspect
 import itertools
 import mmap
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -35,6 +36,7 @@ from tests.mount.differential import (
     put,
     user,
 )
+from tests.mount.kernelcaches import drop_caches
 
 pytestmark = pytest.mark.mount
 
@@ -93,11 +95,6 @@ def test_operations_on_content_change_times(same):
     same(lambda s: test_posix_times.content_changes(s, to_the_same_size=False))
 
 
-def drop_caches():
-    """Have the kernel forget what is clean."""
-    Path("/proc/sys/vm/drop_caches").write_text("3")
-
-
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])
 def test_a_part_of_a_page_can_be_written_without_the_right_to_read(mnt, flags):
     """The kernel reads the page first, through a handle that was opened for writing only."""
@@ -134,15 +131,15 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
 
 
 def test_many_small_writes_cost_few_requests(mnt):
-    """What the writeback cache is for: they take no longer than their bytes."""
+    """What the writeback cache is for: the writer would sleep for each request."""
     fd = os.open(mnt / "f", os.O_CREAT | os.O_WRONLY)
-    began = time.monotonic()
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
     for i in range(20_000):
         os.pwrite(fd, b"%064d" % i, i * 64)
-    took = time.monotonic() - began
+    slept = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw - before
     os.fsync(fd)
     os.close(fd)
-    assert took < 2.0, took  # through the handlers they take ten times that
+    assert slept < 2000
     assert content(mnt / "f") == b"".join(b"%064d" % i for i in range(20_000))
 
 

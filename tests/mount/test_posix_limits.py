@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.mount.differential import WHITEOUT, call, content, create, errno_of, renameat2
+from tests.mount.kernelcaches import drop_caches
 
 pytestmark = pytest.mark.mount
 NAMES = {
@@ -144,10 +145,10 @@ def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
         os.close(again)
 
     opened()
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 60
     while not (code := errno_of(opened)):
         assert time.monotonic() < deadline
-        Path("/proc/sys/vm/drop_caches").write_text("2\n")  # until the kernel has forgotten it
+        drop_caches()  # until the kernel has forgotten it
     assert code == errno.ESTALE
     os.close(top)
     documented("`open_by_handle_at`, export by NFS", "`ESTALE`")

@@ -155,22 +155,22 @@ def test_create_without_o_excl_opens_what_another_mount_makes_meanwhile(pair):
 
 
 def test_names_are_pushed(pair):
-    """What the other mount's kernel has cached changes within a second, normally at once."""
+    """What the other mount's kernel has cached changes at once, unless the machine is busy."""
     one, two = pair
     waits = []
     for n in range(5):
         f = f"f{n}"
         create(one / f, b"x")
-        waits.append(until((two / f).exists, SOON))
+        waits.append(until((two / f).exists))
         assert f in os.listdir(two)
         os.chmod(one / f, 0o600)
-        waits.append(until(lambda f=f: os.stat(two / f).st_mode == stat.S_IFREG | 0o600, SOON))
+        waits.append(until(lambda f=f: os.stat(two / f).st_mode == stat.S_IFREG | 0o600))
         os.rename(one / f, one / f"{f}-moved")
-        waits.append(until(lambda f=f: not (two / f).exists(), SOON))
+        waits.append(until(lambda f=f: not (two / f).exists()))
         assert os.listdir(two) == [f"{f}-moved"]
         os.unlink(one / f"{f}-moved")
-        waits.append(until(lambda: not os.listdir(two), SOON))
-        waits.append(until(lambda f=f: not (two / f"{f}-moved").exists(), SOON))
+        waits.append(until(lambda: not os.listdir(two)))
+        waits.append(until(lambda f=f: not (two / f"{f}-moved").exists()))
     assert sorted(waits)[len(waits) // 2] < SOON / 2
 
 

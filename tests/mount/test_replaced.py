@@ -7,6 +7,7 @@ import time
 from collections import Counter
 
 import pytest
+from localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 SECONDS = 3.0
@@ -33,15 +34,15 @@ def status(where, _how):
     (where / "name").stat()
 
 
-def repeat(action, where, how, queue):
-    found, end = Counter(), time.monotonic() + SECONDS
-    while time.monotonic() < end:
+def repeat(action, where, how, queue, stop, fine):
+    found = Counter()
+    while not stop.is_set():
         try:
             action(where, how)
         except OSError as e:
             found[errno.errorcode[e.errno]] += 1
         else:
-            found["fine"] += 1
+            fine.value += 1
     queue.put((action.__name__, found))
 
 
@@ -49,16 +50,23 @@ def repeat(action, where, how, queue):
 def test_what_is_replaced_is_there_or_not_there(mnt, how):
     replace(mnt, "rename")
     context = multiprocessing.get_context("fork")
-    queue = context.Queue()
-    actions = (replace, read, read, write, status)
-    running = [context.Process(target=repeat, args=(a, mnt, how, queue)) for a in actions]
+    queue, stop = context.Queue(), context.Event()
+    actions = [(a, context.RawValue("i")) for a in (replace, read, read, write, status)]
+    running = [
+        context.Process(target=repeat, args=(action, mnt, how, queue, stop, fine))
+        for action, fine in actions
+    ]
     for process in running:
         process.start()
+    time.sleep(SECONDS)
+    try:
+        wait_until(lambda: all(fine.value > 10 for _, fine in actions), 60, "all to succeed")
+    finally:
+        stop.set()
     found = [queue.get(timeout=60) for _ in running]
     for process in running:
         process.join(60)
         assert process.exitcode == 0
-    allowed = {"fine"} if how == "rename" else {"fine", "ENOENT"}
-    for name, counts in found:
-        assert counts["fine"] > 10, (name, counts)
-        assert not counts.keys() - allowed, (name, counts)
+    allowed = set() if how == "rename" else {"ENOENT"}
+    for name, errors in found:
+        assert errors.keys() <= allowed, (name, errors)

@@ -10,6 +10,8 @@ import urllib.request
 import pytest
 from localcluster import free_ports, wait_until
 
+from tests.mount.kernelcaches import caches_kept
+
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about our own transport")]
 REQUEST = re.compile(r'^dfs_fuse_requests_total\{kind="(\w+)"\} (\S+)', re.MULTILINE)
 
@@ -68,13 +70,14 @@ def test_who_has_a_volume_alone_looks_names_up_once_and_sees_what_the_next_one_c
         (mnt / "d" / f"f{n}").write_text("x")
     delegated(port)
     names = [mnt / "d" / f"{kind}{n}" for n in range(20) for kind in ("f", "none")]
-    seen = [look(name) for name in names]
-    before = requests(port)
-    for _ in range(4):
-        time.sleep(0.6)  # it was a second once
-        assert [look(name) for name in names] == seen
-        assert len(os.listdir(mnt / "d")) == 21
-    after = requests(port)
+    with caches_kept():
+        seen = [look(name) for name in names]
+        before = requests(port)
+        for _ in range(4):
+            time.sleep(0.6)  # it was a second once
+            assert [look(name) for name in names] == seen
+            assert len(os.listdir(mnt / "d")) == 21
+        after = requests(port)
     for kind in ("lookup", "getattr", "readdirplus"):
         assert after[kind] - before.get(kind, 0) < 10, kind
 

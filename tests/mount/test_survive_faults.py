@@ -121,3 +121,43 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
     (tmp_path / "sitecustomize.py").unlink()
     sides.cluster.dfs("mount", "--upgrade", "has-a-bug", mount.where)
     assert mount.server() != server
+
+
+# The process dies with a write whose data says where: before it is kept, just after, or when it is done.
+DEADLY = """
+import os, sys
+if "fuse" in " ".join(sys.orig_argv):
+    from dfs.fuse.kernel.requests import Requests
+    from dfs.fuse.slate import Slate
+    def die(when, data):
+        if bytes(data).endswith(when.encode()) and not os.path.exists(f"{HERE}/{when}"):
+            os.mkdir(f"{HERE}/{when}")
+            os.kill(os.getpid(), 9)
+    def put(self, kind, number, *parts, put=Slate.put):
+        if kind == 1:
+            die("before", parts[-1])
+        put(self, kind, number, *parts)
+        if kind == 1:
+            die("after", parts[-1])
+    async def write(self, head, body, write=Requests.write):
+        data = bytes(body)
+        answer = await write(self, head, body)
+        die("done", data)
+        return answer
+    HERE, Slate.put, Requests.write = os.path.dirname(__file__), put, write
+"""
+
+
+def test_an_append_that_was_not_answered_is_there_once(sides, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(DEADLY)
+    path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
+    monkeypatch.setitem(sides.cluster.env, "PYTHONPATH", path)
+    mount = Mount(sides, "appended-once")
+    moments = ("before", "after", "done")
+    with open(mount.where / "log", "ab", buffering=0) as log:
+        for when in moments:
+            log.write(b"<")
+            assert log.write(when.encode()) == len(when)
+            assert (tmp_path / when).exists()
+            log.write(b">")
+    assert (mount.where / "log").read_text() == "<before><after><done>"

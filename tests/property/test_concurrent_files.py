@@ -596,8 +596,8 @@ def commits_what_was_dropped(patch):
     """What was given up with the session is committed to the next one."""
     real = Commits._publication
 
-    def publication(self, file, _buffer, segments, **more):
-        return real(self, file, file.buffer, segments, **more)
+    def publication(self, file, _buffer, *rest, **more):
+        return real(self, file, file.buffer, *rest, **more)
 
     patch(Commits, "_publication", publication)
 

@@ -212,8 +212,7 @@ def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data
         seq = f.view.seq + 1
         done, after = waiting.pop(0)
         wanted = done.effects
-        f.view.confirm_local(seq, done.keys, done.ranges, done.number)
-        here.confirmed(done)
+        here.confirm(f.view, done.last, seq)
         follower(follower.view.apply_entry, seq, entry(wanted))
         assert follower(lambda: dict(follower.view.scan())) == after
         covered.extend(wanted)

@@ -277,11 +277,12 @@ class ChunkClient:
         await self._sync_all()
 
     async def _sync_all(self) -> None:
-        wanted = list(self._unsynced.values())
+        wanted = list(self._unsynced)
         if not wanted:
             return
         async with self._barrier:  # who waited here finds that the one before did its work
-            puts = [p for p in wanted if self._unsynced.get(p.chunk_id) is p]
+            # By id: the same chunk may have been put again meanwhile.
+            puts = [self._unsynced[chunk_id] for chunk_id in wanted if chunk_id in self._unsynced]
             if not puts:
                 return
             self._syncs += 1

@@ -29,6 +29,7 @@ from dfs.client.posix.attributes import fs_error, get_inode
 from dfs.client.session.sent import Sent
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.lockasks import WAIT
 from dfs.volume.locks import END, EXCLUSIVE, Lock, Place
 from dfs.volume.view import Txn
@@ -79,11 +80,11 @@ class Commits:
     def flush_here(self, file: File, *, settling: bool = False) -> bool:
         """Commit a few dirty bytes without waiting, under the delegation; False where it cannot be.
 
-        `settling`: the caller then waits for the session to `settle`, in the same step.
+        `settling`: the caller then waits for the session to `sync`, in the same step.
         A crash still leaves a prefix of what was done here: see `dfs.client.session.delegation`.
         """
         buffer = file.buffer
-        if not buffer:
+        if not buffer.size:
             return file.error is None and file.cut < 0
         if (
             not self._session.here
@@ -93,21 +94,22 @@ class Commits:
             or file.lock.locked()
             or file.rest is not None
             or buffer.size > (INLINE_HERE if self.inline else 0)
+            or buffer.uploading
         ):
             return False
-        segments = list(buffer)
-        if any(isinstance(s.source, Upload) for s in segments):
-            return False
+        segments, upto = buffer.segments(), self._dirty.unsaved.mark()
         try:
             done = self._session.transact_here(
-                self._publication(file, buffer, segments, here=True), settling=settling
+                self._publication(file, buffer, segments, upto, here=True), settling=settling
             )
         except FsError:
             return False  # whoever waits for it will meet this again, and can handle it
         if done is None:
             return False
-        self._committed(file, segments, 0.0, *done[0])
-        self._dirty.unsaved.committed(file.ino, self._dirty.unsaved.mark())
+        self._dirty.size -= buffer.size
+        buffer.clear()  # nothing can have been written meanwhile
+        self._note(file, segments, 0.0, *done[0])
+        self._dirty.unsaved.committed(file.ino, upto)
         return True
 
     async def commit(self, file: File) -> None:
@@ -132,7 +134,7 @@ class Commits:
                     await self._whole(file)
                 upto = self._dirty.unsaved.mark()
                 segments, oldest = await self._store(buffer)
-                publish = self._publication(file, buffer, segments)
+                publish = self._publication(file, buffer, segments, upto)
                 sent = Sent(partial(self._dirty.unsaved.committing, file.ino, upto, file.tail >= 0))
                 try:
                     done = await self._transact(file, segments, publish, oldest, sent)
@@ -226,6 +228,12 @@ class Commits:
         before = file.buffer.size
         file.buffer.forget(segments)
         self._dirty.size -= before - file.buffer.size
+        self._note(file, segments, began, size, crowded)
+
+    def _note(
+        self, file: File, segments: list[Segment], began: float, size: int, crowded: bool
+    ) -> None:
+        """The same, when they have left the buffer."""
         if file.held:
             self._quota.committed(file, size)
         self._dirty.files.pop(file.ino, None)
@@ -233,13 +241,13 @@ class Commits:
             if self.moved is not None and size != segments[-1].end:
                 self.moved(file.ino)
             self._follow(file, size)
-        if file.buffer:
+        if file.buffer.size:
             file.dirty_since = began
             self._dirty.files[file.ino] = file
         elif not file.lost:
             file.error = None  # what failed before has been made up for
         self.count += 1
-        file.span, file.size = None, size
+        file.span, file.size, file.rewritten = None, size, True
         if crowded and self.compactor:
             bulk = isinstance(segments[0].source, Upload)
             self.compactor.want(file, segments[0].start, segments[-1].end, bulk=bulk)
@@ -247,7 +255,7 @@ class Commits:
 
     def _follow(self, file: File, size: int) -> None:
         """Have what was appended since the last commit come after the `size` bytes there are."""
-        rest = file.buffer.overlapping(file.tail, sys.maxsize)
+        rest = file.buffer.size and file.buffer.overlapping(file.tail, sys.maxsize)
         if not rest:
             file.tail = -1
             return
@@ -262,48 +270,53 @@ class Commits:
         Returns the segments, and the stamp of the chunk among them that was sent first, 0 for none.
         """
         limit = INLINE_HERE if self._session.here else INLINE
-        if (
-            self.inline
-            and buffer.size <= limit
-            and not any(isinstance(s.source, Upload) for s in buffer)
-        ):
-            return list(buffer), 0
+        if self.inline and buffer.size <= limit and not buffer.uploading:
+            return buffer.segments(), 0
         self._pack(buffer)
         # All of them, though some may be written over before the last chunk is stored: what is
         # committed is the file as it was at one moment, and never nothing, however fast it changes.
-        segments = list(buffer)
+        segments = buffer.segments()
         wanted = list(dict.fromkeys(s.source for s in segments if isinstance(s.source, Upload)))
         return segments, await self._uploads.store(wanted)
 
     def _pack(self, buffer: WriteBuffer) -> None:
         """Send what is in no chunk yet, adjacent pieces together, short ones in shared chunks."""
-        lone = not any(isinstance(s.source, Upload) for s in buffer)
+        lone = not buffer.uploading
         uploads = buffer.pack()
         for upload in uploads:
             # A lone chunk is synced by its put, which saves the round trip of a barrier.
             self._uploads.send(upload, durable=lone and len(uploads) == 1)
 
     def _publication(
-        self, file: File, buffer: WriteBuffer, segments: list[Segment], *, here: bool = False
+        self,
+        file: File,
+        buffer: WriteBuffer,
+        segments: list[Segment],
+        upto: int,
+        *,
+        here: bool = False,
     ) -> Callable[[Txn], tuple[int, bool]]:
         """The transaction with the extents of stored segments of a buffer, the size and the times.
 
-        `here`: it is committed under the delegation; then only one of `LOOK` commits counts the
-        extents that are there.
+        `upto`: the `Unsaved.mark` of the segments.  `here`: it is committed under the delegation;
+        then only one of `LOOK` commits counts the extents that are there.
         """
         ino, mtime, tail = file.ino, file.mtime, file.tail
         new = extents_of(segments)
-        before = [s for s in segments if s.start < tail][-1:]
+        before = [s for s in segments if s.start < tail][-1:] if segments[0].start < tail else []
         file.looks += 1
         look = not here or file.looks % LOOK == 0
 
         def publish(txn: Txn) -> tuple[int, bool]:
             if file.buffer is not buffer:  # a transaction may wait for another session
                 raise _Dropped("what was written is given up", errno.EIO)
-            placed = new
-            if tail >= 0:
-                placed = moved(new, tail, place(get_inode(txn, ino).size, tail, before) - tail)
-            return self._contents.publish(txn, ino, placed, mtime, look=look)
+            inode, placed = get_inode(txn, ino), new
+            if tail >= 0 and (by := place(inode.size, tail, before) - tail):
+                placed = moved(new, tail, by)
+            done = self._contents.publish(txn, ino, placed, mtime, look=look, inode=inode)
+            if tail >= 0 and isinstance(txn, LocalTxn):
+                self._dirty.unsaved.placing(ino, upto)
+            return done
 
         return publish
 

@@ -34,21 +34,28 @@ class Contents:
         self._clear_privileges = clear_privileges
 
     def publish(
-        self, txn: Txn, ino: int, new: Sequence[extents.Extent], now: int, *, look: bool = True
+        self,
+        txn: Txn,
+        ino: int,
+        new: Sequence[extents.Extent],
+        now: int,
+        *,
+        look: bool = True,
+        inode: Inode | None = None,
     ) -> tuple[int, bool]:
         """Put extents over what the file held; returns (its size, whether to compact it).
 
         `now`: the time at which this changes the file; 0 leaves its times alone.  The volume's
         quota was asked when the writes were accepted.  `look`: whether to find out how many extents
         there are; without, no more of them are looked up than matter, which nobody may have to
-        judge: only under the delegation.
+        judge: only under the delegation.  `inode`: if the caller has just read it.
         """
-        inode = get_inode(txn, ino)
+        inode = inode or get_inode(txn, ino)
         size = max(inode.size, new[-1].end)
-        few = all(e.data is not None for e in new)
+        few = None not in [e.data for e in new]
         crowded, gaps = False, holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else extents.beyond(new, inode.size)
-        for run in neighbours(new):
+        for run in neighbours(new) if len(new) > 1 else [list(new)]:
             start, end = run[0].offset, run[-1].end
             if not inode.dataver:  # nothing was ever written, and whoever does so now conflicts
                 txn.reads(items.group(ino, items.EXTENT))
@@ -67,7 +74,8 @@ class Contents:
                 old = reaching(txn, ino, start, end + 1)
             if gaps:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
-            txn.extend(extents.plan_write(ino, old, merge_inline(old, run) if few else run))
+            joined = merge_inline(old, run) if few and old else run
+            txn.extend(extents.plan_write(ino, old, joined))
         self._changed(txn, ino, inode, size, now, data, admitted=True)
         return size, crowded
 
@@ -281,7 +289,9 @@ def overlapping(found: Sequence[extents.Extent], start: int, end: int) -> list[e
 
 def extents_of(segments: Sequence[Segment]) -> list[extents.Extent]:
     """The extents that stored or short segments become; short neighbours become one."""
-    if len(segments) == 1 or any(isinstance(s.source, Upload) for s in segments):
+    if len(segments) == 1:
+        return [extent_of(segments[0])]
+    if any(isinstance(s.source, Upload) for s in segments):
         return [extent_of(s) for s in segments]
     found: list[extents.Extent] = []
     parts: list[memoryview] = []
@@ -302,7 +312,7 @@ def extent_of(s: Segment) -> extents.Extent:
     """The extent that a stored or short segment becomes."""
     if isinstance(s.source, Upload):
         return extents.in_chunk(s.start, s.length, s.source.chunk_id, s.at, s.source.length)
-    return extents.inline(s.start, s.read(s.start, s.length)[0])
+    return extents.Extent(s.start, s.length, bytes(s.source[s.at : s.at + s.length]))
 
 
 def moved(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Extent]:

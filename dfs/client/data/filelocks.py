@@ -158,7 +158,10 @@ class FileLocks:
         Under the delegation a few bytes are committed here: who else wants to lock waits for it.
         """
         handle.finish()
-        return not self._locks.holds(place, owner) or self._files.commits.flush_here(handle.file)
+        file, commits = handle.file, self._files.commits
+        if not file.buffer.size and commits.flush_here(file):  # there is nothing, whoever has it
+            return True
+        return not self._locks.holds(place, owner) or commits.flush_here(file)
 
     # ------------------------------------------------------------------ loss
 

@@ -42,6 +42,7 @@ from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import File
 from dfs.client.data.quota import Quota
 from dfs.client.data.reader import Reader
+from dfs.client.data.spill import Spill
 from dfs.client.data.truncation import Truncation
 from dfs.client.data.uploads import Uploads
 from dfs.client.data.writebuffer import WINDOW, Upload
@@ -104,6 +105,7 @@ class Files:
         self._foresight = Foresight(times_follow=kernel_times)
         self._cache: ChunkCache | None = None
         self._reader: Reader | None = None
+        self._spill: Spill | None = None
         self._clock = session.cluster.clock
         session.on_change(self._on_change)
         session.on_fenced(self._on_fenced)
@@ -122,6 +124,8 @@ class Files:
                 nursery,
                 self._files.get,
             )
+            self._spill = Spill(self._session, self._chunks, nursery)
+            self._session.before_commit(self._spill.before_commit)
             nursery.start_soon(self._look_after)
             task_status.started()
             await self._write_back()
@@ -136,6 +140,7 @@ class Files:
             "uploading": len(self._uploads),
             "commits": self.commits.count,
             "compacted": compactor.saved if compactor else 0,
+            "spilled": self._spill.bytes if self._spill else 0,
             "cache": self._cache.statistics() if self._cache else {},
         }
 
@@ -381,9 +386,9 @@ class Files:
 
     def _accept(self, file: File, offset: int, data: Buffer) -> None:
         length, buffer = len(data), file.buffer
-        if not buffer:
-            self.dirty.add(file)
         before = buffer.size
+        if not before:
+            self.dirty.add(file)
         buffer.write(offset, data)
         floats = 0 <= file.tail <= offset and self._session.company
         self.dirty.unsaved.wrote(file.ino, APPENDED if floats else offset, data)
@@ -499,7 +504,9 @@ class Files:
         while due:
             file = due.popleft()
             # What came with its times is committed here already, and waits to be sent.
-            if (file.buffer or self._kernel_times) and self.commits.flush_here(file, settling=True):
+            if (file.buffer.size or self._kernel_times) and self.commits.flush_here(
+                file, settling=True
+            ):
                 self._session.hasten()
 
     def timed(self, ino: int) -> None:

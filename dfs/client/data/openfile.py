@@ -20,7 +20,7 @@ class File:
     __slots__ = (
         "before", "buffer", "counted", "cut", "dirty_since", "doubt", "error", "grower",
         "handles", "held", "ino", "lock", "looks", "lost", "mtime", "orphan", "pins", "rest",
-        "rhythm", "size", "span", "syncs", "tail", "unnamed", "writes",
+        "rewritten", "rhythm", "size", "span", "syncs", "tail", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -48,6 +48,7 @@ class File:
         self.doubt: tuple[Sent, list[Segment], bool] | None = None
         self.orphan = False  # the last name is gone: purge at the last close
         self.unnamed = False  # it was made without a name, and has had none yet
+        self.rewritten = False  # by a commit of ours, since extents were looked up for a read
         self.size = -1  # committed size; -1 = ask the view
         self.held = 0  # bytes of the volume's quota for what is not committed
         self.span: tuple[int, int, list[extents.Extent]] | None = None  # cached committed extents
@@ -74,4 +75,4 @@ class File:
 
 def place(size: int, tail: int, before: Sequence[Segment]) -> int:
     """Where what was appended belongs: after all that is there, and all that was written before."""
-    return max([size, *(min(s.end, tail) for s in before[-1:])])
+    return max(size, min(before[-1].end, tail)) if before else size

@@ -112,7 +112,10 @@ class Reader:
             or min(reach, max(end, file.size)) > span[1]
         ):
             ino = file.ino
-            first, stop, limit = self._widen(file, start, end, scattered=scattered)
+            if file.rewritten:  # and perhaps again before the next read, as a database is
+                file.rewritten, first, stop, limit = False, start, reach, MANY
+            else:
+                first, stop, limit = self._widen(file, start, end, scattered=scattered)
 
             def op(txn: Txn) -> tuple[int, list[extents.Extent], int]:
                 size = get_inode(txn, ino).size

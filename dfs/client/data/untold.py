@@ -41,9 +41,9 @@ class Untold:
             raise
 
     async def settle(self, ino: int) -> None:
-        """`Session.settle`, for who syncs an inode."""
+        """`Session.sync`, for who syncs an inode."""
         try:
-            await self._session.settle()
+            await self._session.sync()
         except FsError as e:
             self._files.told(ino)
             full = self._quota.full

@@ -133,6 +133,18 @@ class WriteBuffer:
         windows = self._windows
         return chain.from_iterable([windows[number].segments for number in self._order])
 
+    def segments(self) -> list[Segment]:
+        """The same in a list of their own."""
+        found: list[Segment] = []
+        for number in self._order:
+            found += self._windows[number].segments
+        return found
+
+    @property
+    def uploading(self) -> bool:
+        """Whether the source of some segment is an `Upload`."""
+        return self.size > sum(self.loose.values())
+
     @property
     def start(self) -> int:
         """Offset of the first segment; there is one."""
@@ -319,6 +331,10 @@ class WriteBuffer:
         for start, length, at in others:
             self._place(start, length, upload, at)
         return upload
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self._windows, self._order, self.size, self.loose = {}, [], 0, {}
 
     def shift(self, start: int, by: int) -> None:
         """Move everything from `start` on; there is nothing where it goes."""

@@ -5,9 +5,11 @@ home judges (`Submission`), or, while the session holds the volume's delegation,
 done here already (`Delegation`).  The switch from one to the other happens here, between two
 requests, so a transaction is never judged by both rules.
 
-Who waits for a batch (`settle`) sends it at once if nothing is in flight, and its answer tells all
-who waited for it: no task has to be woken for either (`_launch`).  What is not as simple as that,
-above all an answer that did not come, is left to the task, with the request as it was sent.
+Who syncs has witnesses take what was done (`Intents`), and its batch lingers on.  Where they do
+not, he waits for the batch (`settle`): that is sent at once if nothing is in flight, and its answer
+tells all who waited for it, so no task has to be woken for either (`_launch`).  What is not as
+simple as that, above all an answer that did not come, is left to the task, with the request as it
+was sent.
 
 A *verdict* is final.  Anything else than a verdict means "unknown", so the identical request is
 sent again, to any home.  A transaction that somebody waits for has a deadline: then the session is
@@ -22,14 +24,15 @@ transaction commits, and commits it again.
 import errno
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import trio
 
-from dfs.client.session.delegation import LINGER, Batch
+from dfs.client.session.delegation import Batch
 from dfs.client.session.holder import Holder
 from dfs.client.session.homes import ATTEMPT
+from dfs.client.session.intents import Intents
 from dfs.client.session.stall import Stall
 from dfs.client.session.standing import Standing
 from dfs.client.session.submission import Submission, form
@@ -39,7 +42,10 @@ from dfs.rounds import ROUNDS
 
 log = logging.getLogger(__name__)
 
+SPILL = 0.25  # seconds that a batch waits for `before_commit`
 RENEW = 15.0  # seconds of waiting after which chunks are renewed: less than a round takes
+
+BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 
 
 class Committer:
@@ -52,6 +58,8 @@ class Committer:
         )
         self.settled_at = float("-inf")  # when somebody last waited for stable storage
         self.stall = Stall(standing.cluster, standing.volume, self._refuse)
+        self.before_commit: BeforeCommit | None = None  # see `Session.before_commit`
+        self.intents = Intents(standing, self._settle_syncs)
         self._standing = standing
         self._delegation = standing.delegation
         self._holder = holder
@@ -59,16 +67,14 @@ class Committer:
         self._queue: deque[Submission] = deque()
         self._judged: list[Submission] = []  # the transactions in the request in flight
         self._work = holder.work
-        self._no = 0  # of the session's last request
         self._flight: object | None = None  # a request without the task is under way
         self._sending = False  # the task has a request under way
-        self._hurry = False
         self._lingering = False
         standing.on_opened.append(self._opened)
         standing.on_fenced.append(self._lost)
 
     def _opened(self) -> None:
-        self._no = 0
+        self._delegation.no = 0
         self._flight = None
         self.stall.decided()
         self._work.unpark_all()
@@ -92,8 +98,36 @@ class Committer:
 
         A batch that has been given time for company already needs no turn for each that comes.
         """
-        if not self._lingering or len(self._delegation.batches) > 1:
+        batches = self._delegation.batches
+        if not self._lingering or len(batches) > 1 or batches[0].ripe:
             self._work.unpark_all()
+
+    def sync_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
+        """`sync` without a task that waits; as `settle_soon`."""
+        held = self._delegation
+        if not held.frail:
+            then(True)
+            return True
+        now = self.settled_at = self._clock.monotonic()
+        if self.stall.full or not self.intents.send(now):
+            return self.settle_soon(then)
+        held.syncs.append((held.no, then))
+        self.wake()
+        return True
+
+    async def sync(self) -> None:
+        """Wait until all that was done here is durable; raises `FsError`."""
+        waiter = Waiter()
+        if not (self.sync_soon(waiter.resolve) and await waiter.wait()):
+            await self._wait_settled()
+
+    def _settle_syncs(self) -> None:
+        """Witnesses have failed: who waits for them waits for the journal."""
+        syncs = self._delegation.syncs
+        while syncs:
+            then = syncs.popleft()[1]
+            if not self.settle_soon(then):
+                then(False)
 
     def settle_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
         """`settle` without a task that waits; whether it was begun.
@@ -115,14 +149,16 @@ class Committer:
 
     async def settle(self) -> None:
         """Wait until all that was done here is in the journal; raises `FsError`."""
-        waiter, held = Waiter(), self._delegation
-        if self.settle_soon(waiter.resolve) and await waiter.wait():
-            return
+        waiter = Waiter()
+        if not (self.settle_soon(waiter.resolve) and await waiter.wait()):
+            await self._wait_settled()
+
+    async def _wait_settled(self) -> None:
+        held = self._delegation
         if not held.batches:
             return
         waiter = Waiter()
         held.batches[-1].waiters.append(waiter)
-        self._hurry = True
         self._work.unpark_all()
         deadline = self._standing.deadline
         with trio.move_on_after(deadline):
@@ -146,8 +182,12 @@ class Committer:
     # ------------------------------------------------------------------ without the task
 
     def hasten(self) -> None:
-        """Send the oldest batch if nothing is on its way, or see that it is sent in time."""
-        if not self._launch():
+        """Send what a sync will wait for, or see that it is sent in time."""
+        if not self._delegation.frail:
+            return
+        if not self.stall.full and self.intents.send(self._clock.monotonic()):
+            self.wake()
+        elif not self._launch():
             self._work.unpark_all()
 
     def _launch(self) -> bool:
@@ -188,7 +228,7 @@ class Committer:
             alone = all(other == seq for other, _ in received)  # no entry came in between
             if verdicts == (True,) and alone and (at == seq - 1 if ours else at >= seq):
                 if ours:
-                    held.confirm(standing.view, batch, seq)
+                    held.confirm(standing.view, batch.last, seq)
                 self.stall.decided()
                 self.counts["commits"] += 1
                 self._holder.heard(asked_at, owner, state)
@@ -197,7 +237,6 @@ class Committer:
                 if held.batches or held.recalled:
                     self._work.unpark_all()
                 return
-        self._hurry = True
         for waiting in held.batches:
             waiters, waiting.waiters = waiting.waiters, []
             for waiter in waiters:
@@ -221,7 +260,6 @@ class Committer:
             elif held.recalled:
                 await holder.give_back(held.epoch)
             elif held.held:
-                self._hurry = False
                 while self._queue:  # from before the grant
                     self._queue.popleft().resolve(False)
                 await self._work.park()
@@ -235,21 +273,25 @@ class Committer:
                 await self._work.park()
 
     async def _linger(self) -> None:
-        """Give a batch that nobody waits for a little company."""
+        """Give a batch that nobody waits for a little company, and time to get smaller."""
         held = self._delegation
-        until = held.batches[0].since + LINGER
-        while len(held.batches) == 1 and not (
-            self._hurry or held.recalled or self._standing.over or self._flight is not None
-        ):
-            left = until - self._clock.monotonic()
-            if left <= 0:
-                return
+        while self._idle() and (left := held.due(now := self._clock.monotonic()) - now) > 0:
             self._lingering = True
             try:
                 with trio.move_on_after(left):
                     await self._work.park()
             finally:
                 self._lingering = False
+        if self._idle() and self.before_commit is not None:
+            batch = held.batches[0]
+            if batch.witnessed and not (batch.effects or batch.waiters):
+                with trio.move_on_after(SPILL):
+                    await self.before_commit(batch.keys)
+
+    def _idle(self) -> bool:
+        """Whether there is a batch, and nothing but its time says when it is sent."""
+        held = self._delegation
+        return bool(held.batches) and not (held.recalled or self._standing.over or self._flight)
 
     async def _send_transactions(self) -> None:
         batch, self._queue, lost = form(self._queue, self._standing.view)
@@ -261,10 +303,11 @@ class Committer:
         oldest = min((s.oldest for s in batch if s.oldest), default=0)
         txns = tuple((tuple(s.txn.keys), tuple(s.txn.groups), tuple(s.txn.effects)) for s in batch)
         self._judged = batch
-        standing, request = self._standing, self._request(txns, oldest, 0)
+        no = self._delegation.no = self._delegation.no + 1
+        standing, request = self._standing, self._request(no, txns, oldest, 0)
         traced = [(index, s.sent) for index, s in enumerate(batch) if s.sent is not None]
         for index, sent in traced:
-            sent.going(standing.nonce, self._no, index)
+            sent.going(standing.nonce, no, index)
         standing.doubtful = standing.nonce if traced else b""
         generation = standing.generation
         try:
@@ -312,21 +355,20 @@ class Committer:
         Nothing is judged, so it names no reads.
         """
         held = self._delegation
-        request = self._request((((), (), batch.effects),), batch.oldest, held.epoch)
+        request = self._request(batch.last, (((), (), batch.effects),), batch.oldest, held.epoch)
         batch.request, held.sent = request, batch
-        held.unsaved.sending(batch.number, self._no)
+        held.unsaved.sending(batch.number, batch.last)
         return request
 
-    def _request(self, txns: tuple[Any, ...], oldest: int, epoch: int) -> tuple[Any, ...]:
-        """The next request of the session; `epoch`: of the delegation, if that is what permits it.
+    def _request(self, no: int, txns: tuple[Any, ...], oldest: int, epoch: int) -> tuple[Any, ...]:
+        """A request of the session; `epoch`: of the delegation, if that is what permits it.
 
         Every read was just found unchanged up to the view's seq: that is its base.
         """
         standing = self._standing
-        self._no += 1
         self.stall.requested(self._clock.monotonic())
         seq = standing.view.seq
-        return (standing.volume, standing.sid, self._no, seq, seq, txns, self._told(oldest), epoch)
+        return (standing.volume, standing.sid, no, seq, seq, txns, self._told(oldest), epoch)
 
     def _told(self, oldest: int) -> int:
         """What a commit says of its chunks: their stamp, or, before the first round, their age.
@@ -381,7 +423,7 @@ class Committer:
                 if generation != standing.generation:
                     continue
                 if batch is not None and batch is held.sent and view.seq == seq - 1:
-                    held.confirm(view, batch, seq)
+                    held.confirm(view, batch.last, seq)
                 await standing.absorb(received)
             except Fenced as e:
                 standing.lose(str(e), generation)
@@ -419,7 +461,7 @@ class Committer:
             # An answer without a commit says nothing about now, one to an older session neither.
             if True in verdicts and generation == standing.generation:
                 if batch is not None and batch is held.sent:
-                    held.confirm(view, batch, seq)
+                    held.confirm(view, batch.last, seq)
                 self._holder.heard(asked_at, owner, state)
             return tuple(map(bool, verdicts))
 

@@ -13,6 +13,11 @@ it had not sent is lost, as a suffix of what it did.
 
 Changes are kept in *batches* of final values.  A batch is closed when it is sent or has grown
 large, always between two operations: whatever of them is in the journal is a prefix.
+
+Operations are numbered, and a batch's request bears the number of its last.  Who syncs waits until
+they are *durable*: in the journal, or with a majority of witnesses (`dfs.client.session.intents`).
+A home that replays those writes entries in this session's name, which may end within a batch.
+A batch of which witnesses have something lingers longer, as long as they get the rest in time.
 """
 
 from collections import deque
@@ -22,39 +27,51 @@ import trio
 
 from dfs.client.session.unsaved import Unsaved
 from dfs.errors import DfsError
-from dfs.ids import SessionId
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
 from dfs.volume.items import EXTENT, decode_extent
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from dfs.client.session.waiter import Called, Waiter
 
 LEASE = 12.0  # seconds; the home revokes after 15
 LINGER = 0.05  # seconds that a batch waits for company when nobody waits for it
 BATCH_BYTES = 512 << 10  # of values, beyond which a batch is closed
+# Of a batch of which witnesses have something: seconds, and bytes or items after which it is sent.
+# It is closed at half as many bytes again, which leaves room for what comes while it is spilled.
+WITNESSED, RIPE_BYTES, RIPE_ITEMS = 0.5, 2 << 20, 512
+MOST_ITEMS = MAX_EFFECTS // 8  # or at so many items: one operation may add thousands
 MAX_PENDING = 8 << 20  # bytes in batches beyond which operations wait
-PER_ITEM = 48  # bytes of an item beyond its value, roughly
+PER_ITEM = 48  # bytes of a range, or of an item beyond its value, roughly
+
+
+def inodes_of(keys: "Iterable[bytes]") -> set[int]:
+    """Inodes that differ by changes of these items; extents alone hold the same bytes as before."""
+    return {int.from_bytes(key[:8], "big") for key in keys if key[8] != EXTENT}
 
 
 class Batch:
     """Operations that go into one entry: the final values of what they change."""
 
     __slots__ = (
-        "effects", "keys", "number", "oldest", "ranges", "request", "since", "size", "waiters",
+        "effects", "keys", "last", "number", "oldest", "ranges", "request", "ripe", "since",
+        "size", "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float) -> None:
         """An empty one, begun at the monotonic time `since`."""
         self.number = number
+        self.last = 0  # number of its last operation
         self.since = since
         self.keys: dict[bytes, object] = {}
         self.ranges: list[tuple[bytes, bytes]] = []
         self.effects: tuple[Effect, ...] = ()  # once it is closed
         self.size = 0
+        self.witnessed = self.ripe = False
         self.oldest = 0  # the lowest stamp of the chunks that it relies on, 0 if there are none
         self.waiters: list[Waiter | Called] = []
         self.request: tuple[Any, ...]  # `vol.commit` that carries it, once it was sent
@@ -82,17 +99,14 @@ class Batch:
             and (extent := decode_extent(effect[2]))[1]
         }
 
-    def inodes(self) -> set[int]:
-        """Inodes that it changes."""
-        return {int.from_bytes(key[:8], "big") for key in self.keys}
-
 
 class Delegation:
     """The state of holding a volume's delegation, or of not holding it (`epoch` 0)."""
 
     __slots__ = (
-        "_changed", "_number", "_open", "batches", "epoch", "journaled", "pending", "recalled",
-        "returning", "sent", "unsaved", "wanted",
+        "_changed", "_chunked", "_number", "_open", "batches", "durable", "epoch", "frail",
+        "frail_bytes", "frail_oldest", "journaled", "no", "pending", "recalled", "returning",
+        "saved", "sent", "syncs", "unsaved", "wanted",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -104,7 +118,15 @@ class Delegation:
         self.batches: deque[Batch] = deque()
         self.pending = 0  # bytes in them
         self.sent: Batch | None = None  # the first of them, when it may be in the journal already
-        self.journaled = 0  # batches that are known to be
+        self.saved = 0  # batches that are known to be
+        self.no = 0  # of the session's last operation here, or last request that a home judges
+        self.journaled = 0  # the last operation of this delegation that is known to be there
+        self.durable = 0  # and the last that is durable
+        self.syncs: deque[tuple[int, Callable[[bool | DfsError], None]]] = deque()  # wait for that
+        self.frail: deque[tuple[LocalTxn, int, float]] = deque()  # those after it: bytes, and when
+        self.frail_bytes = 0
+        self.frail_oldest = 0  # no stamp of a chunk that they rely on is lower; 0: there is none
+        self._chunked = 0  # the last of them that relies on one
         self._open: Batch | None = None  # the last one, if operations may still be added to it
         self._number = 0  # of the newest batch
         self._changed = trio.lowlevel.ParkingLot()
@@ -123,6 +145,7 @@ class Delegation:
     def grant(self, epoch: int) -> None:
         """It is ours."""
         self.epoch = epoch
+        self.journaled = self.durable = self._chunked = 0
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
@@ -139,12 +162,15 @@ class Delegation:
         self._changed.unpark_all()
 
     def lose(self, error: DfsError) -> set[int]:
-        """It was taken, and what was pending is lost; returns the inodes that concerns."""
-        lost: set[int] = set()
+        """It was taken, and what was not durable is lost; returns the inodes that concerns."""
+        lost = inodes_of(key for txn, _, _ in self.frail for key in txn.changes)
         for batch in self.batches:
-            lost |= batch.inodes()
             for waiter in batch.waiters:
                 waiter.resolve(error)
+        while self.syncs:
+            self.syncs.popleft()[1](error)
+        self.frail.clear()
+        self.frail_bytes = self.frail_oldest = self._chunked = 0
         self.batches.clear()
         self._open = self.sent = None
         self.pending = 0
@@ -162,17 +188,40 @@ class Delegation:
             self._number += 1
             batch = self._open = Batch(self._number, now)
             self.batches.append(batch)
+        for start, end in ranges:
+            for key in view.changed_between(start, end):
+                batch.keys.pop(key, None)
         view.commit_local(changes, ranges, batch.number)
         batch.keys.update(changes)
         batch.ranges += ranges
-        size = PER_ITEM * len(changes) + txn.size
+        size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
         batch.size += size
         self.pending += size
+        batch.last = self.no = self.no + 1
+        self.frail.append((txn, size, now))
+        self.frail_bytes += size
         if oldest:
+            self._chunked = self.no
+            self.frail_oldest = min(oldest, self.frail_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
         self.unsaved.changed(batch.number, changes, ranges, oldest)
-        if batch.size >= BATCH_BYTES:
-            self._close(view)
+        if not batch.witnessed:
+            if batch.size >= BATCH_BYTES:
+                self._close(view)
+            return
+        count = len(batch.keys) + len(batch.ranges)
+        if batch.size >= RIPE_BYTES or count >= RIPE_ITEMS:
+            batch.ripe = True
+            if batch.size >= RIPE_BYTES * 3 // 2 or count >= MOST_ITEMS:
+                self._close(view)
+
+    def due(self, now: float) -> float:
+        """When to look again whether the oldest batch is to be sent; `now` or before: it is."""
+        batch = self.batches[0]
+        if len(self.batches) > 1 or batch is not self._open or batch.ripe or batch.waiters:
+            return now
+        since = self.frail[0][2] if self.frail else now
+        return min(since + LINGER, batch.since + (WITNESSED if batch.witnessed else LINGER))
 
     def _close(self, view: View) -> None:
         if self._open is not None:
@@ -185,36 +234,56 @@ class Delegation:
             self._close(view)
         return self.batches[0]
 
-    def carried(self, sid: SessionId, no: int) -> Batch | None:
-        """The batch that was sent, if request `no` of session `sid` carries it."""
-        batch = self.sent
-        return batch if batch is not None and batch.request[1:3] == (sid, no) else None
+    def confirm(self, view: View, no: int, seq: int) -> None:
+        """The entries up to `seq` hold the operations up to `no`: have the view know it.
 
-    def confirm(self, view: View, batch: Batch, seq: int) -> None:
-        """The batch that was sent is entry `seq` of the journal: have the view know it."""
-        self._tell(batch)  # first: a program waits for it
-        if seq == view.seq + 1:
+        `seq` is the view's next entry, or one that it has left behind.
+        """
+        self.made_durable(no)  # first: a program waits for it
+        self.journaled = max(self.journaled, no)
+        if seq > view.seq:
+            view.pass_over(seq)
+        while self.batches and self.batches[0].last <= no:
+            batch = self.batches.popleft()
+            waiters, batch.waiters = batch.waiters, []
+            for waiter in waiters:
+                waiter.resolve(True)
             view.confirm_local(seq, batch.keys, batch.ranges, batch.number)
-        else:  # a checkpoint holds it, to which the view has jumped
-            view.confirm_covered(batch.keys, batch.ranges, batch.number)
-        self.sent = None
-        self.journaled += 1
-        self.confirmed(batch)
-
-    def confirmed(self, batch: Batch) -> None:
-        """It is in the journal."""
-        self.batches.popleft()
-        self.pending -= batch.size
-        self.unsaved.saved(batch.number)
-        self._tell(batch)
+            if batch is self._open:
+                self._open = None
+            self.sent = None
+            self.saved += 1
+            self.pending -= batch.size
+            self.unsaved.saved(batch.number)
         if self._changed:
             self._changed.unpark_all()
 
-    @staticmethod
-    def _tell(batch: Batch) -> None:
-        waiters, batch.waiters = batch.waiters, []
-        for waiter in waiters:
-            waiter.resolve(True)
+    # ------------------------------------------------------------------ what is durable
+
+    def intent(self) -> tuple[Effect, ...]:
+        """The effects of all that is not durable, which is about to be sent to witnesses."""
+        self.unsaved.sending(self._number, self.no)
+        self.batches[-1].witnessed = True
+        found: list[Effect] = []
+        for txn, _, _ in self.frail:
+            for start, end in txn.ranges:
+                found.append((DELETE_RANGE, start, end))
+            for key, value in txn.changes.items():
+                found.append((DELETE, key) if value is None else (PUT, key, value))
+        return tuple(found)
+
+    def made_durable(self, no: int) -> None:
+        """The operations up to `no` are."""
+        syncs, frail = self.syncs, self.frail
+        while syncs and syncs[0][0] <= no:
+            syncs.popleft()[1](True)
+        if no <= self.durable:
+            return
+        self.durable = no
+        while len(frail) > self.no - no:
+            self.frail_bytes -= frail.popleft()[1]
+        if no >= self._chunked:
+            self.frail_oldest = 0
 
     @property
     def crowded(self) -> bool:

@@ -86,7 +86,8 @@ class Locks:
 
     def free(self, place: Place, lock: Lock) -> None:
         """Unlock a range; the home hears of it in time."""
-        self.lost.free(place, lock)
+        if self.lost:
+            self.lost.free(place, lock)
         if self.alone:
             self._here.free(place, lock)
             return
@@ -103,7 +104,7 @@ class Locks:
 
     def holds(self, place: Place, owner: int) -> bool:
         """Whether an owner has a lock."""
-        return any(lock.owner[1] == owner for lock in self._here.table.at(place))
+        return owner in [lock.owner[1] for lock in self._here.table.at(place)]
 
     def held(self, ino: int) -> list[tuple[Place, Lock]]:
         """What is locked of a file, by whomever here."""

@@ -28,7 +28,7 @@ import trio
 
 from dfs import ids
 from dfs.client.connect import Cluster
-from dfs.client.session.committer import Committer
+from dfs.client.session.committer import BeforeCommit, Committer
 from dfs.client.session.delegation import LEASE
 from dfs.client.session.flushing import Flusher
 from dfs.client.session.holder import Holder
@@ -175,6 +175,10 @@ class Session:
         """
         self._standing.renew = fn
 
+    def before_commit(self, fn: BeforeCommit) -> None:
+        """Await `fn(keys)` for a moment before items that witnesses hold go to the journal."""
+        self._committer.before_commit = fn
+
     def keep(self, unsaved: Unsaved) -> None:
         """Tell what is done here and not committed yet."""
         self._delegation.unsaved = unsaved
@@ -300,7 +304,7 @@ class Session:
     @property
     def company(self) -> bool:
         """Whether another session is open, for reading perhaps, that may have files open."""
-        return self._standing.company
+        return self._standing.writers.company(self._standing.sid)
 
     def holds(self, fn: Callable[[], tuple[int, ...]]) -> None:
         """Have `fn()` say which files without a name are open here: inodes, 0 for any.
@@ -319,7 +323,8 @@ class Session:
     @property
     def here(self) -> bool:
         """Whether operations are committed here now, and sent later."""
-        return self._delegation.held and not self._delegation.recalled and self._freshness.now
+        held = self._delegation
+        return held.epoch > 0 and not held.recalled and self._freshness.now
 
     @property
     def full(self) -> str:
@@ -344,7 +349,8 @@ class Session:
         """Counters and the present state, for people."""
         return {
             **self._committer.counts,
-            "batches": self._delegation.journaled,
+            "batches": self._delegation.saved,
+            "intents": self._committer.intents.count,
             "opens": self.generation,
             "delegation": self._delegation.epoch,
             "pending": self._delegation.pending,
@@ -385,7 +391,7 @@ class Session:
         """Run a mutating operation and commit it; returns once a majority holds it.
 
         While the session holds the delegation it returns at once, without yielding unless tree
-        nodes are missing or too much is pending; `settle` then waits for the majority.
+        nodes are missing or too much is pending; `sync` then waits for the majority.
 
         `op` is pure and is run again after a conflict.  A `DfsError` that it raises is only raised
         here once the home has confirmed that what the operation read is still so.  Raises `FsError`
@@ -449,7 +455,7 @@ class Session:
     ) -> tuple[T] | None:
         """`transact` without a wait, for who holds the delegation; None where that cannot be.
 
-        Raises what `op` raises.  `settling`: the caller waits for it (`settle`) in the same step.
+        Raises what `op` raises.  `settling`: the caller waits for it (`sync`) in the same step.
         """
         if not self.here or self._delegation.crowded:
             return None
@@ -487,7 +493,7 @@ class Session:
         return sent.verdict
 
     async def settle(self) -> None:
-        """Wait until a majority holds all that was committed here.
+        """Wait until the journal holds all that was committed here.
 
         Raises `FsError` EIO, or ENOSPC when the homes' disks are full: it is kept then, and
         committed once there is room.
@@ -495,13 +501,18 @@ class Session:
         self._standing.check()
         await self._committer.settle()
 
-    def settle_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`settle` without a task that waits, see `Committer.settle_soon`; raises `FsError`."""
+    async def sync(self) -> None:
+        """Wait until a majority holds it, in the journal or as intents; raises as `settle`."""
         self._standing.check()
-        return self._committer.settle_soon(then)
+        await self._committer.sync()
+
+    def sync_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
+        """`sync` without a task that waits, see `Committer.settle_soon`; raises `FsError`."""
+        self._standing.check()
+        return self._committer.sync_soon(then)
 
     def hasten(self) -> None:
-        """Somebody is about to `settle`: send what was done here, if nothing is on its way."""
+        """Somebody is about to `sync`: send what was done here, if nothing is on its way."""
         self._committer.hasten()
 
     @property

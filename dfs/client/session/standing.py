@@ -215,16 +215,15 @@ class Standing:
             fn(None)
 
     def _known(self, entry: entries.Entry, seq: int) -> bool:
-        """Whether the view's next entry is the batch that was sent; then the view has it."""
+        """Whether the view's next entry holds what was done here; then the view has it."""
         held = self.delegation
         if entry.kind != entries.DATA or not held.batches:
             return False
         sid, no, *_ = entry.body[0][0]
-        batch = held.carried(sid, no)
-        if batch is None:
+        if sid != self.sid or not held.journaled < no <= held.no:
             self.lose("somebody else changed the volume under its delegation")
             return False
-        held.confirm(self.view, batch, seq)
+        held.confirm(self.view, no, seq)
         return True
 
     def _note(self, entry: entries.Entry, changed: list[bytes]) -> None:

@@ -36,7 +36,10 @@ class Unsaved:
         """An operation was done here, as of `dfs.volume.localtxn`, and is in that batch."""
 
     def sending(self, batch: int, no: int) -> None:
-        """The batch goes to the home as the session's commit `no`."""
+        """All of the batch so far, and those before it, may become the session's commit `no`."""
+
+    def witnessed(self, upto: int) -> None:
+        """The operations until `mark` gave that will be in the journal, whatever happens."""
 
     def saved(self, batch: int) -> None:
         """It is in the journal."""
@@ -47,7 +50,7 @@ class Unsaved:
     # ------------------------------------------------------------------ data of files
 
     def mark(self) -> int:
-        """Stands for all that was written until now."""
+        """Stands for all that was written, or done here, until now."""
         return 0
 
     def wrote(self, ino: int, offset: int, data: bytes | bytearray | memoryview) -> None:
@@ -58,6 +61,9 @@ class Unsaved:
 
         `appended`: some of it has no other place than the end of the file.
         """
+
+    def placing(self, ino: int, upto: int) -> None:
+        """What was written until a `mark`, and partly appended, is in what is `changed` next."""
 
     def cut(self, ino: int, size: int) -> int:
         """What was written beyond that size is gone; returns a number for `restored`."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.client.session.feed import Entries
+from dfs.client.session.freshness import FRESH
 from dfs.client.session.holder import NOBODY, Holder
 from dfs.client.session.homes import ATTEMPT, lives
 from dfs.client.session.stall import wait_full
@@ -83,16 +84,17 @@ class Watcher:
         standing.nonce, standing.doubtful = self._nonce, b""
         standing.succession.opened(*outcomes or [()])
         standing.begin(sid, root, base, dict(params))
-        await standing.absorb(tail)
-        if standing.view.seq >= seq:
-            self._holder.heard(asked_at, owner, NOBODY)
-        else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
-            standing.homes.heard(owner)
+        # Before anything is waited for: the session is open, even if its tree cannot be read yet.
         for opened in standing.on_opened:
             opened()
         if standing.generation > 1:
             for changed in standing.on_change:
                 changed(None)
+        await standing.absorb(tail)
+        if standing.view.seq >= seq:
+            self._holder.heard(asked_at, owner, NOBODY)
+        else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
+            standing.homes.heard(owner)
 
     async def _ask_open(self, give_up: float) -> tuple[float, Any]:
         """(when the question was asked that was answered, the answer)."""
@@ -179,10 +181,15 @@ class Watcher:
 
     async def sync(self) -> None:
         """Look at the volume for all who want that (`Freshness.look`); until cancelled."""
+        standing = self._standing
         while True:
             # Whoever arrives after the request has left needs the next one.
-            waiting = await self._standing.freshness.wait_looks()
-            error = await self._sync(self._clock.monotonic() + self._standing.deadline)
+            waiting = await standing.freshness.wait_looks()
+            began = self._clock.monotonic()
+            error = await self._sync(began + standing.deadline)
+            if error is None and self._clock.monotonic() - began > FRESH:
+                # Too old to read by, and the next watch may be with the home that was silent.
+                error = await self._sync(self._clock.monotonic() + standing.deadline)
             for waiter in waiting:
                 waiter.resolve(error or True)
 

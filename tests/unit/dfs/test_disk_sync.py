@@ -1,13 +1,21 @@
 """Where a sync runs: inline on a quick medium, on a thread on a slow one."""
 
 import threading
-import time
 
 import pytest
 
 from dfs.disk import STALL, RealDisk
 
 pytestmark = pytest.mark.realtime
+
+
+_now = [0.0]
+
+
+@pytest.fixture(autouse=True)
+def medium_time(monkeypatch):
+    """A sync takes as long as the test says, however busy the machine is."""
+    monkeypatch.setattr("dfs.disk.perf_counter", lambda: _now[0])
 
 
 async def places(disk, seconds, count):
@@ -17,7 +25,7 @@ async def places(disk, seconds, count):
 
     def fdatasync():
         ran.append(threading.get_ident() == loop)
-        time.sleep(seconds)
+        _now[0] += seconds
 
     for _ in range(count):
         await disk.sync(fdatasync)
@@ -34,8 +42,7 @@ async def test_a_quick_medium_is_synced_inline_once_it_proved_quick(tmp_path):
 
 async def test_one_slow_sync_moves_the_next_to_a_thread(tmp_path):
     disk = RealDisk(tmp_path)
-    while not (await places(disk, 0, 50))[-1]:
-        pass
+    assert (await places(disk, 0, 50))[-1]
     await places(disk, 1.5 * STALL, 1)
     assert await places(disk, 1.5 * STALL, 5) == [False] * 5
     disk.close()

@@ -3,6 +3,8 @@
 import os
 from types import SimpleNamespace
 
+import pytest
+
 from dfs.fuse.appends import Appends
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.sizes import Sizes
@@ -109,6 +111,16 @@ async def test_a_request_that_ends_with_a_page_may_be_the_first_of_several():
     await appends.write(HANDLE, 5, bytes(4091))
     await appends.write(HANDLE, 4096, b"6")
     assert file.more == [True, False]
+
+
+@pytest.mark.parametrize(("length", "more"), [(4096, False), (8192, False), (128 << 10, True)])
+async def test_whole_pages_are_all_that_was_written_unless_they_fill_a_request(length, more):
+    file, inodes = File(bytes(4096)), OpenInodes()
+    appends = Appends(file, inodes, Sizes(), file)
+    inodes.opened(HANDLE, INO)
+    appends.opened(HANDLE, INO)
+    await appends.write(HANDLE, 4096, bytes(length))
+    assert file.more == [more]
 
 
 def test_who_opens_what_is_appended_to_here_and_elsewhere_reads_past_the_kernels_caches():

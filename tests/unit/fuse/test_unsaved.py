@@ -9,7 +9,7 @@ from dfs.client.session.succession import Succession
 from dfs.errors import FsError
 from dfs.fuse.slate import Slate
 from dfs.fuse.unsaved import KeptChanges
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 
 class Heir(Succession):
@@ -60,6 +60,62 @@ async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(sla
             assert await restored(fs, slate, heir)
             await fs.shut_down()
             assert await read_file(other, ino) == (b"newst" if arrived else b"OLDst")
+
+
+async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_next(slate):
+    home, nonces = new_home(), []
+    async with filesystem(home, seed=9) as other:
+        ino = await write_file(other, 1, b"f", b"")
+        heir = Heir(nonces)
+        async with filesystem(home, seed=1, succession=heir, flush=False) as fs:
+            await restored(fs, slate, heir)
+            handle = await fs.open(ino, writable=True)
+            await fs.append(handle, b"one ")
+            fs.rpc.lose_answer = 1.0
+            await trio.sleep(1.5)
+            assert await read_file(other, ino) == b"one "
+            await fs.append(handle, b"two")
+        for lives in (False, True):
+            heir = Heir(nonces)
+            async with filesystem(home, seed=2 + lives, succession=heir, flush=lives) as fs:
+                assert await restored(fs, slate, heir)
+        assert await read_file(other, ino) == b"one two"
+
+
+class Killed(Exception):
+    pass
+
+
+@pytest.mark.parametrize("size", [3, 100_000], ids=["inline", "in-a-chunk"])
+async def test_what_an_operation_has_is_not_appended_again(slate, size, monkeypatch):
+    """It was appended in company and committed alone; the process died as soon as that was kept."""
+    home, nonces, line = new_home(), [], b"x" * size
+    home.delegates, home.delegate_wait = True, 0.0
+    heir = Heir(nonces)
+    async with filesystem(home, seed=1, succession=heir, flush=False, delegate=True) as fs:
+        await restored(fs, slate, heir)
+        ino = await write_file(fs, 1, b"f", b"")
+        async with filesystem(home, seed=9) as other:
+            await trio.sleep(5)
+            handle = await fs.open(ino, writable=True)
+            assert fs.session.company
+            await fs.append(handle, line)
+        home.volumes[VOLUME].close(other.session.sid)
+        with trio.fail_after(1):
+            while not fs.session.here:
+                await fs.session.refresh()
+        assert fs.files.is_dirty(ino)
+
+        def killed(*_):
+            raise Killed
+
+        monkeypatch.setattr(fs.files.dirty.unsaved, "committed", killed)
+        with pytest.raises(Killed):
+            await fs.flush(handle)
+    heir = Heir(nonces)
+    async with filesystem(home, seed=2, succession=heir, delegate=True) as fs:
+        assert await restored(fs, slate, heir)
+        assert await read_file(fs, ino) == line
 
 
 async def test_nor_does_a_session_that_is_lost_while_its_commit_is_on_the_way():

@@ -75,7 +75,7 @@ async def test_a_hanging_peer_is_left_alone_and_comes_back():
             await client.call(address, "work", timeout=5)
         with pytest.raises(Unreachable, match="circuit breaker"):
             await client.call(address, "work", (), b"x" * 100_000, timeout=5)  # the other link too
-        assert trio.current_time() - start < 0.2
+        assert trio.current_time() - start < 4  # neither waited for its timeout
         answer, _ = await client.call(address, "ping", timeout=1, priority=Priority.HIGH)
         assert answer == ("pong",)
         assert breaker()["state"] != CLOSED

@@ -394,7 +394,8 @@ def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
         quick.timed(pull)
 
 
-async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path):
+async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monkeypatch):
+    monkeypatch.setattr(shortcut, "perf_counter", lambda: 0.0)  # whatever this machine is like
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
@@ -403,7 +404,6 @@ async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path):
         assert not local._quick.inline(4096)
         for k in range(shortcut.READS + 1):  # the slow way, on threads
             assert bytes(await w.client.read(chunk_id, 65_536 + k, 100)) == data[65_536 + k :][:100]
-        local._quick._quick = True  # whatever this machine's disk is like
         (place,) = local._places.values()
         os.posix_fadvise(place.file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
         for k in range(0, SIZE - 65_536, 65_536):

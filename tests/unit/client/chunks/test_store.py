@@ -51,6 +51,21 @@ async def test_a_chunk_is_readable_before_during_and_after_its_put():
         nursery.cancel_scope.cancel()
 
 
+async def test_a_barrier_covers_a_chunk_that_was_put_again_while_it_waited():
+    rng, clock = random.Random(1), SimClock()
+    async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:
+        cluster = ChunkCluster(rng, network, clock, nursery, 3)
+        await cluster.start_all()
+        client = cluster.client()
+        await nursery.start(client.run)
+        await client.put(b"two files hold the same")
+        async with trio.open_nursery() as syncing, client._barrier:  # one is under way
+            syncing.start_soon(client.sync)
+            await client.put(b"two files hold the same")
+        assert client.statistics()["syncs"] == 1
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_put_that_fails_can_be_repeated_and_is_readable_as_long_as_it_is_held():
     rng, clock = random.Random(1), SimClock()
     async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:

@@ -119,3 +119,19 @@ async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatc
             scattered.next = 1 << 40  # the next read is a jump, wherever it goes
         assert len(decoded) > 390
         assert max(decoded) <= 64
+
+
+async def test_who_reads_and_writes_in_turns_looks_up_only_what_he_reads(monkeypatch):
+    async with filesystem(new_home()) as fs:
+        monkeypatch.setattr(contents, "CROWDED", 1 << 30)  # no compaction
+        handle, content = await make(fs, range(0, 100 * 8192, 8192), MIB)
+        decode, decoded = extents.decode, []
+        monkeypatch.setattr(extents, "decode", lambda x: decoded.append(x) or decode(x))
+        for at in range(60 * 8192, 0, -9 * 8192):
+            content[at : at + 3] = b"new"
+            await fs.write(handle, at, b"new")
+            await fs.fsync(handle)
+            decoded.clear()
+            fs.handles.file(handle).next = 1 << 40  # a jump: nothing is read ahead
+            assert bytes(await fs.read(handle, at, 4096)) == content[at : at + 4096]
+            assert 0 < sum(map(len, decoded)) < 10

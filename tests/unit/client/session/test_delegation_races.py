@@ -92,6 +92,66 @@ async def test_a_return_that_arrives_late_does_not_take_the_next_delegation():
         assert (volume.epoch, volume.holder) == (epoch + 2, fs.session.sid)
 
 
+async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing():
+    home = delegating()
+    async with filesystem(home, seed=1, delegate=True) as fs:
+        await hold(fs)
+        attr, handle = await fs.create(ROOT_INO, b"both", 0o644)
+        await fs.fsync(handle)
+        await fs.session.settle()
+        call = fs.rpc.call
+
+        async def stopped(to, method, *args, **options):
+            if method != "vol.return":
+                return await call(to, method, *args, **options)
+            await fs.write(handle, 0, b"not synced")
+            fs.rpc.call, fs.rpc.down = call, {1, 2, 3}
+            await trio.sleep(LEASE)
+            home.revoke(VOLUME)
+            async with filesystem(home, seed=2) as other:
+                await write_back(other, attr.ino, b"the other's")
+            fs.rpc.down = set()
+            return await home.handle(method, *args)  # before any other answer
+
+        fs.rpc.call = stopped
+        home.recall(VOLUME)
+        await trio.sleep(LEASE)
+        await trio.sleep(5)
+        with pytest.raises(FsError) as e:
+            await fs.fsync(handle)
+        assert e.value.errno == errno.EIO
+        await fs.fsync(handle)
+        await fs.release(handle)
+        assert await read_file(fs, attr.ino) == b"the other's"
+
+
+async def test_the_next_session_is_told_of_even_if_its_tree_cannot_be_read_at_first():
+    home = delegating()
+    async with filesystem(home, seed=1, delegate=True) as fs:
+        await hold(fs)
+        changes = []
+        fs.session.on_change(changes.append)
+        fs.rpc.down = {1, 2, 3}
+        home.revoke(VOLUME)
+        async with filesystem(home, seed=2) as other:
+            ino = await write_file(other, ROOT_INO, b"new", b"folded")
+            home.checkpoint(VOLUME)
+            await write_back(other, ino, b"in the tail")
+        get_many, failed = home.blobs.get_many, []
+
+        async def failing(*_args, **_options):
+            home.blobs.get_many = get_many
+            failed.append(True)
+            raise Unreachable("nobody has answered")
+
+        home.blobs.get_many = failing
+        fs.rpc.down = set()
+        await trio.sleep(5)
+        assert failed
+        assert None in changes  # or the kernel keeps its pages of what the checkpoint holds
+        assert await read_file(fs, ino) == b"in the tail"
+
+
 async def write_back(fs, ino, data):
     handle = await fs.open(ino, writable=True)
     await fs.write(handle, 0, data)

@@ -10,6 +10,7 @@ from dfs.client.session.committer import Committer
 from dfs.client.session.freshness import FRESH
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
+from dfs.ids import ROOT_INO
 from dfs.volume import items
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
@@ -269,9 +270,9 @@ async def test_a_cancelled_operation_leaves_the_queue():
 REAL_REQUEST = Committer._request
 
 
-def mutant_request(self, txns, *rest):
+def mutant_request(self, no, txns, *rest):
     """Sends no reads, as if they did not matter."""
-    return REAL_REQUEST(self, tuple(((), (), effects) for _, _, effects in txns), *rest)
+    return REAL_REQUEST(self, no, tuple(((), (), effects) for _, _, effects in txns), *rest)
 
 
 async def test_the_lost_update_test_sees_a_client_that_sends_no_reads(monkeypatch):
@@ -295,3 +296,20 @@ async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_o
         async with open_session(home.client(seed=4), VOLUME, mode="ro") as reader:
             found = await reader.read(lambda txn: txn.scan(items.group(1, items.ENTRY)))
             assert len(found) == 30
+
+
+async def test_a_look_that_took_long_leaves_a_view_that_can_be_read():
+    home = new_home()
+    async with filesystem(home, flush=False) as fs:
+        handle, slow = home.handle, trio.current_time() + 2 * FRESH
+
+        async def stalled(method, args):
+            if method == "vol.watch":  # as while another home takes over; watches get no answer
+                await trio.sleep_until(slow if args[3] == 0 else slow + 10)
+            return await handle(method, args)
+
+        home.handle = stalled
+        await trio.sleep(FRESH / 2)
+        await fs.session.refresh()
+        await fs.getattr(ROOT_INO)
+        assert trio.current_time() < slow + 0.3

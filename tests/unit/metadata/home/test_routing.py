@@ -20,6 +20,7 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.metadata.home import control, requests, service
+from dfs.metadata.home.delegation import SILENCE
 from dfs.metadata.home.volume import VolumeHome
 from dfs.testing.homecluster import HomeClient, HomeCluster, nonce
 from dfs.testing.network import SimNetwork
@@ -214,6 +215,34 @@ async def test_an_owner_that_hangs_is_found_out_once_for_all_volumes():
         assert took[1] < 0.6
 
 
+async def test_a_look_waits_no_longer_for_an_owner_that_hangs_than_other_requests():
+    async with cluster() as c:
+        a = await opened(c)
+        owner, other, _ = homes(c)
+        c.network.isolate(c.nodes[owner].name)
+        started = trio.current_time()
+        await a.client.call(other, "vol.watch", VOLUME, a.sid, a.seq, 0.0, timeout=5)
+        assert trio.current_time() - started < 1.8
+
+
+async def test_what_an_owner_left_unanswered_is_not_held_against_the_next():
+    async with cluster() as c:
+        a = await opened(c)
+        owner, other, third = homes(c)
+        c.network.isolate(c.nodes[owner].name)
+        named = []
+
+        async def ask(home, at):
+            await trio.sleep(at)
+            named.append((await a.client.call(home, "vol.sync", VOLUME, timeout=5))[1])
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, other, 0.0)  # takes over after 1.5 s
+            nursery.start_soon(ask, third, 1.0)  # waits for the old owner until 2.5 s
+            nursery.start_soon(ask, third, 2.0)  # finds the new one
+        assert named == [other] * 3
+
+
 async def test_who_waits_for_an_owner_that_hangs_is_not_taken_for_one():
     async with cluster() as c:
         a = await opened(c)
@@ -328,6 +357,20 @@ async def test_watch_is_woken_by_other_sessions_and_beats_without_news():
         (at, news, reset, *_), when = got
         assert (at, [n for n, _ in news], reset) == (seq, [seq], None)
         assert when - done < 0.01
+
+
+async def test_who_returns_a_delegation_that_was_revoked_is_told_so():
+    async with cluster() as c:
+        a = await opened(c, "a")
+        epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
+        for _ in range(2):  # the answer may be lost
+            await a.client.ask("vol.return", VOLUME, a.sid, epoch)
+        epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
+        assert epoch == 3
+        await trio.sleep(SILENCE)
+        await opened(c, "b")
+        with pytest.raises(Fenced):
+            await a.client.ask("vol.return", VOLUME, a.sid, epoch)
 
 
 async def test_a_holders_watch_sleeps_through_its_own_commits():

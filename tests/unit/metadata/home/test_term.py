@@ -1,6 +1,7 @@
 """`Term` on a journal that does what the test says."""
 
 import contextlib
+from functools import partial
 
 import pytest
 import trio
@@ -37,9 +38,8 @@ async def term():
     core, journal, ended = HomeCore(), Journal(), []
     core.absorb(1, entries.encode(entries.GENESIS, 1, {}, 1, journal.members))
     async with trio.open_nursery() as nursery:
-        made = Term(
-            b"v" * 16, core, journal, SystemClock(), nursery, print, lambda: ended.append("over")
-        )
+        over = partial(ended.append, "over")
+        made = Term(b"v" * 16, core, journal, SystemClock(), nursery, print, over, seal=None)
         yield made, journal, ended
         nursery.cancel_scope.cancel()
 

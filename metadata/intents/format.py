@@ -1,0 +1,106 @@
+"""The format of the intent log, and how a torn frame is told from damage.
+
+Format 1, little-endian.  `intents.made` says that there is a ring, and which:
+
+    magic "dfsintn\\n" | u16 format | u64 bytes of the ring | 16s salt | u32 crc of the above
+
+`intents.ring` holds frames, each from the beginning of a page on:
+
+    16s salt | u32 crc of the rest | u32 length of the body | u64 at | u64 previous | u64 oldest
+    body       msgpack ((volume, epoch, generation, after, upto, effects), ...)
+
+Positions grow for ever; a frame lies at `at` modulo the size of the ring, and none lies across its
+end.  `previous` is the position of the frame before, `oldest` that of the first one which is still
+needed.  The salt is random and never leaves the node, so that nothing which a client has written
+can pass for a frame in a later round.
+
+A frame is written when all before it are durable, and over none that the last of those needs.  So
+whatever the newest intact frame needs was durable: if it cannot be read, that is damage.  A frame
+without intents follows the last one when the log falls idle, to say so of that one, too.
+"""
+
+from struct import Struct
+from typing import Any, NamedTuple
+
+from dfs.buffers import PAGE
+from dfs.codec import pack, unpack
+from dfs.errors import Corrupt
+from dfs.hashing import crc32
+
+MAGIC, FORMAT = b"dfsintn\n", 1
+SALT = 16  # bytes
+
+_MADE = Struct("<8sHQ16s")
+_SEAL = Struct("<16sI")
+_PLACE = Struct("<IQQQ")
+_CRC = Struct("<I")
+
+
+class Frame(NamedTuple):
+    """One write to the ring, as it is read; `end` is the position of the page after it."""
+
+    at: int
+    end: int
+    previous: int
+    oldest: int
+    body: memoryview
+
+
+def made(size: int, salt: bytes) -> bytes:
+    """The content of `intents.made`."""
+    head = _MADE.pack(MAGIC, FORMAT, size, salt)
+    return head + _CRC.pack(crc32(head))
+
+
+def read_made(data: bytes) -> tuple[int, bytes]:
+    """(bytes of the ring, salt); raises `Corrupt`."""
+    if len(data) == _MADE.size + _CRC.size:
+        _, _, size, salt = _MADE.unpack_from(data)
+        if data == made(size, salt):
+            return size, salt
+    raise Corrupt("is damaged, or of a format that this version does not read")
+
+
+def encode(
+    salt: bytes, intents: Any, at: int, previous: int, oldest: int, size: int
+) -> tuple[int, bytes]:
+    """(position, bytes) of a frame: at `at`, or where the next round of `size` bytes begins."""
+    body = pack(intents)
+    if at % size + _SEAL.size + _PLACE.size + len(body) > size:
+        at += -at % size
+    rest = _PLACE.pack(len(body), at, previous, min(oldest, at)) + body
+    return at, _SEAL.pack(salt, crc32(rest)) + rest
+
+
+def needed(data: bytes, salt: bytes) -> list[Frame]:
+    """The newest frame of a ring and those that it needs, oldest first; raises `Corrupt`."""
+    found = (_frame_at(data, offset, salt) for offset in range(0, len(data), PAGE))
+    frames = {frame.at: frame for frame in found if frame is not None}
+    if not frames:
+        raise Corrupt("holds no frame, though it was made with one")
+    chain = [frames[max(frames)]]
+    while chain[-1].at > chain[0].oldest:
+        previous = chain[-1].previous
+        if previous not in frames:
+            raise Corrupt(f"at offset {previous % len(data)}: a frame that was durable is damaged")
+        chain.append(frames[previous])
+    return chain[::-1]
+
+
+def intents_of(frame: Frame) -> tuple[tuple[Any, ...], ...]:
+    """What an intact frame holds."""
+    found: tuple[tuple[Any, ...], ...] = unpack(frame.body)
+    return found
+
+
+def _frame_at(data: bytes, offset: int, salt: bytes) -> Frame | None:
+    if not data.startswith(salt, offset):
+        return None
+    _, crc = _SEAL.unpack_from(data, offset)
+    start = offset + _SEAL.size
+    length, at, previous, oldest = _PLACE.unpack_from(data, start)
+    rest = memoryview(data)[start : start + _PLACE.size + length]
+    if crc32(rest) != crc or at % len(data) != offset:
+        return None
+    end = at + _SEAL.size + len(rest)
+    return Frame(at, end + -end % PAGE, previous, oldest, rest[_PLACE.size :])

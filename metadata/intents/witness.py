@@ -1,0 +1,214 @@
+"""`Witness`: a node's part in the intent logs of its volumes; README.md has the rules.
+
+Taking an intent and sealing are plain functions: each happens wholly before or after the other.
+"""
+
+import logging
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.codec import unpack
+from dfs.env import Context, Deferred, Env, Handler, Reply
+from dfs.errors import Busy, DfsError, DiskFull, NotHome, StoreFailed, UnknownMethod
+from dfs.metadata.home.replay import Intent
+from dfs.metadata.home.routing import Homes
+from dfs.metadata.intents import format as frames
+from dfs.metadata.intents.ring import Ring
+from dfs.metadata.journal.host import JournalHost
+
+log = logging.getLogger(__name__)
+
+LOOK = 1.0  # seconds between looks; what is held at two of them in a row is asked about
+ASK = 1.0  # seconds that a member has to show that it knows intents
+ROOM = 8  # times the size of a ring that must be free for one to be made
+
+
+class _Permit(NamedTuple):
+    number: int  # of the generation
+    epoch: int
+
+
+class _Asking:
+    """A permit that is being asked for, and up to which generation a seal has overtaken it."""
+
+    __slots__ = ("sealed", "volume")
+
+    def __init__(self, volume: bytes) -> None:
+        self.volume = volume
+        self.sealed = 0
+
+
+class Witness:
+    """Of node `number`; `run` follows `JournalHost.run` and `Homes.run`."""
+
+    def __init__(
+        self,
+        env: Env,
+        number: int,
+        get_map: Callable[[], ClusterMap],
+        journals: JournalHost,
+        homes: Homes,
+        size: int,
+    ) -> None:
+        """Nothing is read before `run`; `size`: bytes of a ring that is made."""
+        self._size = size
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._journals = journals
+        self._homes = homes
+        self._ring: Ring | None = None
+        self._making = trio.Lock()
+        self._nursery: trio.Nursery
+        self._permits: dict[bytes, _Permit] = {}
+        self._asking: list[_Asking] = []
+        self._replaying = {number}  # nodes that were seen to know of intents
+        self._stirred = trio.Event()
+        self._taken = 0
+
+    def handlers(self) -> dict[str, Handler]:
+        """The methods `intent.*`."""
+        return {"intent.open": self._open, "intent.log": self._log, "intent.seal": self._seal}
+
+    def statistics(self) -> dict[str, int]:
+        """Intents taken since the start, and bytes of those that are held."""
+        return {"taken": self._taken, "bytes": self._ring.bytes if self._ring else 0}
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Read the ring, then serve until cancelled; raises `StoreFailed`."""
+        disk = self._env.disk
+        async with trio.open_nursery() as self._nursery:
+            if (ring := await disk.run(Ring.open, disk)) is not None:
+                self._begin(ring)
+            task_status.started()
+            await trio.sleep_forever()
+
+    def _begin(self, ring: Ring) -> None:
+        self._ring = ring
+        self._nursery.start_soon(ring.run)
+        self._nursery.start_soon(self._look_after, ring)
+
+    # -------------------------------------------------------------------------------- handlers
+
+    async def _open(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, epoch = args
+        await self._have_ring()
+        asking = _Asking(volume)
+        self._asking.append(asking)
+        try:
+            generation, members, collector_round = await self._homes.permit(volume, epoch)
+            if self._number not in members:
+                raise NotHome(f"node {self._number} is no home of volume {volume.hex()}", *members)
+            await self._check_versions(volume, members)
+        finally:
+            self._asking.remove(asking)
+        if generation <= asking.sealed:
+            raise Busy(f"the intents of volume {volume.hex()} are being replayed")
+        ended = self._journals.ended
+        self._permits = {v: permit for v, permit in self._permits.items() if v not in ended}
+        permit = _Permit(generation, epoch)
+        self._permits[volume] = max(permit, self._permits.get(volume, permit))
+        return (generation, members, collector_round), b""
+
+    async def _have_ring(self) -> None:
+        disk = self._env.disk
+        async with self._making:
+            if self._ring is not None:
+                return
+            if (free := disk.usage()[1]) < ROOM * self._size:
+                raise DiskFull(f"{disk.path()} has {free} bytes free: too few for an intent log")
+            try:
+                salt = self._env.random.randbytes(frames.SALT)
+                ring = await disk.run(Ring.make, disk, self._size, salt)
+            except StoreFailed as e:
+                self._nursery.start_soon(_fail, StoreFailed(str(e)))
+                raise
+            self._begin(ring)
+
+    async def _check_versions(self, volume: bytes, members: tuple[int, ...]) -> None:
+        """Raise unless each member, should it become the volume's home, would replay."""
+        for member in members:
+            if member not in self._replaying:
+                current = self._get_map()
+                address = current.address(METADATA, member)
+                try:
+                    await self._env.rpc.call(address, "intent.seal", (volume, 0), timeout=ASK)
+                except UnknownMethod:
+                    raise Busy(f"{current.name_of(member)} is too old to replay intents") from None
+                self._replaying.add(member)
+
+    def _log(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply | Deferred:
+        volume, node, generation, after, upto, journaled, effects = args
+        permit, ring = self._permits.get(volume), self._ring
+        if permit is None or ring is None or (node, generation) != (self._number, permit.number):
+            raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")
+        self._journals.check()
+        if ctx.grants is not None:
+            self._homes.check_user(volume, (((), (), unpack(effects)),))
+        epoch = permit.epoch
+        held = ring.held.get(volume)
+        if held is None:
+            self._stirred.set()
+        elif (first := held[0].intent).upto <= journaled or first.epoch < epoch:
+            ring.forget(volume, lambda old: old.upto <= journaled or old.epoch < epoch)
+        self._taken += 1
+        return ring.append(volume, Intent(epoch, generation, after, upto, effects))
+
+    def _seal(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, generation = args
+        if volume in self._permits and self._permits[volume].number <= generation:
+            del self._permits[volume]
+        for asking in self._asking:
+            if asking.volume == volume:
+                asking.sealed = max(asking.sealed, generation)
+        held = self._ring.held.get(volume, ()) if self._ring else ()
+        found = tuple(kept.intent for kept in held if kept.intent.generation <= generation)
+        return (self._number, found), b""
+
+    # ------------------------------------------------------------------- what nobody takes back
+
+    async def _look_after(self, ring: Ring) -> None:
+        """Until cancelled; sleeps while nothing is held."""
+        asking: set[bytes] = set()
+        while True:
+            if ring.spent:
+                self._stirred = trio.Event()
+                await self._stirred.wait()
+            written = ring.frames
+            before = {volume: its[-1] for volume, its in ring.held.items()}
+            await trio.sleep(LOOK)
+            for volume, last in before.items():
+                if last.volume and volume not in asking:
+                    asking.add(volume)
+                    self._nursery.start_soon(self._have_replayed, ring, volume, asking)
+            if ring.frames == written:
+                ring.mark()
+
+    async def _have_replayed(self, ring: Ring, volume: bytes, asking: set[bytes]) -> None:
+        """Forget a volume's intents, once the journal has what matters of them."""
+        held = [kept.intent for kept in ring.held.get(volume, ())]
+        generation = max((intent.generation for intent in held), default=0)
+        last = max(((intent.epoch, intent.upto) for intent in held), default=(0, 0))
+        try:
+            if held and not self._has_left(volume, generation):
+                await self._homes.replay(volume, *last)
+        except DfsError as e:
+            log.info("volume %s: intents are not replayed yet: %s", volume.hex(), e)
+        else:
+            ring.forget(volume, lambda i: i.generation <= generation and (i.epoch, i.upto) <= last)
+        finally:
+            asking.discard(volume)
+
+    def _has_left(self, volume: bytes, generation: int) -> bool:
+        """Whether a volume has ended, or has moved since: a replay came before that."""
+        journal = self._journals.get(volume)
+        if journal is None:
+            return volume in self._journals.ended
+        return journal.chosen >= generation and self._number not in journal.members
+
+
+async def _fail(error: StoreFailed) -> None:
+    raise error

@@ -1,0 +1,70 @@
+"""Times in which a processor of this machine did not run at all; needs root.
+
+The host of a virtual machine takes processors away, for up to 20 ms at a time where it limits their
+use.  Whoever waits then waits that much longer, for nothing that the machine's own programs did.  So
+a sentinel on each processor, which goes before all of them, notes when it is woken late (as
+`cyclictest` does).
+"""
+
+import multiprocessing
+import os
+import time
+from bisect import bisect_right
+from itertools import accumulate
+
+NAP = 0.001  # seconds
+LATE = 0.001
+
+
+def _watch(processor, until, found):
+    os.sched_setaffinity(0, {processor})
+    os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    gaps = []
+    while (due := time.monotonic() + NAP) < until:
+        time.sleep(NAP)
+        if (now := time.monotonic()) > due + LATE:
+            gaps.append((due, now))
+    found.put(gaps)
+
+
+class Sentinels:
+    """They watch until a time of the monotonic clock."""
+
+    def __init__(self, until):
+        self._found = multiprocessing.Queue()
+        self._processes = [
+            multiprocessing.Process(target=_watch, args=(processor, until, self._found))
+            for processor in os.sched_getaffinity(0)
+        ]
+        for process in self._processes:
+            process.start()
+
+    def wait(self):
+        """What they have seen, once their time is over."""
+        gaps = [gap for _ in self._processes for gap in self._found.get(timeout=10)]
+        for process in self._processes:
+            process.join()
+        return Standstills(gaps)
+
+
+class Standstills:
+    """Times (begin, end) in which any processor stood still; they may overlap."""
+
+    def __init__(self, gaps):
+        self._begins, self._ends = [], []
+        for begin, end in sorted(gaps):
+            if self._ends and begin <= self._ends[-1]:
+                self._ends[-1] = max(self._ends[-1], end)
+            else:
+                self._begins.append(begin)
+                self._ends.append(end)
+        lengths = (end - begin for begin, end in zip(self._begins, self._ends, strict=True))
+        self._sums = list(accumulate(lengths))
+
+    def between(self, begin, end):
+        """Seconds of them."""
+        return self._until(end) - self._until(begin)
+
+    def _until(self, moment):
+        last = bisect_right(self._begins, moment) - 1
+        return 0.0 if last < 0 else self._sums[last] - max(0.0, self._ends[last] - moment)

@@ -1,0 +1,37 @@
+"""A mount looks for the next request as long as that pays."""
+
+from dfs.fuse.kernel import eagerness
+from dfs.fuse.kernel.eagerness import MOST, Eagerness
+
+
+class Device:
+    def __init__(self, monkeypatch, processors):
+        self.now, self.there_from, self.polls = 0.0, float("inf"), 0
+        monkeypatch.setattr(eagerness, "perf_counter", lambda: self.now)
+        monkeypatch.setattr(eagerness.os, "sched_getaffinity", lambda _pid: range(processors))
+        self.eagerness = Eagerness(self.ready)
+
+    def ready(self, _timeout):
+        self.polls += 1
+        self.now += 10e-6
+        return self.now >= self.there_from
+
+    def request_after(self, seconds):
+        self.there_from = self.now + seconds
+        return self.eagerness.look()
+
+
+def test_it_looks_for_who_asks_again_soon_and_hardly_for_others(monkeypatch):
+    device = Device(monkeypatch, 2)
+    assert all(device.request_after(50e-6) for _ in range(100))
+    began = device.now
+    assert not any(device.request_after(1.0) for _ in range(1000))
+    assert device.now - began < 1000 * (10e-6 + 3e-6)
+    assert all([device.request_after(50e-6) for _ in range(2 * MOST)][MOST:])
+
+
+def test_with_one_processor_it_never_waits_and_finds_what_is_there(monkeypatch):
+    device = Device(monkeypatch, 1)
+    assert not any(device.request_after(50e-6) for _ in range(100))
+    assert device.polls == 100
+    assert device.request_after(0)

@@ -1,0 +1,348 @@
+"""Schedules of holders, witnesses and homes that chance seldom finds; the rules are README.md's."""
+
+import contextlib
+from functools import partial
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dfs.client.registry import open_volume_by_name
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA
+from dfs.codec import pack
+from dfs.errors import Busy, DfsError, DiskFull, Forbidden, FsError, InvalidArgument, UnknownMethod
+from dfs.grants import Grants
+from dfs.ids import ROOT_INO
+from dfs.metadata.home.generations import Generations
+from dfs.metadata.home.replay import Intent, lacking, pieces
+from dfs.metadata.intents.ring import RING
+from dfs.metadata.intents.witness import Witness
+from dfs.rounds import stamp_of
+from dfs.testing.wholecluster import make_world
+from dfs.volume import entries, items
+from dfs.volume.effects import PUT
+from dfs.volume.validation import MAX_EFFECTS
+
+KEY = items.xattr_key(ROOT_INO, b"user.count")
+
+
+class Stage:
+    """A holder whose witnesses have their permits, and somebody who can ask anything."""
+
+    def __init__(self, world, fs):
+        self.world, self.fs, self.session = world, fs, fs.session
+        self.volume, self.count = fs.session.volume, 0
+        self._owner = None
+        self.anybody = world.network.endpoint("anybody")
+
+    async def sync(self, **options):
+        """One more operation; whether witnesses made it durable."""
+        self.count += 1
+        before = self.session.statistics()["intents"]
+        value = items.encode_xattr(b"%d" % self.count)
+        await self.session.transact(lambda txn: txn.put(KEY, value), **options)
+        await self.session.sync()
+        return self.session.statistics()["intents"] > before
+
+    async def warm(self):
+        for _ in range(20):
+            await self.sync()
+            await trio.sleep(0.1)
+        await trio.sleep(1)
+
+    def node(self, number):
+        return self.world.machines[number - 1].services[METADATA]
+
+    @property
+    def owner(self):
+        """As the holder knew it last."""
+        self._owner = self.session.statistics()["owner"] or self._owner
+        return self._owner
+
+    @property
+    def core(self):
+        return self.node(self.owner).homes.find(self.volume).term.core
+
+    @property
+    def journaled(self):
+        return self.core.sessions[self.session.sid].no
+
+    async def ask(self, number, method, *args):
+        address = self.world.map.address(METADATA, number)
+        return (await self.anybody.call(address, method, (self.volume, *args), timeout=5))[0]
+
+    async def seen(self):
+        async with open_session(self.world.connect("reader"), self.volume, mode="ro") as session:
+            return int(items.decode_xattr(await session.read(lambda txn: txn.get(KEY))))
+
+
+@contextlib.asynccontextmanager
+async def stage(*, warm=True):
+    async with make_world(Random(1)) as world:
+        await world.create_volume("v")
+        with trio.CancelScope() as crash:
+            async with world.filesystem(world.connect("holder"), "v") as fs:
+                made = Stage(world, fs)
+                if warm:
+                    await made.warm()
+                yield made
+                crash.cancel()
+                await trio.lowlevel.checkpoint()
+
+
+async def test_many_syncs_make_one_entry():
+    async with stage() as s:
+        seq = s.core.seq
+        assert all([await s.sync() for _ in range(20)])
+        assert s.core.seq == seq
+        await trio.sleep(0.6)
+        assert s.core.seq == seq + 1
+        await trio.sleep(4)
+        assert [node.witness.statistics()["bytes"] for node in s.world.nodes(METADATA)] == [0] * 3
+        assert s.core.seq == seq + 1
+        assert await s.sync()  # nothing was sealed for that
+
+
+async def test_what_nobody_syncs_waits_no_longer_for_it():
+    async with stage() as s:
+        seq = s.core.seq
+        await s.sync()
+        await s.session.transact(lambda txn: txn.delete(KEY))
+        await trio.sleep(0.08)
+        assert s.core.seq == seq + 1
+
+
+async def test_a_holder_that_is_cut_off_is_replayed_and_keeps_its_session():
+    async with stage() as s:
+        before = s.journaled
+        assert await s.sync()
+        s.world.network.isolate("holder")
+        await trio.sleep(4)
+        assert s.journaled == before + 1
+        s.world.network.heal()
+        await s.warm()
+        assert await s.sync()
+        assert s.session.generation == 1
+        assert await s.seen() == s.count
+
+
+async def test_a_session_that_is_lost_tells_of_no_loss_of_what_was_synced():
+    async with stage() as s:
+        told = []
+        s.session.on_fenced(lambda _held, inos: told.append(inos))
+        assert await s.sync()
+        s.world.network.isolate("holder")
+        await s.ask(s.owner, "vol.close", s.session.sid)
+        s.session._standing.lose("it has heard so before it heard of the replay")
+        assert told == [set()]
+        assert await s.seen() == s.count
+
+
+@pytest.mark.parametrize("number", [1, 2, 3])
+async def test_a_node_that_hangs_costs_a_moment_be_it_the_home(number):
+    async with stage() as s:
+        s.world.network.isolate(f"m{number}")
+        began = trio.current_time()
+        assert all([await s.sync() for _ in range(10)])
+        assert trio.current_time() - began < 0.1
+
+
+async def test_witnesses_that_are_far_away_are_given_the_time():
+    async with stage() as s:
+        s.world.network.delay = (0.04, 0.05)
+        assert [await s.sync() for _ in range(12)][-5:] == [True] * 5
+
+
+async def test_a_witness_that_started_again_takes_nothing_until_the_home_agrees():
+    async with stage() as s:
+        number, epoch = s.owner % 3 + 1, s.core.epoch
+        generation, *_ = await s.ask(number, "intent.open", epoch)
+        await s.ask(s.owner, "vol.close", s.session.sid)
+        machine = s.world.machines[number - 1]
+        machine.crash()
+        await machine.start()
+        with pytest.raises(Busy, match="not open"):
+            await s.ask(number, "intent.log", number, generation, 0, 1, 0, pack(()))
+        with pytest.raises(Busy, match="not delegated"):
+            await s.ask(number, "intent.open", epoch)
+
+
+async def test_a_permit_that_a_seal_has_overtaken_is_void(monkeypatch):
+    async with stage() as s:
+        homes, permit = s.node(1).homes, s.node(1).homes.permit
+
+        async def late(*args):
+            answer = await permit(*args)
+            await s.ask(1, "intent.seal", answer[0])
+            return answer
+
+        monkeypatch.setattr(homes, "permit", late)
+        with pytest.raises(Busy, match="being replayed"):
+            await s.ask(1, "intent.open", s.core.epoch)
+
+
+async def test_a_home_that_was_deposed_gives_no_permit():
+    async with stage() as s:
+        old, epoch, new = s.owner, s.core.epoch, s.owner % 3 + 1
+        s.world.network.isolate("holder")
+        for other in {1, 2, 3} - {old}:
+            s.world.network.partition([[f"m{old}"], [f"m{other}"]])
+        await s.ask(new, "vol.close", s.session.sid)
+        with pytest.raises(DfsError, match=r"majority|no answer|owner"):
+            await s.ask(old, "intent.open", epoch)
+
+
+def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
+    core, made = SimpleNamespace(holder=7, epoch=3, seq=10, controlling=False), Generations()
+    made.inherit(core)
+    with pytest.raises(Busy, match="yet to choose"):
+        made.permit(core, 3)
+    core.seq = 11
+    assert made.permit(core, 3) == 11
+    core.seq = 12
+    assert made.permit(core, 3) == 11
+    assert made.seal(core) == 12
+    core.seq = 13
+    with pytest.raises(Busy, match="about to change"):
+        made.permit(core, 3)
+    made.end(done=True)
+    core.controlling = True
+    with pytest.raises(Busy, match="about to change"):
+        made.permit(core, 3)
+    core.controlling = False
+    assert made.permit(core, 3) == 13
+    made.seal(core)
+    made.end(done=False)
+    with pytest.raises(Busy, match="yet to choose"):
+        made.permit(core, 3)
+
+
+async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journal(monkeypatch):
+    seal = Witness._seal
+
+    def of_an_old_version(self, *args):
+        if self._number == 2:
+            raise UnknownMethod("the server knows no such method")
+        return seal(self, *args)
+
+    monkeypatch.setattr(Witness, "_seal", of_an_old_version)
+    async with stage() as s:
+        assert not await s.sync()
+        with pytest.raises(Busy, match="too old"):
+            await s.ask(1, "intent.open", s.core.epoch)
+        s.world.machines[2].crash()
+        await s.ask(1, "vol.close", s.session.sid)  # it counts among those that are sealed
+        assert await s.seen() == s.count
+
+
+async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
+    async with stage() as s:
+        assert await s.sync(oldest=s.world.clock.elapsed_ns())
+        for number in (1, 2, 3):
+            await s.ask(s.owner, "vol.mark", number)
+        await s.warm()
+        assert await s.sync(oldest=stamp_of(2))
+        await s.session.transact(lambda txn: txn.delete(KEY), oldest=stamp_of(2))
+        s.session._standing.began(4)
+        assert not await s.sync()
+        assert await s.sync()
+
+
+async def test_no_sync_succeeds_behind_what_a_home_would_refuse():
+    async with stage() as s:
+        await s.session.transact(lambda txn: txn.put(items.xattr_key(ROOT_INO, b"x"), b"junk"))
+        with pytest.raises(FsError, match="session was lost"):
+            await s.sync()
+
+
+async def test_a_batch_that_lingers_for_witnesses_gets_no_larger_than_a_home_takes():
+    def remove(first, txn):
+        for ino in range(first, first + 100):
+            group = items.group(ino, items.EXTENT)
+            txn.delete_range(group, items.group_end(group))
+            txn.delete(items.inode_key(ino))
+
+    async with stage() as s:
+        assert await s.sync()
+        for first in range(1000, 1000 + MAX_EFFECTS // 2 + 100, 100):
+            assert s.session.transact_here(partial(remove, first))
+        await s.session.settle()
+        assert s.session.generation == 1
+
+
+async def test_a_permit_tells_the_round_of_the_collector():
+    async with stage() as s:
+        s.world.network.isolate("holder")
+        await s.ask(s.owner, "vol.mark", 9)
+        assert (await s.ask(1, "intent.open", s.core.epoch))[2] == 9
+
+
+async def test_a_state_that_is_kept_has_what_witnesses_hold():
+    async with stage() as s:
+        before = s.journaled
+        assert await s.sync()
+        s.world.network.isolate("holder")
+        await s.ask(s.owner, "vol.mark", entries.SAME)
+        assert s.journaled == before + 1
+
+
+async def test_users_log_only_what_they_may_commit():
+    async with stage() as s:
+        generation, *_ = await s.ask(1, "intent.open", s.core.epoch)
+        quota = pack([(PUT, items.QUOTA_KEY, items.encode_quota(0, 0))])
+        s.anybody.grants = Grants(b"key", volumes={s.volume: ("v", True)})
+        with pytest.raises(InvalidArgument, match="set by operators"):
+            await s.ask(1, "intent.log", 1, generation, 0, 1, 0, quota)
+        with pytest.raises(Forbidden):
+            await s.ask(1, "intent.seal", generation)
+        s.anybody.grants = Grants(b"key", volumes={s.volume: ("v", False)})
+        with pytest.raises(Forbidden, match="reading only"):
+            await s.ask(1, "intent.log", 1, generation, 0, 1, 0, pack(()))
+
+
+async def test_nodes_with_little_room_make_no_ring():
+    async with stage(warm=False) as s:
+        for machine in s.world.machines:
+            machine.disks[METADATA].capacity = 2 << 20
+        await s.warm()
+        assert not await s.sync()
+        with pytest.raises(DiskFull, match="too few"):
+            await s.ask(1, "intent.open", s.core.epoch)
+        assert not any(machine.disks[METADATA].exists(RING) for machine in s.world.machines)
+
+
+async def test_what_a_deleted_volume_has_left_is_forgotten():
+    async with stage() as s:
+        assert await s.sync()
+        assert (await open_volume_by_name(s.world.connect("other"), "v")).volume_id == s.volume
+        await s.ask(s.owner, "vol.delete", True, "test")
+        for node in s.world.nodes(METADATA):
+            node.journals.forget(s.volume)
+        await trio.sleep(3)
+        assert [node.witness.statistics()["bytes"] for node in s.world.nodes(METADATA)] == [0] * 3
+
+
+def effects_of(number):
+    return ((PUT, KEY, items.encode_xattr(b"%d" % number)),)
+
+
+def intent(after, upto, epoch=1):
+    return Intent(epoch, 5, after, upto, pack(effects_of(upto)))
+
+
+def test_a_replay_takes_what_follows_the_journal_without_a_gap():
+    found = [intent(9, 10), intent(2, 5), intent(5, 8), intent(1, 2), intent(8, 9, epoch=2)]
+    assert [i.upto for i, _ in lacking([*found, *found], 1, 3, system=False)] == [5, 8]
+
+
+@pytest.mark.parametrize("bad", [b"\xc1", pack(5), pack([(PUT, b"no key", b"")])])
+def test_a_replay_does_without_what_no_home_would_take(bad, caplog):
+    def replayed(*found):
+        return list(pieces(lacking(found, 1, 0, system=False)))
+
+    refused = intent(1, 3)._replace(effects=bad)
+    assert replayed(intent(0, 1), refused, intent(3, 4)) == [(1, effects_of(1))]
+    assert "up to operation 3 is not replayed" in caplog.text
+    assert replayed(intent(0, 2), refused, intent(2, 4)) == [(4, effects_of(2) + effects_of(4))]
