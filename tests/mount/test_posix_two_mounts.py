@@ -368,6 +368,18 @@ def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
                 log.write(b"x" * 5000 + b"\n")
                 time.sleep(0.004)
 
+    def find(line, start):
+        """No further: on a busy machine a reader never catches up with the writers."""
+        fd, seen = os.open(one / "log", os.O_RDONLY), b""
+        try:
+            while line not in seen:
+                more = os.pread(fd, 1 << 20, start + len(seen))
+                assert more, f"{line} is missing"
+                seen += more
+        finally:
+            os.close(fd)
+        return start + seen.index(line)
+
     create(one / "log", b"")
     until((two / "log").exists)
     writers = [multiprocessing.Process(target=append, args=(one / "log",)) for _ in range(2)]
@@ -375,10 +387,11 @@ def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
         writer.start()
     try:
         with open(two / "log", "ab", buffering=0) as log:
+            after = 0
             for n in range(20):
                 log.write(b"line %d\n" % n)
                 os.fsync(log.fileno())
-                assert b"line %d\n" % n in content(one / "log")
+                after = find(b"line %d\n" % n, after)
     finally:
         stop.set()
         for writer in writers:
