@@ -9,8 +9,6 @@ import inspect
 import os
 import random
 import sys
-import threading
-import traceback
 from pathlib import Path
 
 import pytest
@@ -18,6 +16,7 @@ import trio
 import trio.testing
 from hypothesis import HealthCheck, settings
 from localcluster import LocalCluster
+from watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
 # Thousands of processes are started.  Where Python is told not to keep what it compiles, each would
 # compile all of its modules once more, which is a third of what a start costs.
@@ -30,9 +29,6 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
 # before it has become another program.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-LONG = 400  # seconds of a test after which it is shown where it is
-STDERR = pytest.StashKey[int]()  # the real one, which is not captured
-
 # How long an example takes says how busy the machine is.
 settings.register_profile("dfs", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("dfs")
@@ -44,26 +40,9 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
-    config.stash[STDERR] = os.dup(sys.__stderr__.fileno())
-
-
-def show_stacks(test, fd):
-    for thread, frame in sys._current_frames().items():
-        if thread != threading.get_ident():
-            stack = "".join(traceback.format_stack(frame))
-            os.write(fd, f"\n{test} has run for {LONG} s; thread {thread:x}:\n{stack}".encode())
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item):
-    """Not `faulthandler_timeout`: that reads stacks while they change, which ends the process."""
-    timer = threading.Timer(LONG, show_stacks, (item.nodeid, item.config.stash[STDERR]))
-    timer.start()
-    try:
-        return (yield)
-    finally:
-        timer.cancel()
-        timer.join()
+    if not config.getoption("usepdb"):
+        limit = SOAK_LIMIT if config.getoption("--slow") else LIMIT
+        config.pluginmanager.register(Watchdog(limit), "watchdog")
 
 
 def pytest_collection_modifyitems(config, items):
