@@ -307,9 +307,18 @@ class LocalCluster:
         for m in self.mounts:
             subprocess.run(["umount", "-l", str(m)], check=False, capture_output=True)
         for p in (self.dir / "run").glob("*.pid") if (self.dir / "run").exists() else []:
-            with contextlib.suppress(ProcessLookupError, ValueError):
-                os.kill(int(p.read_text()), signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError, ValueError):
+                pid = int(p.read_text())
+                if started(pid) < p.stat().st_mtime + 2:  # one run uses each pid more than once
+                    os.kill(pid, signal.SIGKILL)
         shutil.rmtree(self.dir, ignore_errors=True)
+
+
+def started(pid):
+    """When a process began, in seconds of the wall clock."""
+    ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
+    boot = time.clock_gettime(time.CLOCK_REALTIME) - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return boot + ticks / os.sysconf("SC_CLK_TCK")
 
 
 def wait_gone(pid, timeout=10):

@@ -112,7 +112,8 @@ def test_maps_that_cannot_be_read_are_no_reason_to_make_a_new_cluster(tmp_path, 
     directory = ClusterDir(tmp_path / "c")
     directory.create(cluster, cluster.nodes)
     for path in (tmp_path / "c").glob("**/map"):
-        path.write_bytes(path.read_bytes()[:-1] + b"?" if path.parent == directory.path else b"")
+        *most, last = path.read_bytes()
+        path.write_bytes(bytes([*most, last ^ 1]) if path.parent == directory.path else b"")
     with pytest.raises(ConfigError, match="copy it from another node") as raised:
         directory.load_map()
     assert "init" not in str(raised.value)
