@@ -10,7 +10,7 @@ collector takes over from another now and then.
     C6   once all is quiet, nothing is stored that no tree names
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -35,8 +35,8 @@ from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.metadata.collect.counting import references
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import CHUNK, Counts, Waiting
+from dfs.metadata.collect.round import Round, Server
 from dfs.metadata.home import core
 from dfs.testing.seeded import run_seeded
 from dfs.testing.wholecluster import World, make_world
@@ -50,6 +50,7 @@ PAYLOADS = 8
 FILES = 6  # of each client
 _HISTORY = states.history  # as it is without mutants
 SLOW = (0.0, 0.0, 0.0, 2.0, 20.0, 60.0)  # seconds between a chunk and its commit
+STANDSTILL = (0.0, 0.0, 20.0, 40.0)  # seconds between a collector's decision and its request
 
 MUTANTS = {
     "late_commit": "homes take commits whose chunks may be collected already",
@@ -242,7 +243,19 @@ async def _weather(world: World) -> None:
 
 
 class _Round(Round):
-    """Of a cluster without users: they would only change what is random here."""
+    """Of a cluster without users: they would only change what is random here.
+
+    It may stand still between what it decides and the deletion, so that clients get in between.
+    """
+
+    pause = 0.0
+
+    async def _delete(
+        self, kind: int, rows: Sequence[Waiting], ready: set[Server], number: int
+    ) -> set[bytes]:
+        if rows and kind == CHUNK:
+            await trio.sleep(self.pause)
+        return await super()._delete(kind, rows, ready, number)
 
     async def _look_after_users(self, *_: object) -> None:
         """There are none."""
@@ -256,8 +269,10 @@ async def _collect(world: World, history: _History) -> None:
     while True:
         await trio.sleep(random.uniform(1, 15))
         cluster = world.connect(f"collector{at}")
+        one = _Round(cluster, tables[at], urgent=random.random() < 0.7)
+        one.pause = random.choice(STANDSTILL)
         try:
-            report = await _Round(cluster, tables[at], urgent=random.random() < 0.7).run()
+            report = await one.run()
         except DfsError:
             history.counts["failed"] += 1
         else:

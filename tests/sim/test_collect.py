@@ -4,14 +4,9 @@ import pytest
 
 from dfs.testing import scenario_collect
 
-# Seeds that find it as of now.  What is random changes with the product, so others are tried then.
-SEEDS_OF = {
-    "late_commit": (4, 6, 7),
-    "this_round": (11,),
-    "no_recheck": (203, 204),
-    "no_states": (1,),
-}
-OTHERS = range(200, 230)
+# About every other seed finds a broken rule.  The first does as of now; what is random changes with
+# the product, so others are tried then.
+SEEDS = range(3, 30)
 
 
 @pytest.mark.parametrize("seed", [31, 47])
@@ -24,7 +19,7 @@ def test_no_run_goes_wrong(seed):
 
 @pytest.mark.parametrize("mutant", scenario_collect.MUTANTS)
 def test_each_broken_rule_is_found(mutant):
-    assert any(scenario_collect.run(seed, mutant=mutant) for seed in (*SEEDS_OF[mutant], *OTHERS))
+    assert any(scenario_collect.run(seed, mutant=mutant) for seed in SEEDS)
 
 
 @pytest.mark.slow
