@@ -8,7 +8,6 @@ status 1 and one line that says what is wrong and what to do.
 import argparse
 import contextlib
 import faulthandler
-import gc
 import logging
 import os
 import resource
@@ -27,6 +26,7 @@ from dfs.arguments import parse_arguments
 from dfs.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
 from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
+from dfs.cycles import spare_what_is_there
 from dfs.datadir import MARKER, PROGRAMS, Marker, read_map, read_marker
 from dfs.disk import RealDisk
 from dfs.env import Disk, Env
@@ -263,7 +263,7 @@ class _Service:
                     await self._look_for_address(keeper)
                 raise
             serving = True
-            _tune_gc()
+            spare_what_is_there()
             log.info("serving %s", bound)
             notify(READY)
 
@@ -425,13 +425,3 @@ def _raise_file_limit() -> None:
     """Use as many open files as the system lets us: segments, tables and connections need them."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
-def _tune_gc() -> None:
-    """Keep what recovery built out of every later collection and collect rarely.
-
-    A full collection of 600,000 objects takes 0.17 s, in which a node answers nobody.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)

@@ -2,6 +2,7 @@
 
 import sys
 
+from dfs.cycles import spare_start_and_end
 from dfs.interrupt import Quietly
 
 
@@ -19,5 +20,6 @@ def main() -> int:
 
 if __name__ == "__main__":
     with Quietly():
+        spare_start_and_end()
         status = main()
     sys.exit(status)

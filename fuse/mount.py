@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import gc
 import logging
 import os
 import signal
@@ -18,6 +17,7 @@ import trio
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.past.browsing import BrowsingFileSystem
+from dfs.cycles import spare_what_is_there
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.grouped import GroupedOperations
 from dfs.fuse.guard import guarded
@@ -130,13 +130,6 @@ def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
             Path(path).write_text(str(value))
         except OSError as e:
             log.debug("%s stays as it is: %s", path, e)
-
-
-def tune_collector() -> None:
-    """Keep the garbage collector away from what start-up made, and make it rarer."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(50_000, 20, 100)
 
 
 def _operations(options: MountOptions, root: int, *args: Any, **more: Any) -> Operations:
@@ -326,7 +319,7 @@ async def _when_served(fs: FileSystem, options: MountOptions, ready: Callable[[]
     tune(options.mountpoint, writeback=options.exclusive)
     with trio.move_on_after(WARM_TIMEOUT):
         await fs.session.wait_warm()
-    tune_collector()
+    spare_what_is_there()
     ready()
 
 
