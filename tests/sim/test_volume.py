@@ -9,7 +9,7 @@ from dfs.testing import scenario_volume
 
 SEEDS = (*range(1, 9), 16)
 # Where to look first for each mutant; then in all of the seeds.
-FIRST = {"early_sync": 8, "no_barrier": 8}
+FIRST = {"no_barrier": 7}
 
 
 @pytest.fixture(autouse=True)

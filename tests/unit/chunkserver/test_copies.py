@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from dfs.client.chunks.renewal import renewed
+from dfs.cluster import givenup
 from dfs.cluster.chunkhomes import homes_of
-from dfs.cluster.givenup import GONE_AFTER
 from dfs.cluster.map import CHUNK
 from dfs.hashing import partition_of
 from dfs.ids import copies_of
@@ -182,7 +182,8 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies):
+async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, monkeypatch):
+    monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():
             node.catch_up.seen = lambda number: "alive" if number in cluster.nodes else "dead"
@@ -193,5 +194,5 @@ async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies):
         cluster.crash(1)
         await trio.sleep(100)
         assert bool(cluster.lacking()) == (copies == 1)
-        await trio.sleep(GONE_AFTER)
+        await trio.sleep(givenup.GONE_AFTER)
         assert not cluster.lacking()

@@ -11,8 +11,7 @@ from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
-from dfs.cluster import absence
-from dfs.cluster.givenup import GONE_AFTER
+from dfs.cluster import absence, givenup
 from dfs.cluster.joint import ChunkProgress, has, lacking
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import Corrupt
@@ -491,7 +490,8 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
         assert any(n.store.held(chunk_id) for i, n in cluster.nodes.items() if i != 2)
 
 
-async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever():
+async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever(monkeypatch):
+    monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         there = cluster.map
@@ -502,7 +502,7 @@ async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for
         )
         staying = (replace(n, chunk_weight=1.0) for n in there.nodes if n.number != 2)
         cluster.publish(there.begin(staying, leaving=[2]))
-        await trio.sleep(GONE_AFTER + 600)
+        await trio.sleep(givenup.GONE_AFTER + 200)
         assert not cluster.lacking()
 
 
