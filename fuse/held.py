@@ -305,10 +305,14 @@ class _Heir(Succession):
         if self.settled:
             self.settle()
 
-    def settle(self) -> None:
+    def own(self) -> None:
         """From now on what is on the slate was done by the session that is open."""
-        self.settled = True
         self._slate.put(OWNER, 0, self._nonce)
+
+    def settle(self) -> None:
+        """That, and it knows what is open."""
+        self.settled = True
+        self.own()
 
 
 class _KeptInodes(OpenInodes):
@@ -444,8 +448,7 @@ class Held:
             raise FsError("the exclusive session was lost with its process: mount again")
         if self._locks is not None:
             self._locks.restore()
-        known = await self.changes.restore(fs, self._heir.outcome)
-        self.desk.judge(self._heir.outcome, known=known, redone=self.changes.redone)
+        await self.changes.restore(fs, self._heir.outcome, self._own)
         self._heir.settle()
         fs.session.locks.stir()
         if self.device >= 0:
@@ -457,6 +460,10 @@ class Held:
         self._handles.clear()
         await self.desk.hold_again(self._awaited, fs)
         self._awaited.clear()
+
+    def _own(self, known: bool) -> None:
+        self.desk.judge(self._heir.outcome, known=known, redone=self.changes.redone)
+        self._heir.own()
 
     def crashed(self) -> None:
         """Something went wrong that nobody expects: end as if killed, so that another goes on."""

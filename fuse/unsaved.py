@@ -4,7 +4,8 @@ So the death of the process loses nothing; only that of the machine does, and wh
 even then.  Operations that were done under the delegation are done again in their order, but for
 those that are in the journal, as the volume's home says (`dfs.client.session.succession`).  Nobody
 else can have changed anything since, because the delegation went from the dead session to ours.
-Then the data of files is written again, as far as no commit had it.
+Then the data of files is written again, as far as no commit had it.  It keeps its records, and the
+slate is the new session's by then: a commit may have some of it before this process dies, too.
 
 If the home does not know the session any more, others may have changed the volume meanwhile.  Then
 what was done and not synced is lost, and who syncs, closes or writes one of the files concerned
@@ -12,7 +13,8 @@ gets EIO, once.
 """
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from struct import Struct
 
@@ -35,7 +37,7 @@ WITNESSED = 0  # the number of a SENT record that names the last operation which
 _COMMIT = Struct("@QQQQ")  # inode, number of the last piece, commit and place in it
 _PIECE = Struct("@QQQ")  # inode, offset, whether what is beyond was cut
 _NUMBER = Struct("@Q")
-Piece = tuple[int, int, bytes | None]  # inode, offset and data; None: cut there
+Piece = tuple[int, int, int, bytes | None]  # number, inode, offset and data; None: cut there
 
 
 class KeptChanges(Unsaved):
@@ -53,12 +55,13 @@ class KeptChanges(Unsaved):
         self._last = max([self._last, *(number for number, _ in slate.records(CHANGED))])
         self._committing: dict[int, tuple[int, int]] = {}  # inode -> kind and number of the record
         self._keeps = False
+        self._owed: dict[int, deque[int]] = {}  # inode -> numbers that are yet to be written again
         self.redone = False  # whether `restore` had to do operations again
 
     @property
     def crowded(self) -> bool:
         """What is written over is kept as well, until a commit."""
-        return self._keeps and self._slate.crowded
+        return self._keeps and not self._owed and self._slate.crowded
 
     def _put(self, kind: int, *parts: Buffer) -> int:
         self._last += 1
@@ -103,13 +106,16 @@ class KeptChanges(Unsaved):
 
     # ------------------------------------------------------------------ data of files
 
-    def mark(self) -> int:
-        """The number of the last record."""
-        return self._last
+    def mark(self, ino: int = 0) -> int:
+        """The number of the last record, or the one before the first that the file still lacks."""
+        owed = self._owed.get(ino)
+        return owed[0] - 1 if owed else self._last
 
     def wrote(self, ino: int, offset: int, data: Buffer) -> None:
-        """Keep a copy."""
-        if self._keeps:
+        """Keep a copy, unless it is being written from one."""
+        if owed := self._owed.get(ino):
+            owed.popleft()
+        elif self._keeps:
             number = self._put(WRITTEN, _PIECE.pack(ino, offset, False), data)
             self._written.setdefault(ino, []).append(number)
 
@@ -152,7 +158,7 @@ class KeptChanges(Unsaved):
 
     def committed(self, ino: int, upto: int) -> None:
         """Forget what was written until then."""
-        if self._keeps:  # what is being restored is not all there yet
+        if self._keeps:
             self._forget(ino, upto)
 
     def _forget(self, ino: int, upto: int) -> None:
@@ -169,11 +175,12 @@ class KeptChanges(Unsaved):
 
     # ------------------------------------------------------------------ the next process
 
-    async def restore(self, fs: FileSystem, outcome: Outcome) -> bool:
+    async def restore(self, fs: FileSystem, outcome: Outcome, own: Callable[[bool], None]) -> bool:
         """Commit what the process before had done, or say that it is lost; then keep what comes.
 
         `outcome`: of the last commit of its session that is in the journal, () if nobody knows.
-        Returns whether all went on as if nothing had been.
+        Returns whether all went on as if nothing had been; `own` is told that before, as soon as no
+        record speaks of commits of that session any more.
         """
         slate = self._slate
         sent = [(n, _NUMBER.unpack(no)[0]) for n, no in slate.records(SENT)]
@@ -183,7 +190,7 @@ class KeptChanges(Unsaved):
         pieces = [
             piece
             for number, data in slate.records(WRITTEN)
-            if number > there.get((piece := _piece(data))[0], 0)
+            if number > there.get((piece := _piece(number, data))[1], 0)
         ]
         known = bool(outcome) and not any(slate.records(VOID))
         lacking = [what for number, what in done if number > saved]
@@ -196,12 +203,10 @@ class KeptChanges(Unsaved):
                 known = False
         if unknown:  # what was appended there may be in the file or not
             fs.files.lose(unknown, dirty=False)
-        for ino, left in uncut(pieces).items():
-            if await _exists(fs, ino):
-                await fs.files.rewrite(ino, left)
         if lacking or pieces:
             log.info("%d operations and %d writes were not committed", len(lacking), len(pieces))
         if not known:
+            await self._rewrite(fs, pieces)  # first, so that who has these files open is told
             durable = dict(sent).get(WITNESSED, 0)
             lost = inodes_of(key for n, (_, _, items) in done if n > durable for key, _ in items)
             fs.session.forfeit(lost, dirty=bool(done) or fs.session.exclusive)
@@ -213,9 +218,20 @@ class KeptChanges(Unsaved):
         slate.drop(SENT, *(number for number, _ in sent))
         slate.drop(VOID, 0)
         self._keeps = True
+        own(known)
+        if known:
+            await self._rewrite(fs, pieces)
         for ino in [ino for ino in self._written if not fs.files.is_dirty(ino)]:
             self.committed(ino, self._last)
         return known
+
+    async def _rewrite(self, fs: FileSystem, pieces: Sequence[Piece]) -> None:
+        files = _uncut(pieces)
+        self._owed = {ino: deque(number for number, _, _ in left) for ino, left in files.items()}
+        for ino, left in files.items():
+            if await _exists(fs, ino):
+                await fs.files.rewrite(ino, [(offset, data) for _, offset, data in left])
+            del self._owed[ino]
 
     def _arrivals(self, outcome: Outcome) -> tuple[dict[int, int], set[int]]:
         """Inode -> number of the last piece that is in the file already; and where nobody knows.
@@ -243,18 +259,18 @@ async def _exists(fs: FileSystem, ino: int) -> bool:
     return await fs.session.read(lambda txn: txn.get(inode_key(ino))) is not None
 
 
-def _piece(data: bytes) -> Piece:
+def _piece(number: int, data: bytes) -> Piece:
     ino, offset, cut = _PIECE.unpack_from(data)
-    return ino, offset, None if cut else data[_PIECE.size :]
+    return number, ino, offset, None if cut else data[_PIECE.size :]
 
 
-def uncut(pieces: Sequence[Piece]) -> dict[int, list[tuple[int, bytes]]]:
-    """What is left of pieces, by inode: (offset, data), in the order in which they were written."""
-    found: dict[int, list[tuple[int, bytes]]] = {}
-    for ino, offset, data in pieces:
+def _uncut(pieces: Sequence[Piece]) -> dict[int, list[tuple[int, int, bytes]]]:
+    """What is left of pieces, by inode: (number, offset, data), in the order they were written."""
+    found: dict[int, list[tuple[int, int, bytes]]] = {}
+    for number, ino, offset, data in pieces:
         known = found.setdefault(ino, [])
         if data is not None:
-            known.append((offset, data))
+            known.append((number, offset, data))
         else:
-            found[ino] = [(at, old[: offset - at]) for at, old in known if at < offset]
+            found[ino] = [(n, at, old[: offset - at]) for n, at, old in known if at < offset]
     return {ino: left for ino, left in found.items() if left}

@@ -97,7 +97,7 @@ class Commits:
             or buffer.uploading
         ):
             return False
-        segments, upto = buffer.segments(), self._dirty.unsaved.mark()
+        segments, upto = buffer.segments(), self._dirty.unsaved.mark(file.ino)
         try:
             done = self._session.transact_here(
                 self._publication(file, buffer, segments, upto, here=True), settling=settling
@@ -132,7 +132,7 @@ class Commits:
             while True:
                 if file.rest is not None:
                     await self._whole(file)
-                upto = self._dirty.unsaved.mark()
+                upto = self._dirty.unsaved.mark(file.ino)
                 segments, oldest = await self._store(buffer)
                 publish = self._publication(file, buffer, segments, upto)
                 sent = Sent(partial(self._dirty.unsaved.committing, file.ino, upto, file.tail >= 0))

@@ -67,4 +67,4 @@ class Dirty:
         self._quota.release(file)
         file.buffer, file.tail, file.doubt = WriteBuffer(), -1, None
         self.files.pop(file.ino, None)
-        self.unsaved.committed(file.ino, self.unsaved.mark())
+        self.unsaved.committed(file.ino, self.unsaved.mark(file.ino))

@@ -49,8 +49,8 @@ class Unsaved:
 
     # ------------------------------------------------------------------ data of files
 
-    def mark(self) -> int:
-        """Stands for all that was written, or done here, until now."""
+    def mark(self, ino: int = 0) -> int:
+        """Stands for all that was written (to this file), or done here, until now."""
         return 0
 
     def wrote(self, ino: int, offset: int, data: bytes | bytearray | memoryview) -> None:

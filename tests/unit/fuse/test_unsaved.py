@@ -33,7 +33,7 @@ async def restored(fs, slate, heir):
     changes = KeptChanges(slate())
     fs.files.dirty.unsaved = changes
     fs.session.keep(changes)
-    return await changes.restore(fs, next(iter(heir.outcomes), ()))
+    return await changes.restore(fs, next(iter(heir.outcomes), ()), lambda _known: None)
 
 
 @pytest.mark.parametrize("arrived", [True, False])
@@ -84,6 +84,37 @@ async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_
 
 class Killed(Exception):
     pass
+
+
+@pytest.mark.parametrize("pieces", [1, 2, 3])
+async def test_nor_what_a_process_committed_while_it_was_restoring(slate, pieces, monkeypatch):
+    """It is slow, or there is much; it dies after so many pieces."""
+    home, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
+    async with filesystem(home, seed=9) as other:
+        ino = await write_file(other, 1, b"f", b"")
+        heir = Heir(nonces)
+        async with filesystem(home, seed=1, succession=heir, flush=False) as fs:
+            await restored(fs, slate, heir)
+            handle = await fs.open(ino, writable=True)
+            for line in lines:
+                await fs.append(handle, line)
+        heir = Heir(nonces)
+        async with filesystem(home, seed=2, succession=heir, flush=False) as fs:
+
+            async def slowly(file, data, append=fs.files.append):
+                await append(file, data)
+                await trio.sleep(3)
+                if data == lines[pieces - 1]:
+                    raise Killed
+
+            monkeypatch.setattr(fs.files, "append", slowly)
+            with pytest.raises(Killed):
+                await restored(fs, slate, heir)
+        assert await read_file(other, ino) == b"".join(lines[:pieces])
+        heir = Heir(nonces)
+        async with filesystem(home, seed=3, succession=heir) as fs:
+            assert await restored(fs, slate, heir)
+        assert await read_file(other, ino) == b"one two three"
 
 
 @pytest.mark.parametrize("size", [3, 100_000], ids=["inline", "in-a-chunk"])
