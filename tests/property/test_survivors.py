@@ -1,12 +1,13 @@
 """Clients that die with work that is not committed, and go on as other processes: nothing is lost.
 
 A client works on the fake home, alone and mostly under the delegation; what it acknowledges is on a
-slate.  It dies at any moment between two operations, answers of the home are lost, and the next one
-takes over.  What it finds must be what was acknowledged.
+slate.  It dies at any moment between two operations, or while it restores; answers of the home are
+lost, and the next one takes over.  What it finds must be what was acknowledged.
 """
 
 import errno
 import os
+from functools import partial
 from random import Random
 
 import pytest
@@ -14,26 +15,13 @@ import trio
 
 from dfs.client.session.succession import Succession
 from dfs.errors import FsError
-from dfs.fuse import unsaved
+from dfs.fuse import held, unsaved
 from dfs.fuse.slate import Slate
 from dfs.fuse.unsaved import KeptChanges
 from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home
 
-LIVES, STEPS = 6, 60
-
-
-class Heir(Succession):
-    """Names the client before, the newest session first."""
-
-    nonces = ()
-
-    def __init__(self, nonces):
-        self.before = tuple(reversed(nonces[-4:]))
-        self.nonces = nonces
-
-    def asking(self, nonce):
-        self.nonces.append(nonce)
+LIVES, STEPS = 8, 60
 
 
 async def content(fs):
@@ -89,21 +77,38 @@ async def work(fs, random, model):
             await trio.sleep(random.choice((0.001, 0.04, 0.3, 1.2)))
 
 
+def slow(write, random):
+    """Commits get in between the writes."""
+
+    async def slowly(*args):
+        await write(*args)
+        await trio.sleep(random.choice((0, 0.3, 1.5)))
+
+    return slowly
+
+
 async def live(seed):
     """What the clients of one schedule find that is not as it should be."""
-    random, home, model, nonces = Random(seed), new_home(), {}, []
+    random, home, model = Random(seed), new_home(), {}
     home.delegates = random.random() < 0.8
     file = os.memfd_create("slate")
     try:
         for life in range(LIVES):
-            heir = Heir(nonces)
+            slate = Slate(file, 1 << 22)
+            heir = held._Heir(slate, Succession())
             options = {"flush": False, "delegate": True, "succession": heir}
             async with filesystem(home, seed=seed * 100 + life, **options) as fs:
-                changes = KeptChanges(Slate(file, 1 << 22))
+                changes = KeptChanges(slate)
                 fs.files.dirty.unsaved = changes
                 fs.session.keep(changes)
-                outcomes = [outcome for outcome in heir.outcomes if outcome]
-                known = await changes.restore(fs, outcomes[0] if outcomes else ())
+                restore = partial(changes.restore, fs, heir.outcome, lambda _, h=heir: h.own())
+                if life and random.random() < 0.25:
+                    fs.files.write = slow(fs.files.write, random)
+                    with trio.move_on_after(random.uniform(0, 4)):
+                        await restore()
+                    continue
+                known = await restore()
+                heir.settle()
                 if life and not known:
                     return f"life {life}: the home does not know the session before"
                 found = await content(fs)
@@ -134,6 +139,7 @@ def forgetful(self, ino, upto):
 
 MUTANTS = {
     "a commit covers what was written meanwhile": (KeptChanges, "committed", forgetful),
+    "a commit covers what is not restored yet": (KeptChanges, "mark", lambda self, _=0: self._last),
     "operations are not kept": (KeptChanges, "changed", lambda *_: None),
     "writes are not kept": (KeptChanges, "wrote", lambda *_: None),
     "what was cut comes back": (KeptChanges, "cut", lambda *_: 0),

@@ -134,8 +134,12 @@ async def process(home, file, seed, *, delegate=False):
         desk.operations = Operations(fs, Told())
         desk.operations.meant = desk.minted
         awaited = desk.awaited(fs)
-        known = await changes.restore(fs, heir.outcome)
-        desk.judge(heir.outcome, known=known, redone=changes.redone)
+
+        def own(known):
+            desk.judge(heir.outcome, known=known, redone=changes.redone)
+            heir.own()
+
+        await changes.restore(fs, heir.outcome, own)
         heir.settle()
         await desk.hold_again(awaited, fs)
         yield desk, desk.operations
