@@ -165,6 +165,11 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     began = time.monotonic()
     assert write_synced(where / "more", b"x" * MIB) == errno.ENOSPC
     assert intact(accepted)
+    # Before anything is deleted: then the collector makes room, at a time of its own.
+    status = small.cluster.dfs("cluster", "status", check=False).stdout
+    for node in small.cluster.nodes:
+        assert f"{node} chunkserver {small.disks[node, 'chunks']}" in status, status
+    assert "delete data or add capacity" in status
     assert write_synced(where / "small", b"needs no chunkserver") == 0
     os.mkdir(where / "d")
     gone = list(accepted)[:2]
@@ -175,10 +180,6 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     accepted[where / "d" / "f3"] = accepted.pop(where / "f3")
     assert time.monotonic() - began < 45
 
-    status = small.cluster.dfs("cluster", "status", check=False).stdout
-    for node in small.cluster.nodes:
-        assert f"{node} chunkserver {small.disks[node, 'chunks']}" in status
-    assert "delete data or add capacity" in status
     (tmp_path / "big").write_bytes(random.Random(2).randbytes(8 * MIB))
     refused = small.cluster.refused("put", tmp_path / "big", f"{name}:/big")
     # Before it is sent, or on its way: what was deleted may have made some room.
