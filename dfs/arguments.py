@@ -84,8 +84,8 @@ def make_parser(role: str) -> argparse.ArgumentParser:
         "--local-users",
         metavar="USERS",
         help="who of this machine may connect over loopback besides root and the daemon's own "
-        "user: names, numbers and @groups separated by commas, or any (the default with "
-        f"--insecure-listen-any); the environment may say it as {VARIABLE}",
+        "user: names, numbers and @groups separated by commas, or any (the default for a daemon "
+        f"that has --insecure-listen-any and no credential); {VARIABLE} sets it, too",
     )
     parser.add_argument(
         "--metrics",

@@ -82,6 +82,8 @@ class Moved(DfsError):
 def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoReturn:
     """Run the daemon of `role`; never returns."""
     faulthandler.enable()
+    # The daemon adds to its environment for its worker processes.  A restart must decide anew.
+    environment = dict(os.environ)
     program = f"dfs {PROGRAMS[role]}"
     try:
         args = parse_arguments(role, argv)
@@ -96,7 +98,8 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
             raise
         if any(isinstance(leaf, Moved) for leaf in leaves(e)):
             log.info("%s", next(str(leaf) for leaf in leaves(e) if isinstance(leaf, Moved)))
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - ourselves
+            again = [sys.executable, *sys.orig_argv[1:]]
+            os.execve(sys.executable, again, environment)  # noqa: S606 - ourselves
         lines = {str(leaf) for leaf in leaves(e) if isinstance(leaf, DfsError)}
         if not lines or any(not isinstance(leaf, DfsError) for leaf in leaves(e)):
             log.exception("stopped by an unexpected error")
@@ -128,7 +131,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
             args.insecure_listen_any,
             metrics,
             node.address(role),
-            choose_trust(args),
+            choose_trust(args, credential),
             credential,
             Audit(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
         )
@@ -411,11 +414,16 @@ def check_address(address: str, *, insecure: bool) -> None:
         )
 
 
-def choose_trust(args: argparse.Namespace) -> Trust:
-    """Which users of this machine the daemon trusts; its worker processes then do the same."""
+def choose_trust(args: argparse.Namespace, credential: Credential | None = None) -> Trust:
+    """Which users of this machine the daemon trusts; its worker processes then do the same.
+
+    By default it trusts all of them only if it admits every other machine as well.  A daemon that
+    requires credentials must not: a proxy on loopback would let in clients that have none.
+    """
     users = args.local_users
     if users is None:
-        users = os.environ.get(VARIABLE) or (EVERYBODY if args.insecure_listen_any else "")
+        open_to_all = args.insecure_listen_any and (credential is None or credential.lenient)
+        users = os.environ.get(VARIABLE) or (EVERYBODY if open_to_all else "")
     owner = args.data.stat().st_uid  # who may change the data as it is
     os.environ[VARIABLE] = f"{users},{owner}"
     return Trust.of_environment()

@@ -13,6 +13,7 @@ from dfs import daemon
 from dfs.clock import SystemClock
 from dfs.errors import ConfigError, Forbidden
 from dfs.rpc import identity
+from dfs.rpc.credentials import LENIENT, NODE
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.identity import Trust, find_user
 
@@ -155,6 +156,38 @@ def test_whom_a_daemon_lets_in(monkeypatch, tmp_path, options, variable, users, 
     trust = daemon.choose_trust(args)
     assert (trust.users, trust.everybody) == (users | {os.geteuid()}, everybody)
     assert Trust.of_environment() == trust  # as its workers have it
+
+
+@pytest.mark.parametrize("switching", [False, True])
+def test_a_daemon_that_requires_credentials_does_not_trust_every_local_user(
+    monkeypatch, tmp_path, credential, switching
+):
+    """A sidecar proxy connects over loopback on behalf of clients that have no credential."""
+    monkeypatch.setenv(identity.VARIABLE, "")
+    if switching:
+        (tmp_path / LENIENT).touch()
+    args = daemon.parse_arguments("metadata", ["--data", str(tmp_path), "--insecure-listen-any"])
+    assert daemon.choose_trust(args, credential(NODE, "a1")).everybody == switching
+
+
+def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypatch, tmp_path):
+    """`dfs cluster secure` restarts daemons that trusted every local user until then."""
+
+    def run_until_moved(_role, _make, args):
+        assert daemon.choose_trust(args).everybody
+        raise daemon.Moved("there is another credential")
+
+    def execve(_program, _argv, environment):
+        raise SystemExit(environment[identity.VARIABLE])
+
+    monkeypatch.setenv(identity.VARIABLE, "")
+    monkeypatch.setattr(daemon, "_run", run_until_moved)
+    monkeypatch.setattr(daemon, "start_logging", lambda _level: None)
+    monkeypatch.setattr(daemon.faulthandler, "enable", lambda: None)
+    monkeypatch.setattr(os, "execve", execve)
+    with pytest.raises(SystemExit) as restarted:
+        daemon.main("metadata", None, ["--data", str(tmp_path), "--insecure-listen-any"])
+    assert restarted.value.code == ""
 
 
 async def test_who_is_gone_is_no_stranger():
