@@ -25,7 +25,7 @@ from dfs import timeslice
 from dfs.arguments import parse_arguments
 from dfs.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
-from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
+from dfs.cluster.map import ClusterMap
 from dfs.cycles import spare_what_is_there
 from dfs.datadir import MARKER, PROGRAMS, Marker, read_map, read_marker
 from dfs.disk import RealDisk
@@ -40,7 +40,7 @@ from dfs.notify import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
 from dfs.poller import current_poller
 from dfs.rpc.audit import Audit
 from dfs.rpc.credentials import FILE as CREDENTIAL_FILE
-from dfs.rpc.credentials import LENIENT, NODE, OPERATOR, Credential, Peer
+from dfs.rpc.credentials import LENIENT, Credential, refuse_banned
 from dfs.rpc.credentials import VARIABLE as CREDENTIAL
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.identity import EVERYBODY, VARIABLE, Trust
@@ -373,20 +373,6 @@ def check_not_removed(cluster: ClusterMap, node_id: bytes) -> None:
                 f"{cluster.epoch} or before, for ever: its data directory is not needed any more. "
                 "To use the machine again, format an empty directory and add it as a new node"
             )
-
-
-def refuse_banned(cluster: ClusterMap, peer: Peer) -> str:
-    """Why the cluster has nothing to do with somebody any more, "" if it has."""
-    if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
-        return f"node {peer.name} was removed from the cluster, for ever"
-    if peer.kind == OPERATOR and (peer.name or FIRST_OPERATOR.hex()) not in {
-        good.hex() for good in cluster.operators
-    }:
-        return (
-            "this credential of the operator was replaced (`dfs cluster credential rotate`): have"
-            " the new one copied, or make another on the machine of a node"
-        )
-    return ""
 
 
 def find_credential(data: Path) -> Credential | None:

@@ -22,7 +22,7 @@ from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
 from dfs.rpc.asking import first_answer
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import Credential
+from dfs.rpc.credentials import Credential, refuse_banned
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.identity import Trust
 from dfs.rpc.mapkeeper import MapKeeper
@@ -222,6 +222,7 @@ async def connect(
         epoch=lambda: keepers[0].current.epoch if keepers else 0,
         trust=Trust.of_servers(ref.owner),
         credential=ref.credential,
+        welcome=lambda peer: refuse_banned(keepers[0].current, peer) if keepers else "",
     )
     error: BaseException | None = None
     async with trio.open_nursery() as nursery:
@@ -230,6 +231,8 @@ async def connect(
             first = await load_map(rpc, ref.seeds, silence_of(rpc, clock))
             keeper = MapKeeper(first, rpc=rpc, clock=clock, random=random, seeds=ref.seeds)
             keepers.append(keeper)
+            rpc.review()  # the seeds were reached before any revocation was known
+            keeper.subscribe(lambda _old, _new: rpc.review())
             blobs = BlobClient(rpc, keeper, clock)
             yield Cluster(rpc, keeper, blobs, clock, random, seeds=ref.seeds)
         except trio.Cancelled:

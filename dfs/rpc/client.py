@@ -35,7 +35,7 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.rpc.breaker import BRIEF, CLOSED, Breaker
-from dfs.rpc.credentials import Credential
+from dfs.rpc.credentials import Credential, Peer, Welcome, everybody
 from dfs.rpc.identity import VARIABLE, Trust
 from dfs.rpc.secure import DoesNotEncrypt, SecureChannel
 from dfs.rpc.timers import Timer, Timers
@@ -133,11 +133,12 @@ class Link:
         breaker: Breaker,
         trust: Trust,
         credential: Credential | None,
+        welcome: Welcome = everybody,
     ) -> None:
         """Not connected; `greet` makes the client side of a new connection.
 
         `trust`: whose servers are believed on this machine; with a `credential` those of other
-        machines must have one of the same cluster.
+        machines must have one of the same cluster, which `welcome` does not revoke.
         """
         self.address = address
         self.bulk = bulk
@@ -149,6 +150,8 @@ class Link:
         self._breaker = breaker
         self._trust = trust
         self._credential = credential
+        self._welcome = welcome
+        self._server: Peer | None = None  # whose certificate the last connection was made with
         self._now = current_clock()
         self._shown: object = None  # which one, for this connection
         self._answers = 0
@@ -403,7 +406,7 @@ class Link:
         channel = SecureChannel(sock, self._greet(), credential.client, server=False)
         try:
             await channel.shake_hands()
-            credential.check_server(channel.tls)
+            self._server = credential.check_server(channel.tls)
         except BaseException as e:
             channel.close()
             if credential.lenient and isinstance(e, DoesNotEncrypt | EOFError | OSError):
@@ -418,12 +421,22 @@ class Link:
         # Not before: a connection that nobody has accepted yet seems to be root's.
         # Nor for host names: what they stand for is the business of networks, as in containers.
         if isinstance(channel, SecureChannel):
-            return  # his certificate has said who he is
+            if why := self._revoked():  # `Unreachable`, so that callers go to other replicas
+                raise Unreachable(f"the certificate of {self.address} is revoked: {why}")
+            return
         if is_local(self.address) and (stranger := await self._trust.find_stranger(channel.sock)):
             raise Forbidden(
                 f"served by {stranger}, neither by root nor by you, so nothing was asked; has "
                 f"somebody taken the port? If the daemon is meant to be his, name him in {VARIABLE}"
             )
+
+    def _revoked(self) -> str:
+        return "" if self._server is None else self._welcome(self._server)
+
+    def review(self) -> None:
+        """End the connection if the server's certificate has been revoked since it was made."""
+        if isinstance(self._channel, SecureChannel) and self._revoked():
+            self._channel.abort()
 
     def _progress(self) -> None:
         if self._held:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
+from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
 from dfs.wire.arguments import Sender
 
@@ -75,6 +76,20 @@ Welcome = Callable[[Peer], str]  # why somebody is not welcome any more, "": he 
 
 def everybody(_peer: Peer) -> str:
     """Whoever has a certificate is welcome."""
+    return ""
+
+
+def refuse_banned(cluster: ClusterMap, peer: Peer) -> str:
+    """Why the cluster map revokes the certificate of a peer; "" if it does not."""
+    if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
+        return f"node {peer.name} was removed from the cluster, for ever"
+    if peer.kind == OPERATOR and (peer.name or FIRST_OPERATOR.hex()) not in {
+        good.hex() for good in cluster.operators
+    }:
+        return (
+            "this credential of the operator was replaced (`dfs cluster credential rotate`): have"
+            " the new one copied, or make another on the machine of a node"
+        )
     return ""
 
 
@@ -145,11 +160,12 @@ class Credential:
         context.verify_mode = ssl.CERT_REQUIRED if self._authority else ssl.CERT_NONE
         return context
 
-    def check_server(self, tls: ssl.SSLObject) -> None:
-        """Raise `Forbidden` unless a node of the cluster is at the other end."""
+    def check_server(self, tls: ssl.SSLObject) -> Peer:
+        """The node at the other end; raises `Forbidden` if the server is not a node."""
         peer = Peer.of(tls.getpeercert())
         if peer.kind != NODE:
             raise Forbidden(f"served by {peer}, who is no node of the cluster")
+        return peer
 
     @cached_property
     def server(self) -> ssl.SSLContext:
@@ -191,7 +207,6 @@ class Guest(Credential):
         self.everywhere = self.lenient = False
         self._authority = authority
 
-    def check_server(self, tls: ssl.SSLObject) -> None:
+    def check_server(self, tls: ssl.SSLObject) -> Peer:
         """See `Credential.check_server`."""
-        if self._authority:
-            super().check_server(tls)
+        return super().check_server(tls) if self._authority else Peer(STRANGER, "")

@@ -39,8 +39,9 @@ class RpcEndpoint:
     `epoch` gives the map epoch for requests whose caller names none.  `secret` must be the same at
     both ends; a server without one listens on loopback and unix sockets only, unless `insecure`.
     `trust`: the users of this machine who may be at the other end, see `dfs.rpc.identity`.
-    `credential`: who we are to other machines, see `dfs.rpc.credentials`; `welcome` says who of
-    those that have one may come in, and `users` what users may do.  `audit` is told who did what.
+    `credential`: who we are to other machines, see `dfs.rpc.credentials`; `welcome` says which
+    certificates, of clients and of servers, are revoked, and `users` what users may do.  `audit`
+    records who did what.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class RpcEndpoint:
                     counts=self._counts,
                     trust=self.trust,
                     credential=self.credential,
+                    welcome=self._welcome,
                 )
                 task_status.started()
                 try:
@@ -260,6 +262,8 @@ class RpcEndpoint:
         return {str(session) for server in self._servers for session in server.plain}
 
     def review(self) -> None:
-        """Judge anew who is `welcome` of those that are connected."""
+        """Check the certificates of all connected clients and servers against `welcome` again."""
+        if self._pool is not None:
+            self._pool.review()
         for server in self._servers:
             server.review()

@@ -12,7 +12,7 @@ import trio
 from dfs.env import Priority
 from dfs.rpc.breaker import Breaker
 from dfs.rpc.client import Link
-from dfs.rpc.credentials import Credential
+from dfs.rpc.credentials import Credential, Welcome, everybody
 from dfs.rpc.identity import Trust
 from dfs.rpc.timers import Timers
 from dfs.wire.connection import Connection
@@ -33,6 +33,7 @@ class Pool:
         counts: dict[str, int],
         trust: Trust,
         credential: Credential | None,
+        welcome: Welcome = everybody,
     ) -> None:
         """Empty; the links' tasks run in `nursery`."""
         self._shared: dict[str, Any] = {
@@ -43,6 +44,7 @@ class Pool:
             "counts": counts,
             "trust": trust,
             "credential": credential,
+            "welcome": welcome,
         }
         self._random = random
         self._breakers: dict[str, Breaker] = {}  # one for both links: the peer is the same
@@ -60,6 +62,11 @@ class Pool:
                 breaker = self._breakers[address] = Breaker(self._random)
             links[address] = link = Link(address, bulk=bulk, breaker=breaker, **self._shared)
         return link
+
+    def review(self) -> None:
+        """End the connections to servers whose certificates have been revoked."""
+        for link in (*self._control.values(), *self._bulk.values()):
+            link.review()
 
     def breakers(self) -> dict[str, dict[str, Any]]:
         """State of the circuit breaker of every peer."""

@@ -12,6 +12,7 @@ from dfs.cluster.map import ClusterMap
 from dfs.metadata.collect.counts import opened
 from dfs.metadata.collect.round import Round
 from dfs.rpc.blobs import BlobClient
+from dfs.rpc.credentials import refuse_banned
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -35,6 +36,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
         clock=clock,
         random=random,
         epoch=lambda: keeper.current.epoch,
+        welcome=lambda peer: refuse_banned(keeper.current, peer),
     )
     keeper = MapKeeper(first, rpc=endpoint, clock=clock, random=random)
     with opened(path) as counts:

@@ -23,6 +23,7 @@ from dfs.cluster.map import ClusterMap
 from dfs.env import Processes
 from dfs.metadata.home.spool import Spooled, spool
 from dfs.rpc.blobs import BlobClient
+from dfs.rpc.credentials import refuse_banned
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume import entries as journal
@@ -169,7 +170,11 @@ async def fold_in_worker(
     cluster = ClusterMap.decode(map_bytes)
     clock, random = SystemClock(), SystemRandom()
     endpoint = RpcEndpoint(
-        cluster_id=cluster.cluster_id, name="checkpoint", clock=clock, random=random
+        cluster_id=cluster.cluster_id,
+        name="checkpoint",
+        clock=clock,
+        random=random,
+        welcome=lambda peer: refuse_banned(keeper.current, peer),
     )
     # homes may move meanwhile
     keeper = MapKeeper(cluster, rpc=endpoint, clock=clock, random=random)

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from dfs.authority import Authority
-from dfs.client.connect import load_map
+from dfs.client.connect import ClusterRef, connect, load_map
+from dfs.cluster.map import ClusterMap, Node, Params
 from dfs.env import Priority
 from dfs.errors import ConfigError, Forbidden, Unreachable
 from dfs.grants import Grants
@@ -126,6 +127,29 @@ async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
         told = await refusal(await client(credential(NODE, "a1")), address)
         assert "it does not encrypt" in told
         assert asked == []
+
+
+@pytest.mark.parametrize("connected_before", [False, True])
+async def test_a_client_does_not_accept_a_removed_node_as_a_server(credential, connected_before):
+    kept, removed = (
+        Node(n, bytes([n]) * 16, f"n{n}", "z", "", f"h{n}", f"tcp://n{n}:1", f"tcp://n{n}:2")
+        for n in (1, 2)
+    )
+    first = ClusterMap.create(ID, [kept, removed], params=Params(1, 1, 1, 1))
+    seed = {"map.get": lambda *_: ((first.encode(),), b"")}
+    async with (
+        serving(credential(NODE, kept.node_id.hex()), seed) as (_, seed_address, _, _),
+        serving(credential(NODE, removed.node_id.hex())) as (_, address, _, asked),
+        connect(ClusterRef((seed_address,), ID, credential=credential(OPERATOR, ""))) as cluster,
+    ):
+        if connected_before:
+            assert await cluster.rpc.call(address, "ping", timeout=5)
+            asked.clear()
+        cluster.get_map.offer(first.successor([kept]))
+        await refusal(cluster.rpc, address)  # may be the end of the old connection
+        assert "is revoked: node 0202" in await refusal(cluster.rpc, address)
+        assert asked == []
+        assert await cluster.rpc.call(seed_address, "map.get", timeout=5)
 
 
 async def test_who_is_not_welcome_any_more_is_told_so(credential):
