@@ -27,6 +27,9 @@ LENIENT = "credential.lenient"  # beside it: plain connections go on for now
 VARIABLE = "DFS_CREDENTIAL"  # names another file
 NODE, OPERATOR, USER, STRANGER = "node", "operator", "user", "stranger"
 _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n", re.DOTALL)
+# OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name.  Certificates are valid from the
+# year 2000 on, and a machine without a battery for its clock starts in 1970.
+_IGNORE_DATES = 0x200000
 OPERATORS = Sender.OPERATOR | Sender.PROGRAM
 _SENDERS = {
     # A node keeps a part of everything, and is a client of the others for its own work.
@@ -178,6 +181,7 @@ class Credential:
     def _context(self, side: int) -> ssl.SSLContext:
         context = ssl.SSLContext(side)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_flags |= _IGNORE_DATES
         try:
             if self.path is not None:
                 context.load_cert_chain(self.path)

@@ -1,5 +1,6 @@
 """Who somebody on another machine is, and what follows from it."""
 
+import datetime as dt
 import random
 import socket
 from types import SimpleNamespace
@@ -117,6 +118,15 @@ async def test_a_credential_of_another_cluster_is_refused(credential, tmp_path):
     async with serving(credential(NODE, "a1")) as (_, address, client, asked):
         assert "different clusters" in await refusal(await client(other), address)
         assert asked == []
+
+
+async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypatch, tmp_path):
+    future = tuple(dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (9000, 9999))
+    monkeypatch.setattr("dfs.authority._ALWAYS", future)
+    authority = Authority.create(ID)
+    ours, theirs = (make_credential(authority, tmp_path / name) for name in ("a1", "b2"))
+    async with serving(theirs) as (_, address, client, _):
+        assert await (await client(ours)).call(address, "ping", timeout=5) == (("client",), b"")
 
 
 async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
