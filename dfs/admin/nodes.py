@@ -2,7 +2,8 @@
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
@@ -11,12 +12,22 @@ import trio
 
 from dfs.admin.local import ClusterDir
 from dfs.client.connect import Cluster, load_map
-from dfs.client.diagnosis import grouped, reached, reason
+from dfs.client.diagnosis import grouped, ping_all, reached, reason
 from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
 from dfs.cluster.node import Table
 from dfs.env import Priority, Rpc
-from dfs.errors import ConfigError, DfsError, NoQuorum, NotFound, Unreachable, WrongCluster
+from dfs.errors import (
+    Busy,
+    ConfigError,
+    DeadlineExceeded,
+    DfsError,
+    NoQuorum,
+    NotFound,
+    UnknownMethod,
+    Unreachable,
+    WrongCluster,
+)
 from dfs.hashing import digest_parts
 from dfs.ids import SYSTEM_VOLUME
 from dfs.rpc.blobs import BlobClient
@@ -28,6 +39,7 @@ from dfs.volume.entries import GENESIS, encode
 log = logging.getLogger(__name__)
 
 PING_TIMEOUT = 2.0  # seconds
+JOURNAL_TIMEOUT = 10.0  # seconds; the answer waits for the daemon's start and for a disk sync
 _AGAIN = 0.05  # seconds between attempts to reach a starting daemon
 
 
@@ -100,15 +112,44 @@ async def ping(rpc: Rpc, node: Node, role: str, *, timeout: float = PING_TIMEOUT
 
 async def wait_for_ping(rpc: Rpc, node: Node, role: str, *, timeout: float) -> None:
     """Ping until the daemon answers; raises the last failure after `timeout` seconds."""
-    with trio.move_on_after(timeout):
-        while True:
-            try:
-                await ping(rpc, node, role)
-            except Unreachable:
-                await trio.sleep(_AGAIN)
-            else:
-                return
-    await ping(rpc, node, role)
+    await _until_answered(partial(ping, rpc, node, role), timeout)
+
+
+async def wait_until_serving(rpc: Rpc, node: Node, *, timeout: float) -> None:
+    """Wait until a metadata daemon serves requests; raises the last failure after `timeout` s.
+
+    The daemon answers pings earlier, while it registers its start with a majority and recovers its
+    journals.  Until then it holds back most other requests, such as the one sent here.
+    """
+
+    async def ask(*, timeout: float) -> None:
+        with contextlib.suppress(UnknownMethod):  # an older release, which has answered
+            await rpc.call(node.metadata_addr, "node.members", timeout=timeout)
+
+    await _until_answered(ask, timeout)
+
+
+async def _until_answered(ask: Callable[..., Awaitable[None]], timeout: float) -> None:
+    """Repeat `ask(timeout=...)` while the daemon is down, slow or busy, for `timeout` seconds."""
+    give_up = trio.current_time() + timeout
+    while True:
+        try:
+            await ask(timeout=max(PING_TIMEOUT, give_up - trio.current_time()))
+        except (Unreachable, DeadlineExceeded, Busy):
+            if trio.current_time() >= give_up:
+                raise
+            await trio.sleep(_AGAIN)
+        else:
+            return
+
+
+async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Node]) -> bool:
+    """Whether a majority of the metadata daemons runs; those of `running` are known to."""
+    addresses = {node.metadata_addr for node in cluster.nodes if node.metadata_addr}
+    unknown = addresses - {node.metadata_addr for node in running}
+    return 2 * len(unknown) < len(addresses) or 2 * len(await ping_all(rpc, unknown)) < len(
+        addresses
+    )
 
 
 async def statuses(
@@ -220,7 +261,7 @@ def _why(cluster: ClusterMap, why: dict[int, DfsError], number: int) -> str:
 async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
     """Whether the node has a journal of the volume."""
     try:
-        (status,), _ = await rpc.call(address, "jrnl.status", (volume,), timeout=PING_TIMEOUT)
+        (status,), _ = await rpc.call(address, "jrnl.status", (volume,), timeout=JOURNAL_TIMEOUT)
     except NotFound:
         return False
     return bool(status.get("chosen", 0))

@@ -4,17 +4,24 @@ import logging
 import os
 import re
 import subprocess
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import trio
 
 from dfs.admin.local import ClusterDir, Process, stop
-from dfs.admin.nodes import bootstrap, endpoint, reach, wait_for_ping
+from dfs.admin.nodes import (
+    bootstrap,
+    endpoint,
+    majority_runs,
+    reach,
+    wait_for_ping,
+    wait_until_serving,
+)
 from dfs.admin.unmount import unmount_all
 from dfs.client.diagnosis import reason
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, Node
 from dfs.datadir import AMNESIA
-from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, Unreachable
 from dfs.words import count
 
@@ -30,7 +37,10 @@ END_PATIENCE = 10.0  # seconds a process is given to notice that its port is tak
 
 
 async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
-    """Start local nodes, wait until each answers, and bootstrap the cluster if it is new.
+    """Start local nodes, wait until each serves, and bootstrap the cluster if it is new.
+
+    Metadata daemons cannot serve before a majority of them runs; without one it is enough that they
+    answer pings.  `timeout`: seconds for each of these steps.
 
     Raises `DfsError` that names every process that failed, after all others have been started.
     """
@@ -44,7 +54,14 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
         for process, role in zip(directory.processes(node), directory.roles(node), strict=True):
             started.append((node, role, process, directory.start(node, role)))
     async with endpoint(cluster, directory) as rpc:
-        failures += await _wait_for_all(rpc, started, timeout)
+        failures += await _wait_for_all(
+            started, "answer", lambda node, role: wait_for_ping(rpc, node, role, timeout=timeout)
+        )
+        metadata = [entry for entry in started if entry[1] == METADATA]
+        if not failures and await majority_runs(rpc, cluster, (node for node, *_ in metadata)):
+            failures += await _wait_for_all(
+                metadata, "serve", lambda node, _: wait_until_serving(rpc, node, timeout=timeout)
+            )
         if not failures and not names:
             await bootstrap(rpc, cluster, timeout=timeout)
     if failures:
@@ -62,7 +79,10 @@ def _refuse_blank(directory: ClusterDir, nodes: list[Node]) -> list[Failure]:
     return [(name, f"{gone}: gone, or without MARKER. {AMNESIA}") for name, gone in missing if gone]
 
 
-async def _wait_for_all(rpc: Rpc, started: list[Started], timeout: float) -> list[Failure]:
+async def _wait_for_all(
+    started: list[Started], verb: str, until: Callable[[Node, str], Awaitable[None]]
+) -> list[Failure]:
+    """Await `until(node, role)` for each process, unless it ends; `verb` names what it must do."""
     failures: list[Failure] = []
 
     async def wait(node: Node, role: str, process: Process, child: Child) -> None:
@@ -70,11 +90,11 @@ async def _wait_for_all(rpc: Rpc, started: list[Started], timeout: float) -> lis
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch, child, process, node, role, nursery.cancel_scope)
             try:
-                await wait_for_ping(rpc, node, role, timeout=timeout)
+                await until(node, role)
             except DfsError as e:
                 if child is not None:
                     await trio.sleep(END_PATIENCE)  # if somebody else has its port, it will tell
-                why = f"runs, but at {address} it does not answer: {reason(e, address)}"
+                why = f"runs, but at {address} it does not {verb}: {reason(e, address)}"
                 failures.append((process.name, f"{why}; see {process.log}"))
             nursery.cancel_scope.cancel()
 

@@ -1,0 +1,70 @@
+"""Waiting for daemons that are slow, or that answer pings before they serve."""
+
+from random import Random
+
+import pytest
+import trio
+
+from dfs.admin.nodes import majority_runs, wait_for_ping, wait_until_serving
+from dfs.cluster.map import METADATA
+from dfs.errors import Busy, DeadlineExceeded
+from dfs.testing.chunkcluster import SimClock, cluster_map
+from dfs.testing.network import SimNetwork
+
+MAP = cluster_map(3)
+NODE = MAP.nodes[0]
+
+
+async def serve(nursery, network, node, *, pings_at=0.0, serves_at=0.0):
+    """A daemon that answers pings from one time on, and other requests from another."""
+
+    async def ping(*_):
+        await trio.sleep_until(pings_at)
+        return (METADATA, node.number, node.node_id, 1), b""
+
+    def members(*_):
+        if trio.current_time() < serves_at:
+            raise Busy("starting")
+        return ((),), b""
+
+    bound = trio.Event()
+    handlers = {"ping": ping, "node.members": members}
+    endpoint = network.endpoint(node.name)
+    nursery.start_soon(
+        lambda: endpoint.serve(node.metadata_addr, handlers, started=lambda _: bound.set())
+    )
+    await bound.wait()
+
+
+async def test_a_slow_daemon_is_waited_for_until_the_timeout():
+    async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
+        began, rpc = trio.current_time(), network.endpoint("operator")
+        await serve(nursery, network, NODE, pings_at=began + 45)
+        with pytest.raises(DeadlineExceeded):
+            await wait_for_ping(rpc, NODE, METADATA, timeout=10)
+        assert 10 <= trio.current_time() - began < 13
+        await wait_for_ping(rpc, NODE, METADATA, timeout=120)
+        assert 45 <= trio.current_time() - began < 46
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_daemon_that_only_answers_pings_does_not_count_as_serving():
+    async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
+        began, rpc = trio.current_time(), network.endpoint("operator")
+        await serve(nursery, network, NODE, serves_at=began + 8)
+        await wait_for_ping(rpc, NODE, METADATA, timeout=1)
+        with pytest.raises(Busy):
+            await wait_until_serving(rpc, NODE, timeout=3)
+        await wait_until_serving(rpc, NODE, timeout=60)
+        assert 8 <= trio.current_time() - began < 9
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_majority_is_counted_among_all_metadata_daemons():
+    async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
+        rpc = network.endpoint("operator")
+        assert not await majority_runs(rpc, MAP, [NODE])
+        assert await majority_runs(rpc, MAP, MAP.nodes[:2])
+        await serve(nursery, network, MAP.nodes[2])
+        assert await majority_runs(rpc, MAP, [NODE])
+        nursery.cancel_scope.cancel()
