@@ -1,7 +1,9 @@
-"""Large buffers that are about to be filled: not cleared first, and aligned where disks need it."""
+"""Byte buffers: allocating large ones cheaply, and taking over those that a caller passes in."""
 
 import ctypes
 from collections.abc import Callable
+
+from dfs.codec import Buffer
 
 PAGE = 4096
 
@@ -25,3 +27,23 @@ def allocate_aligned(size: int) -> memoryview:
     raw = allocate(size + PAGE)
     start = -ctypes.addressof(_address(raw)) % PAGE
     return memoryview(raw)[start : start + size]
+
+
+def byte_view(data: Buffer) -> memoryview:
+    """A flat view of any buffer whose length and indexes count bytes, whatever its item size.
+
+    Only a buffer that is not contiguous is copied.  Raises `TypeError` if `data` is not a buffer.
+    """
+    view = memoryview(data)
+    return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
+
+
+def immutable(data: Buffer) -> Buffer:
+    """The bytes of a buffer in memory that the caller cannot change; copied only if necessary.
+
+    A read-only view is not enough, because the object behind the view may still be writable.
+    """
+    if isinstance(data, bytes):
+        return data
+    view = byte_view(data)
+    return view if isinstance(view.obj, bytes) else view.tobytes()

@@ -208,6 +208,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
+                copy_writes=False,  # the transport never reuses the buffer of a write
                 warm=True,
                 make=make if held is None else held.furnished(make),
             ) as volume:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dfs.buffers import immutable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
@@ -70,6 +71,8 @@ class FileSystem:
     `clear_privileges`: whether a write clears set-user-ID bits here; a FUSE mount leaves that to
     the kernel, which knows who writes.  `kernel_times`: whether a write leaves the times of its
     file alone; a kernel with a writeback cache writes later than the program did, and sets them.
+    `copy_writes`: whether `write` and `append` copy mutable buffers.  A caller that turns this off
+    must pass flat byte buffers and must never change them afterwards.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class FileSystem:
         cache_bytes: int = BUDGET,
         clear_privileges: bool = True,
         kernel_times: bool = False,
+        copy_writes: bool = True,
         hash_bits: int = items.HASH_BITS,
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
     ) -> None:
@@ -102,6 +106,7 @@ class FileSystem:
         self.ranges = Ranges(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._capacity = capacity
+        self._copy_writes = copy_writes
         self._removals = removals = Removals(session, self.files.is_open)
         self._leaving = removals.leaving  # inodes that are gone once a commit is answered
         self._orphans = None if self.read_only else Orphans(session, self.namespace, self.files)
@@ -265,7 +270,7 @@ class FileSystem:
         `groups`: of a caller that may not give files to others; None = it may do everything.
         """
         self._writable(ino)
-        now = self._time_ns()
+        now, value = self._time_ns(), bytes(immutable(value))
         await self.session.transact(
             lambda txn: attributes.set_xattr(txn, ino, name, value, now, flags, groups)
         )
@@ -385,6 +390,7 @@ class FileSystem:
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller = ROOT) -> Attr:
         """Make a symbolic link."""
+        target = bytes(immutable(target))
         return await self._make(parent, name, LNK, 0o777, caller, target=target)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
@@ -573,7 +579,7 @@ class FileSystem:
         return self.files.whole_nowait(self.handles.file(handle), limit, held)
 
     async def write(self, handle: int, offset: int, data: Buffer) -> int:
-        """Write all of `data`, which must not be changed afterwards; returns its length.
+        """Write all of `data`; returns its length in bytes.  The caller may then reuse the buffer.
 
         Raises the error of an earlier write-back of the file, once.
         """
@@ -584,6 +590,8 @@ class FileSystem:
             self.locks.check(h)
         if h.untold:
             self._untold.tell(h)
+        if self._copy_writes:
+            data = immutable(data)
         try:
             written = await self.files.write(h.file, offset, data)
         except FsError:
@@ -610,6 +618,8 @@ class FileSystem:
             self.locks.check(h)
         if h.untold:
             self._untold.tell(h)
+        if self._copy_writes:
+            data = immutable(data)
         h.file.grower = h
         try:
             return await self.files.append(h.file, data, at=at, more=more)

@@ -22,9 +22,11 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 
 import trio
 
+from dfs.buffers import immutable
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.cluster.map import METADATA
+from dfs.codec import Buffer
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -81,6 +83,14 @@ def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
     return partition_of(digest(bytes([space]) + key))
 
 
+def _as_bytes(data: Buffer, what: str) -> bytes:
+    """The bytes of a buffer, independent of the caller's memory; raises `InvalidArgument`."""
+    try:
+        return bytes(immutable(data))
+    except TypeError:
+        raise InvalidArgument(f"the {what} must be bytes, not {type(data).__name__}") from None
+
+
 @contextlib.asynccontextmanager
 async def connect(
     cluster: str | os.PathLike[str], *, timeout: float = TIMEOUT
@@ -112,6 +122,7 @@ class KV:
 
         Raises `NoQuorum` (who answered and who did not), `Unreachable`, `InvalidArgument`.
         """
+        key = _as_bytes(key, "key")
         values, context, info = await self._ask(key, "kv.get", (), options)
         return Entry(key, tuple(dict.fromkeys(values)), context, info)
 
@@ -128,6 +139,7 @@ class KV:
         Raises what `get` does, and `TooManySiblings`, `DiskFull`.  After `NoQuorum` the value may
         be there or come back later: write again with the same context, or read.
         """
+        value = _as_bytes(value, "value")
         if len(value) > MAX_VALUE:
             raise InvalidArgument(
                 f"the value of {key!r:.60} has {len(value)} bytes, at most {MAX_VALUE} are kept in "
@@ -148,7 +160,7 @@ class KV:
 
         In the order of the hash space, not of the keys: each key once, if it is there all the time.
         """
-        cursor = b""
+        prefix, cursor = _as_bytes(prefix, "prefix"), b""
         while True:
             items, cursor = await self._call(
                 self._everybody(),
@@ -163,6 +175,7 @@ class KV:
     async def _write(
         self, key: bytes, value: bytes | None, context: bytes | None, options: Options
     ) -> Entry:
+        key = _as_bytes(key, "key")
         # The same id for every attempt: a coordinator that did it already says so.
         request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
         new, _siblings, info = await self._ask(

@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import BinaryIO
 
+from dfs.buffers import byte_view
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import Claim
 from dfs.client.filesystem import FileSystem
@@ -58,8 +59,11 @@ class File:
         return b"".join(parts)
 
     async def write(self, data: Buffer) -> int:
-        """Write all of it; committed by `flush`, or when the file is closed."""
-        view = memoryview(bytes(data) if isinstance(data, bytearray) else data).cast("B")
+        """Write all bytes of a buffer, which the caller may then reuse; returns their number.
+
+        The data is committed by `flush`, or when the file is closed.
+        """
+        view = byte_view(data)
         for start in range(0, len(view), BLOCK):
             part = view[start : start + BLOCK]
             if self._appends:

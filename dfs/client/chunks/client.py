@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary, finalize
 
 import trio
 
+from dfs.buffers import immutable
 from dfs.chunks import format as chunks
 from dfs.client.chunks.put import Put
 from dfs.client.chunks.reader import ChunkReader
@@ -59,7 +60,7 @@ class ChunkClient:
     """Puts and reads chunks of one volume family; see the module's docstring.
 
     Concurrency: any number of tasks may put, read and sync.  `sync` covers every put that returned
-    before it was called.  Buffers given to `put` must not change until `sync` returned.
+    before it was called.  `put` copies mutable buffers; those given to `prepare` must not change.
     """
 
     reader_class: type[ChunkReader] = ChunkReader
@@ -141,7 +142,8 @@ class ChunkClient:
         Without `durable` the chunk may be named in a commit only after `sync`.  Raises `DiskFull`,
         `NoQuorum` naming what each server said, `StaleEpoch` when the map stays too old.
         """
-        prepared = await self.prepare(data)
+        pieces = [data] if isinstance(data, bytes | bytearray | memoryview) else data
+        prepared = await self.prepare([immutable(piece) for piece in pieces])
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
