@@ -3,10 +3,15 @@
 Names are text as the rest of Python has it (`os.fsdecode`); paths start at the volume's root, with
 or without a slash.  What is made belongs to whoever runs the program; permissions are not checked,
 which is the kernel's business in a mount.  Errors are `dfs.errors.FsError` with an `errno`.
+
+*Committed* means here that a majority of the replicas have the change on stable storage: it
+survives the end of the program, however abrupt.  Every method of `Volume` commits before it
+returns.  Changes made through an open `File` are committed by `flush`, `unlock` and closing it.
 """
 
 import contextlib
 import errno
+import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import BinaryIO
@@ -29,6 +34,8 @@ from dfs.client.treeremoval import remove_tree
 from dfs.codec import Buffer
 from dfs.errors import FsError, InvalidArgument
 from dfs.volume.locks import END
+
+log = logging.getLogger(__name__)
 
 Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 
@@ -94,12 +101,12 @@ class File:
         return size
 
     async def flush(self) -> None:
-        """Commit what was written: everybody else sees it when they open the file."""
-        await self._fs.flush(self._handle)
+        """Commit what was written; other clients see it when they open the file."""
+        await self._fs.fsync(self._handle)
 
     async def sync(self) -> None:
-        """As `flush`; on return it is on stable storage of a majority."""
-        await self._fs.fsync(self._handle)
+        """The same as `flush`."""
+        await self.flush()
 
     async def lock(
         self, start: int = 0, length: int = 0, *, shared: bool = False, wait: bool = True
@@ -116,6 +123,7 @@ class File:
         """Commit what was written, and unlock; see `lock`."""
         end = start + length - 1 if length else END
         await self._fs.unlock(self._handle, Claim(self._handle, start=start, end=end))
+        await self._fs.session.sync()
 
     @contextlib.asynccontextmanager
     async def locked(self, *, shared: bool = False) -> AsyncIterator[None]:
@@ -138,6 +146,20 @@ class Volume:
         self.fs = fs
         self.chunks = chunks
         self._caller = Caller(os.geteuid(), os.getegid())
+        self._losses = 0  # sessions that ended with changes that had not reached the replicas
+        fs.session.on_fenced(self._count_loss)
+
+    def _count_loss(self, _held: bool, inodes: set[int]) -> None:
+        self._losses += bool(inodes)
+
+    @contextlib.asynccontextmanager
+    async def _committed(self) -> AsyncIterator[None]:
+        """Commit the changes made in the block; under the delegation they are only local so far."""
+        losses = self._losses
+        yield
+        await self.fs.session.sync()
+        if self._losses != losses:
+            raise FsError("the session was lost: check whether the change took effect", errno.EIO)
 
     @contextlib.asynccontextmanager
     async def open(self, path: Path, mode: str = "rb") -> AsyncIterator[File]:
@@ -160,11 +182,25 @@ class Volume:
                 truncate="w" in kind,
                 readable=readable,
             )
+        file = File(self.fs, handle, attr.ino, appends="a" in kind)
+        writable = kind != "r"
         try:
-            yield File(self.fs, handle, attr.ino, appends="a" in kind)
-            await self.fs.flush(handle)
-        finally:
-            await self.fs.release(handle)
+            try:
+                yield file
+                await (file.flush() if writable else self.fs.flush(handle))
+            finally:
+                await self.fs.release(handle)
+        except (Exception, KeyboardInterrupt, SystemExit):
+            if writable:
+                await self._sync_after_error(path)
+            raise
+
+    async def _sync_after_error(self, path: Path) -> None:
+        """Commit what a block wrote before it raised, without hiding the block's own error."""
+        try:
+            await self.fs.session.sync()
+        except FsError as e:
+            log.warning("data written to %s is not committed yet: %s", os.fsdecode(path), e)
 
     async def read_bytes(self, path: Path) -> bytes:
         """Content of a file."""
@@ -226,35 +262,40 @@ class Volume:
 
     async def mkdir(self, path: Path, *, parents: bool = False) -> None:
         """Make a directory; with `parents` those above as well, and it may be there already."""
-        if parents:
-            await make_directories(self.fs, os.fsencode(path), caller=self._caller)
-        else:
-            parent, name = await resolve_parent(self.fs, os.fsencode(path))
-            await self.fs.mkdir(parent, name, 0o755, self._caller)
+        async with self._committed():
+            if parents:
+                await make_directories(self.fs, os.fsencode(path), caller=self._caller)
+            else:
+                parent, name = await resolve_parent(self.fs, os.fsencode(path))
+                await self.fs.mkdir(parent, name, 0o755, self._caller)
 
     async def rename(self, old: Path, new: Path) -> None:
         """Give something another name, in one step; a file that has it is replaced."""
         source = await resolve_parent(self.fs, os.fsencode(old))
-        await self.fs.rename(*source, *await resolve_parent(self.fs, os.fsencode(new)))
+        target = await resolve_parent(self.fs, os.fsencode(new))
+        async with self._committed():
+            await self.fs.rename(*source, *target)
 
     async def remove(self, path: Path, *, recursive: bool = False) -> None:
         """Remove a file or an empty directory; `recursive`: with all that is in it."""
         place = os.fsencode(path)
-        if recursive:
-            await remove_tree(self.fs, place)
-            return
-        parent, name = await resolve_parent(self.fs, place)
-        try:
-            await self.fs.unlink(parent, name)
-        except FsError as e:
-            if e.errno != errno.EISDIR:
-                raise
-            await self.fs.rmdir(parent, name)
+        async with self._committed():
+            if recursive:
+                await remove_tree(self.fs, place)
+                return
+            parent, name = await resolve_parent(self.fs, place)
+            try:
+                await self.fs.unlink(parent, name)
+            except FsError as e:
+                if e.errno != errno.EISDIR:
+                    raise
+                await self.fs.rmdir(parent, name)
 
     async def symlink(self, path: Path, target: Path) -> None:
         """Make a symbolic link that leads to `target`."""
         parent, name = await resolve_parent(self.fs, os.fsencode(path))
-        await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
+        async with self._committed():
+            await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
 
     async def readlink(self, path: Path) -> str:
         """Where a symbolic link leads to."""
