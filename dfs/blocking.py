@@ -4,6 +4,8 @@
         photos.write_bytes("hello.txt", b"hello")
 
 Each block has a thread that does the work; calls wait for it, and may come from any thread.
+A forked child does not have that thread: its calls raise `ConfigError`, and leaving a block there
+does nothing, so the parent's files and session stay open.
 """
 
 import contextlib
@@ -19,6 +21,7 @@ from dfs.client import kv
 from dfs.client.opening import open_volume as open_async
 from dfs.client.volume import File, Path, Volume
 from dfs.errors import ConfigError
+from dfs.forkguard import ForkGuard
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -29,6 +32,7 @@ class _Thread(Generic[S]):
     """Enters an asynchronous block in a thread of its own, and runs what is asked inside it."""
 
     def __init__(self, block: contextlib.AbstractAsyncContextManager[S]) -> None:
+        self.guard = ForkGuard()
         self._block = block
         self._entered = threading.Event()
         self._error: BaseException | None = None
@@ -44,6 +48,8 @@ class _Thread(Generic[S]):
 
     def __exit__(self, *_: object) -> None:
         """Commit; raises what goes wrong with that."""
+        if self.guard.forked:
+            return
         self._token.run_sync_soon(self._left.set)
         self._thread.join()
         if self._error is not None:
@@ -65,10 +71,15 @@ class _Thread(Generic[S]):
 
     def run(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T:
         """The result of an asynchronous call."""
+        self.guard.check()
         try:
             return trio.from_thread.run(fn, *args, trio_token=self._token)
         except trio.RunFinishedError:
             raise ConfigError("it is closed: use it inside its `with` block") from self._error
+
+    def clean_up(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T | None:
+        """`run` for the end of a block; does nothing in a forked child, which owns nothing."""
+        return None if self.guard.forked else self.run(fn, *args)
 
 
 class _Twin(Generic[S]):
@@ -106,7 +117,7 @@ def _each(
                 except StopAsyncIteration:
                     return
         finally:
-            self._thread.run(found.aclose)
+            self._thread.clean_up(found.aclose)
 
     return iterate
 
@@ -135,7 +146,7 @@ class BlockingFile(_Twin[File]):
         try:
             yield
         finally:
-            self.unlock()
+            self._thread.clean_up(self._inner.unlock)
 
 
 class BlockingVolume(_Twin[Volume]):
@@ -165,10 +176,10 @@ class BlockingVolume(_Twin[Volume]):
         try:
             yield BlockingFile(self._thread, file)
         except BaseException as e:
-            if not self._thread.run(block.__aexit__, type(e), e, e.__traceback__):
+            if not self._thread.clean_up(block.__aexit__, type(e), e, e.__traceback__):
                 raise
         else:
-            self._thread.run(block.__aexit__, None, None, None)
+            self._thread.clean_up(block.__aexit__, None, None, None)
 
 
 class BlockingKeys(_Twin[kv.KV]):

@@ -38,6 +38,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.forkguard import ForkGuard
 from dfs.hashing import digest, partition_of
 from dfs.ids import USER_SPACE
 from dfs.rpc.silence import silence_of
@@ -110,6 +111,7 @@ class KV:
         self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT
     ) -> None:
         """Every call ends within `timeout` seconds, with an answer or `NoQuorum` and the like."""
+        self._guard = ForkGuard()
         self._cluster = cluster
         self._space = space
         self._timeout = timeout
@@ -201,6 +203,7 @@ class KV:
         partition: int = 0,
     ) -> Any:
         """Ask one node after the other until one answers for good or time is up."""
+        self._guard.check()
         clock = self._cluster.clock
         now = clock.monotonic()
         deadline = now + self._timeout

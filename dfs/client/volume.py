@@ -33,6 +33,7 @@ from dfs.client.posix.namespace import Caller
 from dfs.client.treeremoval import remove_tree
 from dfs.codec import Buffer
 from dfs.errors import FsError, InvalidArgument
+from dfs.forkguard import ForkGuard
 from dfs.volume.locks import END
 
 log = logging.getLogger(__name__)
@@ -48,11 +49,17 @@ class File:
 
     def __init__(self, fs: FileSystem, handle: int, ino: int, *, appends: bool) -> None:
         """At the beginning."""
-        self._fs = fs
+        self._guard = ForkGuard()
+        self._filesystem = fs
         self._handle = handle
         self._ino = ino
         self._appends = appends
         self._at = 0
+
+    @property
+    def _fs(self) -> FileSystem:
+        self._guard.check()
+        return self._filesystem
 
     async def read(self, size: int = -1) -> bytes:
         """The next bytes, all that are left by default; fewer only at the end."""
@@ -143,11 +150,18 @@ class Volume:
 
     def __init__(self, fs: FileSystem, chunks: ChunkClient) -> None:
         """Of a running file system."""
-        self.fs = fs
+        self._guard = ForkGuard()
+        self._filesystem = fs
         self.chunks = chunks
         self._caller = Caller(os.geteuid(), os.getegid())
         self._losses = 0  # sessions that ended with changes that had not reached the replicas
         fs.session.on_fenced(self._count_loss)
+
+    @property
+    def fs(self) -> FileSystem:
+        """The file system below; raises `ConfigError` in a forked child."""
+        self._guard.check()
+        return self._filesystem
 
     def _count_loss(self, _held: bool, inodes: set[int]) -> None:
         self._losses += bool(inodes)

@@ -128,6 +128,46 @@ def test_without_trio(file):
         keys.delete(b"b")
 
 
+FORKING = """
+import os, signal, sys
+import trio
+import dfs.blocking
+from dfs.errors import ConfigError
+
+def refused(call, *args):
+    try:
+        call(*args)
+    except ConfigError as e:
+        return "open it again in the child" in str(e)
+
+data = os.urandom(200_000)  # large enough to need worker threads
+with dfs.blocking.open_volume("cluster.json", "photos") as photos, dfs.blocking.connect("cluster.json") as keys:
+    photos.write_bytes("before", data)
+    with photos.open("parent", "wb") as file, file.locked():
+        if not (child := os.fork()):
+            signal.alarm(50)
+            assert refused(photos.list) and refused(next, photos.walk())
+            assert refused(file.write, b"x") and refused(keys.get, b"k")
+            assert refused(trio.run, photos._inner.list) and refused(trio.run, keys._inner.get, b"k")
+            with dfs.blocking.open_volume("cluster.json", "photos") as own:
+                own.write_bytes("child", own.read_bytes("before")[::-1])
+            sys.exit(7)  # leaves all of the parent's blocks
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+        file.write(b"still open")
+    assert photos.read_bytes("parent") == b"still open"
+    assert photos.read_bytes("child") == data[::-1]
+    for name in photos.list():
+        photos.remove(name)
+"""
+
+
+def test_a_forked_child_gets_an_error_and_can_open_the_volume_itself(cluster):
+    done = subprocess.run(
+        [sys.executable, "-c", FORKING], cwd=cluster.dir, capture_output=True, text=True, timeout=90
+    )
+    assert done.returncode == 0, done.stderr
+
+
 def test_errors_name_the_cause(file, tmp_path):
     with pytest.raises(VolumeNotFound, match="no volume is named 'films'"):
         dfs.blocking.open_volume(file, "films").__enter__()
