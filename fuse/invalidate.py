@@ -139,6 +139,20 @@ class Invalidator:
             await done.wait()
         return done.is_set()
 
+    async def write_back(self, ino: int, timeout: float) -> bool:
+        """Have the kernel write and drop a file's pages; whether it did within `timeout` seconds.
+
+        This is for handlers of requests that hold the inode's lock in the kernel, so it bypasses
+        the queue: a name in the queue may wait for an unlink that waits for that lock.
+        """
+        with trio.move_on_after(timeout):
+            try:
+                await trio.to_thread.run_sync(self._inode, ino, abandon_on_cancel=True)
+            except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
+                log.debug("pages of inode %x: %s", ino, e)
+            return True
+        return False
+
     def knows(self, ino: int) -> bool:
         """Whether the kernel forgot what others changed before.
 

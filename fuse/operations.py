@@ -158,6 +158,10 @@ class Operations(Parts, binding.Operations):
         if self.appends:
             self.appends.told(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
+        if not size and self._alone and self._fs.files.is_open(attr.ino):
+            # The kernel may hold data of the file, and shows its own size beside this number.
+            # Programs such as `tar --sparse` take a file without blocks for one hole.
+            entry.st_blocks = 1
         entry.st_atime_ns = attr.atime
         entry.st_mtime_ns = attr.mtime
         entry.st_ctime_ns = attr.ctime
@@ -467,6 +471,10 @@ class Operations(Parts, binding.Operations):
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                 if self._atimes.accessed(await self._fs.getattr(ino)):
                     self._invalidator.attributes(ino)
+        if self._alone and mode != os.O_RDONLY:
+            with suppress(FsError):  # the handle is open whatever this finds
+                if not (await self._fs.getattr(ino)).size:
+                    self._invalidator.attributes(ino)  # the kernel may have `st_blocks` 0 cached
         direct = mode == os.O_RDONLY and self.appends.contested(ino)
         if mode == os.O_RDONLY and current and not direct:
             self.push.opened(ino, handle, self.contention.holds(ino))

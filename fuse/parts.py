@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs.client.filesystem import Caller
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from dfs.fuse.replaced import Replaced
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
+SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
 
 
 class Parts:
@@ -56,10 +58,11 @@ class Parts:
         """LSEEK: SEEK_DATA and SEEK_HOLE.
 
         What was written to a mapping, or is kept back by the kernel, would pass for a hole: it is
-        handed over first.  If that takes too long all of the file is data.
+        handed over first.  If that takes too long all of the file is data.  An exclusive mount has
+        to wait however long it takes, because until then only the kernel knows the file's size.
         """
         fs, ino = self._fs, self.open_inodes.inode(fh)
-        if await self._invalidator.wait_inode(ino):
+        if await self._invalidator.write_back(ino, inf if fs.session.exclusive else SEEK_WAIT):
             find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
             return await find(fh, start)
         size = (await fs.getattr(ino)).size

@@ -7,9 +7,10 @@ One worker at a time listens: it reads a request and runs its handler.  Most are
 waiting, and then it reads the next one, without a pass of the scheduler.  A handler that does wait
 says so first (`pass_on`, called by `dfs.fuse.listen.first_wait`), and another worker listens from
 then on: one that rests, or a new one as long as there are fewer than `WORKERS`.  When all of them
-wait no request is taken: programs wait then, and their data in their own memory.  Between a read
-and a handler's first wait nothing else runs, so all workers share one buffer.  While the listener
-waits for a request it also takes the answers of the cluster (`dfs.poller`).
+wait no request is taken: programs wait then, and their data in their own memory.  A handler that
+may wait for other requests (`NESTING`) always gets a successor, or it could wait for ever.  Between
+a read and a handler's first wait nothing else runs, so all workers share one buffer.  While the
+listener waits for a request it also takes the answers of the cluster (`dfs.poller`).
 
 A request that only waits for a commit (`beginners`) needs no worker at all: whoever learns that the
 commit has taken place answers it, in the same step.  Only if that is not the outcome it is handled.
@@ -36,7 +37,7 @@ from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.desk import Desk
 from dfs.fuse.kernel.eagerness import Eagerness
 from dfs.fuse.kernel.protocol import Feature, Opcode
-from dfs.fuse.kernel.requests import PATIENT, Beginner, Handler, Head
+from dfs.fuse.kernel.requests import NESTING, PATIENT, Beginner, Handler, Head
 from dfs.poller import current_poller
 
 log = logging.getLogger(__name__)
@@ -215,8 +216,9 @@ class RequestLoop:
 
     # ------------------------------------------------------------------ workers
 
-    def _hire(self) -> None:
-        if self._workers < self._limit and not self._over and self._nursery is not None:
+    def _hire(self, *, beyond_limit: bool = False) -> None:
+        allowed = beyond_limit or self._workers < self._limit
+        if allowed and not self._over and self._nursery is not None:
             self._workers += 1
             self._nursery.start_soon(self._work)
 
@@ -302,13 +304,14 @@ class RequestLoop:
         """The handler that runs is about to wait: another worker listens from now on."""
         if self._listener is not trio.lowlevel.current_task():
             return
+        opcode = wire.HEAD.unpack_from(self._buffer)[1]
         self._desk.park(self._size, self._listener)
         self._listener = None
         if self._resting:
             self._listener = self._resting.pop()
             trio.lowlevel.reschedule(self._listener)
         else:
-            self._hire()
+            self._hire(beyond_limit=opcode in NESTING)
 
     # ------------------------------------------------------------------ requests
 

@@ -423,3 +423,5 @@ class Requests:
 
 
 PATIENT = frozenset({Opcode.SETLKW})  # may take for ever, and a signal ends them
+# Their handlers may have the kernel write pages or fetch attributes, and wait for those requests.
+NESTING = frozenset({Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK})

@@ -273,3 +273,27 @@ def test_a_stopped_holder_is_fenced_and_ends(sides):
     assert content(new / "f") == b"new " * 1000
     sides.umount("fenced", "--exclusive", which=1)
     assert content(sides.mount("fenced") / "f") == b"new " * 1000
+
+
+@pytest.mark.parametrize("begin", ["new", "empty", "O_TRUNC", "ftruncate"])
+def test_a_file_whose_data_only_the_kernel_has_is_not_shown_as_one_hole(mnt, begin):
+    """`tar --sparse` archives zeros for a file that has a size and no blocks."""
+    f = mnt / "f"
+    if begin != "new":
+        create(f, b"" if begin == "empty" else b"old")
+        os.stat(f)
+    fd = os.open(f, os.O_WRONLY | os.O_CREAT | (os.O_TRUNC if begin == "O_TRUNC" else 0))
+    try:
+        if begin == "ftruncate":
+            os.ftruncate(fd, 0)
+        os.stat(f)
+        os.write(fd, b"x" * 50_000)
+        found = os.stat(f)
+        assert found.st_size == 50_000
+        assert found.st_blocks > 0
+        assert os.lseek(fd, 40_000, os.SEEK_DATA) == 40_000
+        assert os.lseek(fd, 0, os.SEEK_HOLE) == 50_000
+        os.ftruncate(fd, 0)
+    finally:
+        os.close(fd)
+    wait_until(lambda: os.stat(f).st_blocks == 0, 5, "no blocks in the closed, empty file")

@@ -51,6 +51,9 @@ class Told:
     async def wait_inode(self, ino):
         return True
 
+    async def write_back(self, ino, timeout):
+        return True
+
     async def forgotten(self, ino, timeout=1.0):
         return True
 

@@ -29,7 +29,7 @@ class Kernel:
         self.gates = {}
         self.seen = []
         handlers = [None] * wire.OPCODES
-        handlers[READ] = handlers[LOCK] = self.handle
+        handlers[READ] = handlers[LOCK] = handlers[Opcode.LSEEK] = self.handle
         handlers[Opcode.FORGET] = self.forget
         self.loop = RequestLoop(self.device, handlers, Feature.BIG_WRITES, **options)
 
@@ -268,3 +268,17 @@ async def test_an_old_kernel_is_refused():
     with pytest.raises(ConfigError, match="is needed"):
         await k.loop.serve()
     k.close()
+
+
+async def test_requests_that_wait_for_other_requests_do_not_use_up_the_workers(kernel):
+    k = kernel(workers=1)
+    k.gates[b"seek"] = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(k.loop.serve)
+        await k.answers(1)
+        k.ask(2, b"seek", Opcode.LSEEK)
+        k.ask(3, b"page")
+        assert await k.answers(1) == [(3, b"did page")]
+        k.gates[b"seek"].set()
+        assert await k.answers(1) == [(2, b"did seek")]
+        k.loop.stop()
