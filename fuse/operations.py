@@ -53,6 +53,7 @@ log = logging.getLogger(__name__)
 BLOCK_SIZE = 4096  # of statfs
 REMOVED = 0  # handle of a directory that was opened after it was removed
 NO_LIMIT = 1 << 60  # bytes that statfs shows when nobody knows a limit
+MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
 
 _ENOSYS = FUSEError(errno.ENOSYS)
 
@@ -114,6 +115,7 @@ class Operations(Parts, binding.Operations):
         self._replaced = Replaced(fs, self.inodes, self._removed)
         self._inside = self._replaced.inside
         self._sizes = Sizes()
+        self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self.appends = Appends(fs, self.open_inodes, self._sizes, invalidator)
         self.contention = Contention(fs)
         self._inherited_until = 0.0  # when the kernel asks again for what another process told it
@@ -361,6 +363,10 @@ class Operations(Parts, binding.Operations):
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._atimes is not None and fields.update_atime:
             self._atimes.set(ino)
+        if fields.update_mtime and not fields.update_size and ino in self._mappable.values():
+            # Pages that were written through a mapping would arrive later and change the time.
+            # During a truncation the kernel writes no pages, so this would wait in vain.
+            await self._invalidator.write_back(ino, MAPPED_WAIT)
         changes = {
             "mode": stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             "uid": attr.st_uid if fields.update_uid else None,
@@ -482,8 +488,12 @@ class Operations(Parts, binding.Operations):
 
     def _opened(self, handle: int, ino: int, flags: int) -> None:
         self.open_inodes.opened(handle, ino, flags)
-        if flags & os.O_APPEND and not self._alone:
+        if self._alone:
+            return
+        if flags & os.O_APPEND:
             self.appends.opened(handle, ino)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._mappable[handle] = ino
 
     async def clear_privileges(self, ino: int) -> None:
         """Clear set-ID bits: where the kernel does not do that before a change of content."""
@@ -579,6 +589,7 @@ class Operations(Parts, binding.Operations):
     async def release(self, fh: int) -> None:
         """RELEASE: the last descriptor is closed."""
         self.appends.released(fh)
+        self._mappable.pop(fh, None)
         self.open_inodes.released(fh)
         await self._fs.release(fh)
 

@@ -312,3 +312,12 @@ def test_the_mount_says_noatime(sides):
     lines = Path("/proc/mounts").read_text().splitlines()
     line = next(x for x in lines if x.split()[1] == where)
     assert "noatime" in line.split()[3].split(",")
+
+
+def test_a_time_set_is_not_undone_by_a_mapping_written_before(mnt):
+    create(mnt / "f", bytes(20_000))
+    with open(mnt / "f", "r+b") as f, mmap.mmap(f.fileno(), 0) as pages:
+        pages[:] = b"m" * 20_000
+        os.utime(mnt / "f", (5, 7))
+    assert os.stat(mnt / "f").st_mtime == 7
+    assert (mnt / "f").read_bytes() == b"m" * 20_000
