@@ -74,17 +74,17 @@ def arguments(base):
     return words
 
 
-def create(machine):
+def create(postgres, *options):
     """Make an empty server, with users as the image makes them."""
-    postgres = machine.postgres
     password = postgres.base / "password"
     password.write_text(PASSWORD)
     password.chmod(0o644)
-    postgres.create("--auth-local=trust", "--auth-host=scram-sha-256", "--pwfile", password)
+    users = ("--auth-local=trust", "--auth-host=scram-sha-256", "--pwfile", password)
+    postgres.create(*users, *options)
     postgres.start()
 
 
-def set_up(one, two):
+def set_up(one, two, *options, check=True):
     """Run the example's script, with our addresses."""
     script = (EXAMPLE / "setup.sql").read_text()
     for name, postgres in (("pair-0.pair", one), ("pair-1.pair", two)):
@@ -94,7 +94,7 @@ def set_up(one, two):
     path.write_text(script)
     path.chmod(0o644)
     one.env["POSTGRES_PASSWORD"] = PASSWORD
-    one.run("psql", "-X", "-f", path)
+    return one.run("psql", "-X", *options, "-f", path, check=check)
 
 
 def ask(client, statement):
@@ -134,6 +134,37 @@ def base():
         yield where
 
 
+def test_the_setup_fails_with_a_message_when_replication_cannot_start(base):
+    port = free_ports(2)
+    servers = []
+    try:
+        for number in range(2):
+            home = base / str(number)
+            home.mkdir()
+            shutil.chown(home, "postgres", "postgres")
+            servers.append(Postgres(home, home / "data", *arguments(home), port=port + number))
+            create(servers[-1], "--no-sync")
+        one, two = servers
+        usual = two.options
+
+        def complaint(setting, *options):
+            two.stop()
+            two.options = (*usual, "-c", setting)
+            two.start()
+            done = set_up(one, two, *options, check=False)
+            assert done.returncode
+            return done.stderr
+
+        assert "requires wal_level >= logical" in complaint("wal_level=replica")
+        # Without a background worker, the subscription is created and never starts.
+        said = complaint("max_worker_processes=0", "-v", "seconds=5")
+        assert "the subscription of server two did not start within 5s" in said
+    finally:
+        for postgres in servers:
+            if postgres.server is not None and postgres.server.poll() is None:
+                postgres.kill()
+
+
 def test_a_server_dies_and_catches_up_elsewhere(cluster, base):
     port = free_ports(2)
     acknowledged, stopping = (set(), set()), threading.Event()
@@ -160,9 +191,9 @@ def test_a_server_dies_and_catches_up_elsewhere(cluster, base):
         for volume in ("one", "two"):
             cluster.dfs("volume", "create", volume)
         here, there = machine("here", "one", 0), machine("there", "two", 1)
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(create, (here, there)))
         one, two = here.postgres, there.postgres
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(create, (one, two)))
         set_up(one, two)
         for statement in (
             "CREATE TABLE public.acked (w int, n int, PRIMARY KEY (w, n))",
