@@ -101,8 +101,8 @@ class MappedOperations(Operations):
             return self._list(value, self.uids.outward, self.gids.outward)
         return value
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any) -> None:
+    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
             value = self._list(value, self.uids.inward, self.gids.inward)
-        await super().setxattr(ino, name, value, ctx)
+        await super().setxattr(ino, name, value, ctx, flags)

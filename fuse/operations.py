@@ -413,15 +413,15 @@ class Operations(Parts, binding.Operations):
             raise _ENOSYS
         return await self._fs.listxattr(ino)
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any) -> None:
-        """SETXATTR; pyfuse3 does not hand over the flags."""
+    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+        """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
         if not self.xattrs:
             raise _ENOSYS
         if name.startswith(b"system.") and not self.enable_acl:
             # A list that is kept and that nobody enforces would be a hole.
             raise FUSEError(errno.EOPNOTSUPP)
         groups = self._groups_of(ctx) if name == ACCESS and ctx.uid else None
-        await self._fs.setxattr(ino, name, value, groups=groups)
+        await self._fs.setxattr(ino, name, value, flags, groups=groups)
 
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""

@@ -247,13 +247,13 @@ class SquashedOperations(MappedOperations):
         else:
             raise fs_error(errno.EPERM)
 
-    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any) -> None:
+    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.xattrs and not ctx.uid:
             await self._check_xattr(ino, name)
             # Without a process: the groups of this one are root's.
             ctx = self._squashed(ctx)._replace(pid=0)
-        await super().setxattr(ino, name, value, ctx)
+        await super().setxattr(ino, name, value, ctx, flags)
 
     async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
         """REMOVEXATTR."""

@@ -6,7 +6,6 @@ memory.  So everything is decoded before anything is awaited, and what is kept i
 
 import errno
 import fcntl
-import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -258,16 +257,7 @@ class Requests:
         size, flags = wire.SETXATTR_IN.unpack_from(body)
         start, end = wire.SETXATTR_IN.size, len(body) - size
         name, value, who = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
-        if flags:
-            try:
-                await self._operations.getxattr(head[3], name, who)
-            except FUSEError as e:
-                if flags & os.XATTR_REPLACE or e.errno != errno.ENODATA:
-                    raise
-            else:
-                if flags & os.XATTR_CREATE:
-                    raise FUSEError(errno.EEXIST)
-        await self._operations.setxattr(head[3], name, value, who)
+        await self._operations.setxattr(head[3], name, value, who, flags)
         return _DONE
 
     async def removexattr(self, head: Head, body: memoryview) -> Buffer:

@@ -86,3 +86,29 @@ async def test_a_request_is_read_before_anything_waits():
             raise FUSEError(errno.ESTALE)
 
     assert await told(Requests(Waits()), "getattr", body, 7) == errno.ESTALE
+
+
+@pytest.mark.parametrize(
+    ("flag", "refusal"), [(os.XATTR_CREATE, errno.EEXIST), (os.XATTR_REPLACE, errno.ENODATA)]
+)
+async def test_the_flags_of_setxattr_are_judged_by_the_commit(flag, refusal):
+    """Another client creates or removes the attribute while this request is under way."""
+    home = new_home()
+    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+        requests = Requests(Operations(fs, Told(), xattrs=True))
+        ino = await write_file(fs, 1, b"f", b"x")
+        if flag == os.XATTR_REPLACE:
+            await fs.setxattr(ino, b"user.a", b"old")
+        await other.session.refresh()
+        setxattr = fs.setxattr
+
+        async def overtaken(*args, **options):
+            if flag == os.XATTR_CREATE:
+                await other.setxattr(ino, b"user.a", b"first")
+            else:
+                await other.removexattr(ino, b"user.a")
+            await setxattr(*args, **options)
+
+        fs.setxattr = overtaken
+        body = wire.SETXATTR_IN.pack(4, flag) + b"user.a\0late"
+        assert await told(requests, "setxattr", body, ino) == refusal
