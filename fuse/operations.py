@@ -24,7 +24,7 @@ import trio
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, grants, of_bits
-from dfs.client.posix.attributes import Misled, without_privileges
+from dfs.client.posix.attributes import Misled
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
@@ -40,6 +40,7 @@ from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.kernel.answers import FORMS
 from dfs.fuse.kernel.locks import Locks
 from dfs.fuse.parts import Parts
+from dfs.fuse.privileges import CAP_FSETID, Privileges, has_capability
 from dfs.fuse.push import Push
 from dfs.fuse.readdir import Directories
 from dfs.fuse.removed import Removed
@@ -71,6 +72,7 @@ class Operations(Parts, binding.Operations):
     brief = False  # whether the kernel must ask again each second, whoever may change something
     locks: Locks | None = None  # None: the kernel keeps those of this mount
     _groups_of = staticmethod(groups_of)
+    _capable = staticmethod(has_capability)
 
     def __init_subclass__(cls) -> None:
         """Wrap what a kind of mount does in another way, too."""
@@ -120,6 +122,9 @@ class Operations(Parts, binding.Operations):
         self.contention = Contention(fs)
         self._inherited_until = 0.0  # when the kernel asks again for what another process told it
         self.push = Push(fs)
+        self._privileges = Privileges(
+            fs, invalidator, self._capable, self._groups_of, xattrs=self.xattrs
+        )
         self._time_ns = fs.session.cluster.clock.time_ns
         # Told of the inode whose name a request is to take away: it may have to be done again.
         self.meant: Callable[[int], None] = lambda _ino: None
@@ -194,6 +199,7 @@ class Operations(Parts, binding.Operations):
                 invalidator.inode(ino)
             self._sizes.changed(*held)
             self.push.forget_all()
+            self._privileges.plain.clear()
             return
         for key in keys:
             ino, kind, _ = items.split_key(key)
@@ -204,6 +210,7 @@ class Operations(Parts, binding.Operations):
                 invalidator.inode(ino)
                 self._sizes.changed(ino)
                 self.push.forget(ino)
+                self._privileges.plain.discard(ino)
 
     # ------------------------------------------------------------------ names
 
@@ -358,7 +365,7 @@ class Operations(Parts, binding.Operations):
         return self._attributes(attr)
 
     async def setattr(
-        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, _ctx: Any
+        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._atimes is not None and fields.update_atime:
@@ -377,10 +384,20 @@ class Operations(Parts, binding.Operations):
             "ctime": attr.st_ctime_ns if fields.update_ctime else None,
         }
         try:
+            if fields.update_uid or fields.update_gid:
+                await self._privileges.drop(ino, ctx, forced=True)
+            elif fields.update_size:
+                forced = getattr(fields, "kill_privileges", False)  # pyfuse3 has no such field
+                await self._privileges.drop(ino, ctx, forced=forced)
+            elif not (fields.update_mode or fields.update_atime or fields.update_mtime):
+                owner = self._fill(self._blank(), await self._fs.getattr(ino)).st_uid
+                await self._privileges.nothing_set(ino, ctx, owner)
             changed = await self._fs.setattr(ino, **changes, through=fh)
         except FsError as e:
             changed = self._removed.instead_of(e, ino)
             self._removed.change(changed, changes, self._time_ns())
+        if fields.update_mode:
+            self._privileges.plain.discard(ino)
         return self._attributes(changed)
 
     async def statfs(self, _ctx: Any) -> StatvfsData:
@@ -420,14 +437,17 @@ class Operations(Parts, binding.Operations):
         if name.startswith(b"system.") and not self.enable_acl:
             # A list that is kept and that nobody enforces would be a hole.
             raise FUSEError(errno.EOPNOTSUPP)
-        groups = self._groups_of(ctx) if name == ACCESS and ctx.uid else None
+        limited = name == ACCESS and not self._capable(ctx, CAP_FSETID)
+        groups = self._groups_of(ctx) if limited else None
         await self._fs.setxattr(ino, name, value, flags, groups=groups)
+        self._privileges.plain.discard(ino)
 
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""
         if not self.xattrs:
             raise _ENOSYS
         await self._fs.removexattr(ino, name)
+        self._privileges.removed(ino, name)
 
     # ------------------------------------------------------------------ files
 
@@ -440,9 +460,12 @@ class Operations(Parts, binding.Operations):
         if self._sizes:
             refreshed = self._sizes.has_looked(ctx.pid, ino)  # by the open that sent him back
             back = self._sizes.is_back(ctx.pid, ino)
-        if flags & os.O_TRUNC and ctx.uid:
-            await self.clear_privileges(ino)
         try:
+            if flags & os.O_TRUNC:
+                if not refreshed:  # another mount may just have set the bits
+                    await self._fs.session.refresh()
+                    refreshed = True
+                await self._privileges.drop(ino, ctx)
             handle = await self._fs.open(
                 ino,
                 # To write a part of a page the kernel reads the page first.
@@ -495,13 +518,6 @@ class Operations(Parts, binding.Operations):
         if flags & os.O_ACCMODE == os.O_RDWR:
             self._mappable[handle] = ino
 
-    async def clear_privileges(self, ino: int) -> None:
-        """Clear set-ID bits: where the kernel does not do that before a change of content."""
-        attr = await self._fs.getattr(ino)
-        cleared = without_privileges(attr.mode)
-        if cleared != attr.mode and attr.is_file:
-            await self._fs.setattr(ino, mode=cleared)
-
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -551,8 +567,12 @@ class Operations(Parts, binding.Operations):
         """READ."""
         return await self._fs.read(fh, offset, size)
 
-    async def write(self, fh: int, offset: int, data: bytes) -> int:
-        """WRITE."""
+    async def write(
+        self, fh: int, offset: int, data: bytes, ctx: Any = None, kill_privileges: bool = False
+    ) -> int:
+        """WRITE; `ctx` is None with pyfuse3, and for pages that the kernel writes back."""
+        if (ino := self.open_inodes.inode(fh)) not in self._privileges.plain:
+            await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         if self.appends:
             return await self.appends.write(fh, offset, data)
         return await self._fs.write(fh, offset, data)
@@ -590,6 +610,7 @@ class Operations(Parts, binding.Operations):
         """RELEASE: the last descriptor is closed."""
         self.appends.released(fh)
         self._mappable.pop(fh, None)
+        self._privileges.released(self.open_inodes.inode(fh))
         self.open_inodes.released(fh)
         await self._fs.release(fh)
 

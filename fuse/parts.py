@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from dfs.client.filesystem import Attr, FileSystem
     from dfs.fuse.handles import OpenInodes
     from dfs.fuse.invalidate import Invalidator
+    from dfs.fuse.privileges import Privileges
     from dfs.fuse.replaced import Replaced
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
@@ -28,6 +29,7 @@ class Parts:
 
     _fs: "FileSystem"
     _invalidator: "Invalidator"
+    _privileges: "Privileges"
     _replaced: "Replaced"
     _attributes: "Callable[[Attr], Any]"
     _entry: "Callable[[int, bytes, Attr], Any]"
@@ -43,9 +45,10 @@ class Parts:
         return self._attributes(attr), attr.btime
 
     @answering
-    async def fallocate(self, fh: int, mode: int, start: int, length: int) -> None:
+    async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
         """FALLOCATE; room is taken when something is written, so there is none to be reserved."""
         end = start + length
+        await self._privileges.drop(self.open_inodes.inode(fh), ctx)
         if mode & PUNCH_HOLE:
             await self._fs.clear(fh, start, end)
         elif mode & ZERO_RANGE:
@@ -81,6 +84,9 @@ class Parts:
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
     @answering
-    async def copy_file_range(self, source: int, start: int, fh: int, at: int, length: int) -> int:
+    async def copy_file_range(
+        self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
+    ) -> int:
         """COPY_FILE_RANGE: both files refer to the same data from then on."""
+        await self._privileges.drop(self.open_inodes.inode(fh), ctx)
         return await self._fs.copy(source, start, fh, at, length)

@@ -52,6 +52,9 @@ class SquashedOperations(MappedOperations):
     def _squashed(self, ctx: Any) -> Requester:
         return Requester(*self.anonymous, ctx.pid, ctx.umask)
 
+    def _capable(self, ctx: Any, capability: int) -> bool:
+        return ctx.uid != 0 and super()._capable(ctx, capability)
+
     async def _grants(self, attr: Attr, wanted: int) -> bool:
         entries = acl.of_bits(attr.mode)
         if self.enable_acl:
@@ -272,7 +275,7 @@ class SquashedOperations(MappedOperations):
                 wanted |= W
             await self._check(ino, X if flags & EXEC else wanted)
             if wanted & W:  # the kernel does that when somebody writes, but not for root
-                await self.clear_privileges(ino)
+                await self._privileges.drop(ino, ctx, capability=False)
             ctx = self._squashed(ctx)
         return await super().open(ino, flags, ctx)
 

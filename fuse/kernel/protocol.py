@@ -147,6 +147,7 @@ OF_HANDLE = 1  # of GETATTR: somebody reads or seeks in an open file, and needs 
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE = (1 << n for n in range(7))
 SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
+WRITE_CACHE = 1  # the kernel writes dirty pages back, for no caller in particular
 WRITE_KILL_PRIVILEGES = 1 << 2
 STATX_KNOWN = 0xFFF  # STATX_BASIC_STATS and STATX_BTIME
 FSYNC_DATA = 1

@@ -43,8 +43,8 @@ class _Fields:
     """Which attributes SETATTR sets, with the names of pyfuse3's `SetattrFields`."""
 
     __slots__ = (
-        "update_atime", "update_ctime", "update_gid", "update_mode", "update_mtime", "update_size",
-        "update_uid",
+        "kill_privileges", "update_atime", "update_ctime", "update_gid", "update_mode",
+        "update_mtime", "update_size", "update_uid",
     )  # fmt: skip
 
     def __init__(self, valid: int) -> None:
@@ -55,6 +55,7 @@ class _Fields:
         self.update_atime = bool(valid & wire.SET_ATIME)
         self.update_mtime = bool(valid & wire.SET_MTIME)
         self.update_ctime = bool(valid & wire.SET_CTIME)
+        self.kill_privileges = bool(valid & wire.SET_KILL_PRIVILEGES)
 
 
 def _caller(head: Head, umask: int = 0) -> Requester:
@@ -222,8 +223,6 @@ class Requests:
         new.st_ctime_ns = ctime * answers.NS + ctime_ns
         through = handle if valid & wire.SET_HANDLE else None
         with nullcontext() if through is None else through_handle():
-            if valid & wire.SET_KILL_PRIVILEGES:
-                await self._operations.clear_privileges(head[3])
             changed = await self._operations.setattr(
                 head[3], new, _Fields(valid), through, _caller(head)
             )
@@ -295,11 +294,10 @@ class Requests:
         """A handle, offset and data."""
         handle, offset, _, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
         data = bytes(body[wire.WRITE_IN.size :])
-        if how & wire.WRITE_KILL_PRIVILEGES:
-            with through_handle():
-                await self._operations.clear_privileges(head[3])
+        who = None if how & wire.WRITE_CACHE else _caller(head)
+        kill = how & wire.WRITE_KILL_PRIVILEGES != 0
         self._operations.appends.mark(handle, flags)
-        return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data))
+        return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, who, kill))
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
         """A descriptor of a handle is closed."""
@@ -335,20 +333,20 @@ class Requests:
         await self._operations.fsync(handle, bool(flags & wire.FSYNC_DATA))
         return _DONE
 
-    async def fallocate(self, _head: Head, body: memoryview) -> Buffer:
+    async def fallocate(self, head: Head, body: memoryview) -> Buffer:
         """A handle, range and mode of fallocate(2)."""
         handle, start, length, mode = wire.FALLOCATE_IN.unpack_from(body)
-        await self._operations.fallocate(handle, mode, start, length)
+        await self._operations.fallocate(handle, mode, start, length, _caller(head))
         return _DONE
 
     async def lseek(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, offset, and SEEK_DATA or SEEK_HOLE; the answer is an offset."""
         return wire.LSEEK_OUT.pack(await self._operations.lseek(*wire.LSEEK_IN.unpack_from(body)))
 
-    async def copy_file_range(self, _head: Head, body: memoryview) -> Buffer:
+    async def copy_file_range(self, head: Head, body: memoryview) -> Buffer:
         """Two handles and offsets, and a length; the answer is how much was copied."""
         copy = self._operations.copy_file_range
-        return wire.COPIED_OUT.pack(await copy(*wire.COPY_IN.unpack_from(body)))
+        return wire.COPIED_OUT.pack(await copy(*wire.COPY_IN.unpack_from(body), _caller(head)))
 
     copy_file_range_64 = copy_file_range  # from Linux 6.18 on
 

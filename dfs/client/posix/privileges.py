@@ -1,0 +1,61 @@
+"""Privileges of a file: its set-ID bits and its capabilities, and how a change takes them away.
+
+The functions are pure operations on a transaction, as those of `attributes` are.
+"""
+
+from collections.abc import Container
+
+from dfs.client.posix.attributes import (
+    FLAG_XATTRS,
+    S_ISGID,
+    S_ISUID,
+    get_inode,
+    patch_inode,
+    without_privileges,
+)
+from dfs.volume import effects as fx
+from dfs.volume import items
+from dfs.volume.view import Txn
+
+CAPABILITY = b"security.capability"
+
+
+def find(txn: Txn, ino: int) -> tuple[bool, bool]:
+    """Whether an inode has set-ID bits, and whether it has capabilities; raises ESTALE.
+
+    A directory has neither: its set-group-ID bit is no privilege.
+    """
+    inode = get_inode(txn, ino)
+    if inode.kind == items.DIR:
+        return False, False
+    capable = inode.flags & FLAG_XATTRS and txn.get(items.xattr_key(ino, CAPABILITY)) is not None
+    return bool(inode.mode & (S_ISUID | S_ISGID)), bool(capable)
+
+
+def drop(
+    txn: Txn,
+    ino: int,
+    now: int,
+    *,
+    set_id: bool,
+    capability: bool,
+    groups: Container[int] | None,
+) -> bool:
+    """Clear the set-ID bits, remove the capabilities, or both; returns whether anything changed.
+
+    Set-group-ID of a file that its group may not execute stays if that group is among the caller's
+    `groups`, or if `groups` is None: the caller has CAP_FSETID.
+    """
+    inode = get_inode(txn, ino)
+    mode = inode.mode
+    if set_id:
+        mode = without_privileges(mode)
+        if groups is not None and inode.gid not in groups:
+            mode &= ~S_ISGID
+    key = items.xattr_key(ino, CAPABILITY)
+    if capability and txn.get(key) is not None:
+        txn.delete(key)
+    elif mode == inode.mode:
+        return False
+    patch_inode(txn, ino, (items.F_MODE, fx.SET, mode), (items.F_CTIME, fx.LAST, now))
+    return True
