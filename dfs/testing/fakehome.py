@@ -36,6 +36,7 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.hashing import digest
+from dfs.metadata.home.requests import check_commit, made_commit
 from dfs.metadata.home.sessions import Session
 from dfs.testing.fakechunks import FakeChunks, FakeChunkStore
 from dfs.testing.fakevolume import FakeVolume, chunks_named
@@ -297,6 +298,9 @@ class FakeHome:
         oldest: int,
         epoch: int = 0,
     ) -> Any:
+        request = (sid, no, base, have, txns, oldest, epoch)
+        check_commit(request)  # the limits of a real leader
+        made_commit(request)
         if sid in v.sessions:
             old = epoch and (epoch, sid) != (v.epoch, v.holder)
             if old and no != v.sessions[sid][0]:

@@ -6,8 +6,8 @@ range and answers with effects, or with what to read or upload; it does nothing 
 extents that overlap a range one has to look `MAX_EXTENT` before it: see `bounds`.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from itertools import islice
 from typing import NamedTuple
 
 from dfs.codec import Buffer
@@ -111,8 +111,8 @@ def shared(some: Sequence[Extent], others: Sequence[Extent]) -> int:
         start, end = extent.offset, extent.end
         while at < len(others) and others[at].end <= start:
             at += 1
-        for other in islice(others, at, None):
-            if other.offset >= end:
+        for index in range(at, len(others)):
+            if (other := others[index]).offset >= end:
                 break
             total += min(end, other.end) - max(start, other.offset)
     return total
@@ -178,7 +178,16 @@ def plan_write(ino: int, extents: Sequence[Extent], new: Iterable[Extent]) -> li
     if not extents:
         return puts
     taken = [(extent.offset, extent.end) for extent in new]
-    return [*_cut_out(ino, extents, taken, {extent.offset for extent in new}), *puts]
+    replaced = {extent.offset for extent in new}
+    ranges: list[Effect] = []
+    if len(extents) > MANY:  # one new extent may cover more old ones than a commit can name
+        starts = sorted([extent.offset for extent in extents])
+        for start, end in taken:
+            covered = starts[bisect_left(starts, start) : bisect_left(starts, end)]
+            if len(covered) > MANY:
+                ranges.append((DELETE_RANGE, extent_key(ino, start), extent_key(ino, end)))
+                replaced.update(covered)
+    return [*ranges, *_cut_out(ino, extents, taken, replaced), *puts]
 
 
 def plan_truncate(ino: int, extents: Sequence[Extent], size: int) -> list[Effect]:

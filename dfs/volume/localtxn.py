@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from dfs.volume import tree
-from dfs.volume.effects import Change, patched
+from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Change, Effect, patched
 from dfs.volume.overlay import Overlay
 from dfs.volume.view import Txn, View
 
@@ -38,6 +38,13 @@ class LocalTxn(Txn):
         if self.ranges and any(start <= key < end for start, end in self.ranges):
             return None
         return self.view._overlay.get(key)
+
+    def final_effects(self) -> list[Effect]:
+        """The changes as the effects that a commit carries."""
+        found: list[Effect] = [(DELETE_RANGE, start, end) for start, end in self.ranges]
+        for key, value in self.changes.items():
+            found.append((DELETE, key) if value is None else (PUT, key, value))
+        return found
 
     def reads(self, group: bytes) -> None:
         """Nobody asks."""

@@ -9,16 +9,14 @@ from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.ids import SessionId
+from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
 from dfs.volume.effects import Effect
 from dfs.volume.items import GROUP_SIZE, MAX_KEY
 from dfs.volume.validation import MAX_EFFECTS, validate
 
-MAX_REQUEST = 8 << 20  # bytes of effects in one commit
 MAX_TXNS = 4096  # in one commit
-MAX_READS = 1 << 16  # keys and groups of one transaction
 NONCE_SIZE = 16
 MANY = 512  # effects that are checked without giving others a turn: some 2 ms of work
-EFFECT_OVERHEAD = 24  # rough bytes of encoding beyond keys and values
 
 Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, groups, effects)
 
@@ -53,7 +51,7 @@ class Commit(Request):
         self.oldest = oldest
         self.epoch = epoch
         self.writing = any(txn[2] for txn in txns)
-        self.size = sum(map(_size, txns)) if self.writing else 0
+        self.size = sum([size_of(txn[2]) for txn in txns]) if self.writing else 0
 
 
 class Open(Request):
@@ -272,14 +270,3 @@ def _check_reads(names: Any, limit: int) -> None:
     for name in names:
         if type(name) is not bytes or len(name) > limit:
             raise InvalidArgument(f"a transaction read no item of that name: {name!r:.80}")
-
-
-def _size(txn: Txn) -> int:
-    """Rough encoded size of a transaction's effects."""
-    size = 0
-    for effect in txn[2]:
-        size += EFFECT_OVERHEAD + len(effect[1])
-        if len(effect) > 2:
-            operand = effect[2]
-            size += len(operand) if type(operand) is bytes else EFFECT_OVERHEAD * len(operand)
-    return size

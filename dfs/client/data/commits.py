@@ -3,7 +3,8 @@
 A commit is, in this order: upload what is left, packed into shared chunks; a `sync` barrier, after
 which the chunks are durable on W servers; one transaction with the extents, size and times.  So a
 commit never names a chunk that could be lost.  Up to 4 KiB need no chunk at all: they are inline
-extents.
+extents.  Scattered writes that are too many for one transaction are committed in several, in the
+order of their offsets.
 
 What is appended is the *tail* of the buffer: it lies where the file seems to end, and the
 transaction puts it where it does.  A second commit would put it there twice, and anything else over
@@ -13,8 +14,10 @@ what others have written since; so after a lost answer the home is asked first (
 import errno
 import logging
 import sys
+from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import trio
@@ -29,6 +32,7 @@ from dfs.client.posix.attributes import fs_error, get_inode
 from dfs.client.session.sent import Sent
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume.commitsize import TooLarge
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.lockasks import WAIT
 from dfs.volume.locks import END, EXCLUSIVE, Lock, Place
@@ -134,10 +138,8 @@ class Commits:
                     await self._whole(file)
                 upto = self._dirty.unsaved.mark(file.ino)
                 segments, oldest = await self._store(buffer)
-                publish = self._publication(file, buffer, segments, upto)
-                sent = Sent(partial(self._dirty.unsaved.committing, file.ino, upto, file.tail >= 0))
                 try:
-                    done = await self._transact(file, segments, publish, oldest, sent)
+                    segments, done = await self._publish(file, buffer, segments, oldest, upto)
                 except Outdated as e:
                     log.debug("inode %x is stored again: %s", file.ino, e)
                 else:
@@ -156,6 +158,40 @@ class Commits:
         self._committed(file, segments, began, size, crowded)
         self._dirty.unsaved.committed(file.ino, upto)
 
+    async def _publish(
+        self, file: File, buffer: WriteBuffer, segments: list[Segment], oldest: int, upto: int
+    ) -> tuple[list[Segment], tuple[int, bool]]:
+        """Commit stored segments; returns those of the last transaction, and its result.
+
+        The caller notes that one.  It holds all that was appended, which must stay in one piece,
+        and only its commit tells `Unsaved` that the writes up to `upto` are in the file.
+        """
+        most = len(segments)  # in one transaction
+        while True:
+            placed = len(segments)  # those that may go ahead
+            if file.tail >= 0:
+                placed = bisect_right(segments, file.tail, key=attrgetter("end"))
+            last = placed == 0 or len(segments) <= most
+            part = segments if last else segments[: min(most, placed)]
+            sent = Sent()
+            if last:
+                sent = Sent(partial(self._dirty.unsaved.committing, file.ino, upto, file.tail >= 0))
+            publish = self._publication(file, buffer, part, upto, last=last)
+            try:
+                done = await self._transact(file, part, publish, oldest, sent, last=last)
+            except TooLarge:
+                if len(part) == 1 or placed == 0:
+                    raise
+                most = len(part) // 2
+                continue
+            if last:
+                return part, done
+            self._forget_segments(file, part)
+            file.span, file.size, file.rewritten = None, done[0], True
+            self._quota.committed(file, done[0])
+            segments = segments[len(part) :]
+            await trio.lowlevel.checkpoint()
+
     async def _whole(self, file: File) -> None:
         """Wait for the rest of what is being appended: nobody may get in between."""
         with trio.move_on_after(REST):
@@ -170,12 +206,14 @@ class Commits:
         publish: Callable[[Txn], tuple[int, bool]],
         oldest: int,
         sent: Sent,
+        *,
+        last: bool,
     ) -> tuple[int, bool]:
         """Commit segments once, or leave a doubt.
 
         Where many append, those that are always too late get a turn.
         """
-        buffer, locks, appended = file.buffer, self._session.locks, file.tail >= 0
+        buffer, locks, appended = file.buffer, self._session.locks, last and file.tail >= 0
         place, lock = Place(file.ino | TURNS, flock=False), Lock(0, END, EXCLUSIVE, (0, 1))
         asked = False
 
@@ -225,10 +263,13 @@ class Commits:
         self, file: File, segments: list[Segment], began: float, size: int, crowded: bool
     ) -> None:
         """Note that segments were committed by a transaction begun at `began`."""
+        self._forget_segments(file, segments)
+        self._note(file, segments, began, size, crowded)
+
+    def _forget_segments(self, file: File, segments: list[Segment]) -> None:
         before = file.buffer.size
         file.buffer.forget(segments)
         self._dirty.size -= before - file.buffer.size
-        self._note(file, segments, began, size, crowded)
 
     def _note(
         self, file: File, segments: list[Segment], began: float, size: int, crowded: bool
@@ -295,13 +336,15 @@ class Commits:
         upto: int,
         *,
         here: bool = False,
+        last: bool = True,
     ) -> Callable[[Txn], tuple[int, bool]]:
         """The transaction with the extents of stored segments of a buffer, the size and the times.
 
         `upto`: the `Unsaved.mark` of the segments.  `here`: it is committed under the delegation;
-        then only one of `LOOK` commits counts the extents that are there.
+        then only one of `LOOK` commits counts the extents that are there.  `last`: no more of the
+        segments follow in another transaction.
         """
-        ino, mtime, tail = file.ino, file.mtime, file.tail
+        ino, mtime, tail = file.ino, file.mtime, file.tail if last else -1
         new = extents_of(segments)
         before = [s for s in segments if s.start < tail][-1:] if segments[0].start < tail else []
         file.looks += 1

@@ -20,6 +20,7 @@ INLINE_SHARE = 8
 SHORT = 128  # bytes of an item beyond which it is an inline extent
 NEAR = 16 << 20  # bytes between extents that are still looked up together
 COUNTED = 1000  # extents beyond a new end that are looked at to know what is cut off
+STEP = 256  # extents that a copy or a new hole handles in one transaction; each is 16 KiB at most
 
 
 class Contents:
@@ -105,33 +106,42 @@ class Contents:
                 patch_inode(txn, ino, (items.F_FLAGS, fx.SET, flags))
         return True
 
-    def clear(self, txn: Txn, ino: int, start: int, end: int, now: int, *, reach: int = 0) -> int:
-        """Make a hole of [start, end), and the file at least `reach` long; returns its size."""
+    def clear(
+        self, txn: Txn, ino: int, start: int, end: int, now: int, *, reach: int = 0
+    ) -> tuple[int, int]:
+        """Make a hole from `start` towards `end`, and the file at least `reach` long.
+
+        Returns the file's size and the end of the hole, which is before `end` if the range holds
+        more than `STEP` extents.
+        """
         inode, data = _regular(txn, ino), 0
         if start < end:
-            old = scan_extents(txn, ino, start, end)
+            old, end = _first_extents(txn, ino, start, end)
             data = -extents.shared([extents.Extent(start, end - start, None)], old)
             txn.extend(extents.plan_punch(ino, old, start, end))
         size = max(inode.size, reach)
         if start < end or size != inode.size:
             self._changed(txn, ino, inode, size, now, data)
-        return size
+        return size, end
 
     def clone(
         self, txn: Txn, source: int, start: int, ino: int, at: int, length: int, now: int
     ) -> tuple[int, int]:
         """Have a part of a file refer to what a part of another one, or of itself, consists of.
 
-        Returns the file's size, and how many bytes it was: less than `length` where the source
-        ends.  The two parts must not overlap.
+        Returns the file's size and the number of bytes copied.  That is less than `length` where
+        the source ends or one of the parts holds more than `STEP` extents, and 0 only at the end of
+        the source.  The two parts must not overlap.
         """
         length = max(0, min(length, _regular(txn, source).size - start))
         inode = _regular(txn, ino)
         if not length:
             return inode.size, 0
-        found = overlapping(scan_extents(txn, source, start, start + length), start, start + length)
-        parts = [e.part(max(e.offset, start), min(e.end, start + length)) for e in found]
-        old = scan_extents(txn, ino, at, at + length)
+        found, end = _first_extents(txn, source, start, start + length)
+        old, stop = _first_extents(txn, ino, at, at + end - start)
+        length = stop - at
+        end = start + length
+        parts = [e.part(max(e.offset, start), min(e.end, end)) for e in found if e.offset < end]
         txn.extend(extents.plan_punch(ino, old, at, at + length))
         txn.extend([e._replace(offset=e.offset - start + at).put(ino) for e in parts])
         size = max(inode.size, at + length)
@@ -182,6 +192,12 @@ def _regular(txn: Txn, ino: int) -> Inode:
     if inode.kind != REG:
         raise fs_error(errno.EISDIR if inode.kind == DIR else errno.EINVAL)
     return inode
+
+
+def _first_extents(txn: Txn, ino: int, start: int, end: int) -> tuple[list[extents.Extent], int]:
+    """About `STEP` extents at most that overlap a range, and the offset up to which that is all."""
+    found = overlapping(reaching(txn, ino, start, end, STEP + 1), start, end)
+    return (found[:-1], found[-1].offset) if len(found) > STEP else (found, end)
 
 
 def _data_beyond(txn: Txn, ino: int, start: int) -> int:

@@ -38,6 +38,7 @@ from dfs.volume.view import Txn
 from dfs.words import count, printable
 
 PAGE = 1000  # entries of a directory, or extents of a file, that are read at once
+XATTR_PAGE = 100  # extended attributes likewise: each may be 63 KiB
 BATCH = 200  # inodes in one transaction
 BATCH_BYTES = 512 << 10  # of items in one transaction
 CLEANING = 30.0  # seconds for removing what was not finished
@@ -59,7 +60,7 @@ class _Node(NamedTuple):
     name: bytes
     ino: int
     inode: Inode
-    items: list[tuple[bytes, bytes]]  # what else it has, but for extents
+    items: list[tuple[bytes, bytes]]  # the target of a symbolic link
     path: bytes  # below what is restored, for messages
 
 
@@ -70,7 +71,8 @@ class _Batch:
     nodes: list[_Node] = field(default_factory=list)
     links: list[tuple[int, int, bytes, bytes]] = field(default_factory=list)
     """Inode, parent, name and path."""
-    extents: list[tuple[bytes, bytes]] = field(default_factory=list)  # of a file that is there
+    items: list[tuple[bytes, bytes]] = field(default_factory=list)
+    """Extents and extended attributes of inodes that are there, or are among `nodes`."""
     size: int = 0  # bytes
 
 
@@ -207,7 +209,8 @@ class Restore:
 
     async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
         """The next items of a group in the past, none at its end."""
-        return await self._past.session.read(lambda txn: txn.scan(group, after, PAGE))
+        most = XATTR_PAGE if group[-1] == items.XATTR else PAGE
+        return await self._past.session.read(lambda txn: txn.scan(group, after, most))
 
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
         """Have an inode made, or one more name of it; returns its old and its new number."""
@@ -230,8 +233,10 @@ class Restore:
             node = _Node(parent, name, ino, inode, own, path)
             batch.nodes.append(node)
             batch.size += sum(len(key) + len(value) for key, value in own)
+            if inode.flags & FLAG_XATTRS:
+                await self._add_items(items.group(old, items.XATTR), node)
             if inode.kind == REG and inode.dataver:
-                await self._add_extents(old, node)
+                await self._add_items(items.group(old, items.EXTENT), node)
         batch = self._batch
         if len(batch.nodes) + len(batch.links) >= BATCH or batch.size >= BATCH_BYTES:
             await self._commit()
@@ -245,23 +250,24 @@ class Restore:
             self._done.files += sign
             self._done.bytes += sign * inode.size if inode.kind == REG else 0
 
-    async def _add_extents(self, old: int, node: _Node) -> None:
-        """Have a file's content added; of a large one, a part at a time."""
-        group, after = items.group(old, items.EXTENT), b""
+    async def _add_items(self, group: bytes, node: _Node) -> None:
+        """Add an inode's extents or extended attributes, in as many transactions as they need."""
+        after = b""
         while page := await self._page(group, after):
             after = page[-1][0]
-            self._batch.extents += [(_renumbered(key, node.ino), value) for key, value in page]
-            self._batch.size += sum(len(key) + len(value) for key, value in page)
-            if self._batch.size >= BATCH_BYTES:
-                self._begun = node
-                await self._commit()
-                if node.ino in self._lost:
-                    return
+            for key, value in page:
+                self._batch.items.append((_renumbered(key, node.ino), value))
+                self._batch.size += len(key) + len(value)
+                if self._batch.size >= BATCH_BYTES:
+                    self._begun = node
+                    await self._commit()
+                    if node.ino in self._lost:
+                        return
 
     async def _commit(self) -> None:
         """Make what was added, in one transaction."""
         batch, self._batch = self._batch, _Batch()
-        if not (batch.nodes or batch.links or batch.extents):
+        if not (batch.nodes or batch.links or batch.items):
             return
         now, namespace = self._clock.time_ns(), self._fs.namespace
 
@@ -270,14 +276,14 @@ class Restore:
                 namespace.adopt(txn, node.parent, node.name, node.ino, node.inode, now)
                 for key, value in node.items:
                     txn.put(key, value)
-            for key, value in batch.extents:
+            for key, value in batch.items:
                 txn.put(key, value)
             for ino, parent, name, _ in batch.links:
                 namespace.link(txn, ino, parent, name, now)
 
         while True:
             lost: dict[bytes, DfsError] = {}
-            chunks = {chunk[0]: chunk[2] for _, value in batch.extents if (chunk := _chunk(value))}
+            chunks = {chunk[0]: chunk[2] for item in batch.items if (chunk := _chunk(*item))}
             try:
                 least = self._fs.session.least_stamp
                 oldest = await renewed(self._chunks, self._clock, chunks, least=least, lost=lost)
@@ -300,8 +306,8 @@ class Restore:
         Raises the error of what is to be restored itself.
         """
         files: dict[int, FsError] = {}
-        for key, value in batch.extents:
-            chunk = _chunk(value)
+        for key, value in batch.items:
+            chunk = _chunk(key, value)
             if chunk is not None and chunk[0] in lost:
                 ino = int.from_bytes(key[:8], "big")
                 why = lost[chunk[0]]
@@ -310,7 +316,7 @@ class Restore:
                 )
                 files[ino].__cause__ = why
         self._lost |= files
-        batch.extents = [e for e in batch.extents if int.from_bytes(e[0][:8], "big") not in files]
+        batch.items = [e for e in batch.items if int.from_bytes(e[0][:8], "big") not in files]
         gone = {node.path: node.ino for node in batch.nodes if node.ino in files}
         gone |= {path: ino for ino, _, _, path in batch.links if ino in files}
         begun = self._begun
@@ -326,19 +332,18 @@ class Restore:
             self._unreadable(path, files[ino])
 
 
-def _chunk(extent: bytes) -> tuple[bytes, int, int] | None:
-    """(id, offset in it, its length) of the chunk that an EXTENT names, if it names one."""
-    _, where, *chunk = items.decode_extent(extent)
+def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
+    """(id, offset in it, its length) of the chunk that an item names, if it names one."""
+    if key[8] != items.EXTENT:
+        return None
+    _, where, *chunk = items.decode_extent(value)
     return (chunk[0], chunk[1], chunk[2]) if where else None
 
 
 def _inode(txn: Txn, ino: int) -> tuple[Inode, list[tuple[bytes, bytes]]]:
-    """An inode, with its target and its extended attributes."""
+    """An inode, with its target if it is a symbolic link."""
     inode = get_inode(txn, ino)
-    found = txn.scan(items.group(ino, items.SYMLINK)) if inode.kind == LNK else []
-    if inode.flags & FLAG_XATTRS:
-        found += txn.scan(items.group(ino, items.XATTR))
-    return inode, found
+    return inode, txn.scan(items.group(ino, items.SYMLINK)) if inode.kind == LNK else []
 
 
 def _renumbered(key: bytes, ino: int) -> bytes:

@@ -12,7 +12,9 @@ holder that was stopped, or cut off, finds its lease over and asks; if it was fe
 it had not sent is lost, as a suffix of what it did.
 
 Changes are kept in *batches* of final values.  A batch is closed when it is sent or has grown
-large, always between two operations: whatever of them is in the journal is a prefix.
+large, always between two operations: whatever of them is in the journal is a prefix.  Every batch
+fits into one commit (`dfs.volume.commitsize`): `Delegation.commit` refuses an operation that does
+not fit by itself, and begins a new batch for a large one.
 
 Operations are numbered, and a batch's request bears the number of its last.  Who syncs waits until
 they are *durable*: in the journal, or with a majority of witnesses (`dfs.client.session.intents`).
@@ -27,6 +29,7 @@ import trio
 
 from dfs.client.session.unsaved import Unsaved
 from dfs.errors import DfsError
+from dfs.volume import commitsize
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
 from dfs.volume.items import EXTENT, decode_extent
 from dfs.volume.localtxn import LocalTxn
@@ -46,6 +49,8 @@ BATCH_BYTES = 512 << 10  # of values, beyond which a batch is closed
 WITNESSED, RIPE_BYTES, RIPE_ITEMS = 0.5, 2 << 20, 512
 MOST_ITEMS = MAX_EFFECTS // 8  # or at so many items: one operation may add thousands
 MAX_PENDING = 8 << 20  # bytes in batches beyond which operations wait
+# Bytes of an operation from which it is measured exactly, and from which it begins a new batch.
+MEASURED, LARGE = 32 << 10, 128 << 10
 PER_ITEM = 48  # bytes of a range, or of an item beyond its value, roughly
 
 
@@ -181,8 +186,11 @@ class Delegation:
     # ------------------------------------------------------------------ batches
 
     def commit(self, view: View, txn: LocalTxn, oldest: int, now: float) -> None:
-        """Apply a transaction to the view and to the open batch."""
+        """Apply a transaction to the view and to the open batch; raises `TooLarge` before that."""
         changes, ranges = txn.changes, txn.ranges
+        size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
+        if size >= MEASURED and commitsize.check(txn.final_effects()) >= LARGE:
+            self._close(view)
         batch = self._open
         if batch is None:
             self._number += 1
@@ -194,7 +202,6 @@ class Delegation:
         view.commit_local(changes, ranges, batch.number)
         batch.keys.update(changes)
         batch.ranges += ranges
-        size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
         batch.size += size
         self.pending += size
         batch.last = self.no = self.no + 1
@@ -266,10 +273,7 @@ class Delegation:
         self.batches[-1].witnessed = True
         found: list[Effect] = []
         for txn, _, _ in self.frail:
-            for start, end in txn.ranges:
-                found.append((DELETE_RANGE, start, end))
-            for key, value in txn.changes.items():
-                found.append((DELETE, key) if value is None else (PUT, key, value))
+            found += txn.final_effects()
         return tuple(found)
 
     def made_durable(self, no: int) -> None:

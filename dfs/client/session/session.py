@@ -401,6 +401,7 @@ class Session:
         are none.  `kept`: the caller keeps what it commits, and commits it again after an error; so
         it may be told ENOSPC before it is known whether it was committed.  `sent`: tells afterwards
         what became of it, see `outcome`.  `turn`: to be awaited once when others are always faster.
+        An operation that does not fit into one commit raises `TooLarge` and has no effect.
         """
         held = self._delegation
         give_up = 0.0

@@ -5,11 +5,13 @@ from collections.abc import Iterable
 
 from dfs.client.session.sent import Sent
 from dfs.client.session.waiter import Waiter
+from dfs.volume import commitsize
 from dfs.volume import effects as fx
 from dfs.volume.view import Txn, View
 
 MAX_BATCH = 256  # transactions a request
-MAX_BATCH_BYTES = 1 << 20  # effects a request, roughly
+MAX_BATCH_BYTES = 1 << 20  # effects and reads a request, roughly
+PER_READ = 20  # bytes of a key that was read, roughly
 
 
 class Submission(Waiter):
@@ -23,7 +25,7 @@ class Submission(Waiter):
         """`oldest`: as of `Session.transact`.
 
         `kept`: what it commits is kept until that succeeds, and committed again if need be.
-        `sent`: is told how it goes to the home.
+        `sent`: is told how it goes to the home.  Raises `TooLarge` if no commit can hold it.
         """
         super().__init__()
         self.kept = kept
@@ -31,7 +33,8 @@ class Submission(Waiter):
         self.txn = txn
         self.oldest = oldest
         self.keys, self.groups = fx.writes(txn.effects)
-        self.size = sum(len(e[2]) if e[0] == fx.PUT else 64 for e in txn.effects)
+        reads = max(len(txn.keys), len(txn.groups))
+        self.size = commitsize.check(txn.effects, reads) + PER_READ * reads
 
 
 def form(

@@ -12,7 +12,7 @@ from dfs.client.past.kept import reference
 from dfs.client.past.restore import Restore, Restored
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
 from dfs.ids import ROOT_INO
-from dfs.volume import items
+from dfs.volume import commitsize, items
 from dfs.volume.items import DIR
 from tests.unit.client.past.support import past
 
@@ -288,3 +288,21 @@ async def test_volumes_that_share_no_data_are_refused():
             with pytest.raises(InvalidArgument, match="share no data"):
                 Restore(then.fs, v.fs, v.chunks, Restored(), unreadable=refuse)
             assert (await v.fs.getattr(ROOT_INO)).size == 0
+
+
+async def test_a_file_with_more_items_than_a_commit_holds_comes_back(monkeypatch):
+    monkeypatch.setattr(module, "BATCH_BYTES", 16 << 10)
+    async with past() as p, p.open() as v:
+        await v.mkdir("a")
+        async with v.open("a/pieces", "wb") as file:
+            for i in range(40):
+                await file.seek(i * 5000)
+                await file.write(BIG[i : i + 4000])
+                await file.flush()
+        ino = (await v.stat("a/pieces")).ino
+        for i in range(40):
+            await v.fs.setxattr(ino, b"user.%d" % i, BIG[i : i + 4000])
+        state = await p.keep()
+        monkeypatch.setattr(commitsize, "MAX_REQUEST", 100_000)
+        await restore(p, v, state, "a", "copy")
+        assert await described(v, "copy") == await described(v, "a")
