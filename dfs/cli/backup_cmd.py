@@ -189,7 +189,11 @@ def receive(
     stays, and the next attempt goes on there; data that the cluster has is not stored again.
 
     A stream of `dfs send --from` brings a volume forward that was received before: all at once,
-    when everything is there. What was changed in it meanwhile is kept as a snapshot.
+    when everything is there. What was changed in it meanwhile is kept as a snapshot. To
+    receive such a stream again changes nothing.
+
+    The volume gets the key, quotas and number of copies that the source had when it was sent,
+    except those that were changed on this side.
 
     \b
     Examples:
@@ -244,7 +248,14 @@ def receive(
                 "bytes": received.size,
                 "bytes_stored": received.stored,
                 "before": received.before,
+                "applied": received.applied,
             }
+        )
+    elif not received.applied:
+        how = "was received before" if received.repeated else "is older than the newest received"
+        click.echo(
+            f"snapshot {received.snapshot} {how}, so volume {volume} stays as it is;"
+            f" `dfs snapshot rollback {volume} {received.snapshot}` would go back to it"
         )
     else:
         click.echo(

@@ -1,9 +1,9 @@
 """Encrypted volumes: their keys, and where the secrets that open those come from.
 
 Each has a random key with which its file data is sealed (`dfs.chunks.sealing`).  The key lies in
-the volume itself (`items.SECRET`), sealed with a secret of the user's: so snapshots, clones and
-backups take it along, and another secret is given without writing data anew.  Servers never see
-either.
+the volume itself (`items.SECRET`), sealed with a secret of the user's, so another secret is given
+without writing data anew.  Servers never see either.  Only the item that the volume has now counts,
+also for its past states (`dfs.client.settings`).
 
 A secret is whatever is in the file that `DFS_KEY_FILE` names, or what the command `DFS_KEY_COMMAND`
 prints: a passphrase, random bytes, the answer of a key service.  scrypt slows down who guesses.
@@ -26,7 +26,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from dfs.chunks.sealing import KEY_SIZE, Sealer
 from dfs.client.capacity import chunkservers
 from dfs.client.connect import Cluster
+from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
+from dfs.client.settings import read_present
 from dfs.errors import ConfigError, Forbidden
 from dfs.volume import items
 
@@ -91,12 +93,20 @@ def new_key(secret: bytes | None = None) -> bytes:
     return wrap(secrets.token_bytes(KEY_SIZE), find_secret() if secret is None else secret)
 
 
-async def unlock(session: Session) -> Sealer | None:
-    """What seals the data of a volume, None if it is not encrypted; raises `DfsError`."""
+async def unlock(session: Session, volume: str = "") -> Sealer | None:
+    """What seals the data of a volume, None if it is not encrypted; raises `DfsError`.
+
+    A past state opens with the key that the volume has now.  `volume`: its name, for errors.
+    """
     value = await session.read(lambda txn: txn.get(items.SECRET_KEY))
     if value is None:
         return None
-    return Sealer(await trio.to_thread.run_sync(lambda: unwrap(value, find_secret())))
+    if isinstance(session, FixedSession):
+        value = (await read_present(session)).settings.secret or value
+    try:
+        return Sealer(await trio.to_thread.run_sync(lambda: unwrap(value, find_secret())))
+    except Forbidden as e:
+        raise Forbidden(f"volume {volume}: {e}" if volume else str(e)) from e
 
 
 async def change_secret(session: Session, new: bytes) -> None:

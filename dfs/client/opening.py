@@ -177,7 +177,7 @@ async def open_volume(
                 deadline=timeout,
             )
             fs = await stack.enter_async_context(filesystem_of(fixed, client, **options))
-            await _unlock(fs, made[0])
+            await _unlock(fs, made[0], volume)
             yield Volume(fs, made[0])
             return
         opening = open_filesystem(
@@ -192,7 +192,7 @@ async def open_volume(
         fs = await stack.enter_async_context(
             answered(cluster, what, info.volume_id, opening, timeout)
         )
-        await _unlock(fs, made[0])
+        await _unlock(fs, made[0], volume)
         for copies in wanted:
             await copies.read()
         if follows is not None:
@@ -202,12 +202,12 @@ async def open_volume(
         yield Volume(fs, made[0])
 
 
-async def _unlock(fs: FileSystem, chunks: ChunkClient) -> None:
+async def _unlock(fs: FileSystem, chunks: ChunkClient, volume: str) -> None:
     """Have an encrypted volume read and written with its key; raises `ConfigError`, `Forbidden`."""
     if await fs.session.read(lambda txn: txn.get(items.SECRET_KEY)) is None:
         return
     from dfs.client.encryption import unlock  # what few need takes time to import
 
-    if (sealer := await unlock(fs.session)) is not None:
+    if (sealer := await unlock(fs.session, volume)) is not None:
         chunks.encrypt(sealer)
         fs.files.commits.inline = False

@@ -25,6 +25,7 @@ from dfs.client.session.ending import end_volume
 from dfs.client.session.flushing import flush
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.session.users import brief
+from dfs.client.settings import Settings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     AlreadyExists,
@@ -53,6 +54,8 @@ SEALED_KEY = "secret"  # the parameter with that of an encrypted volume
 _OWN = frozenset(("salt", "created", "n", "w", SEALED_KEY))
 ROOT = "root"  # the parameter that names the tree a volume starts from, unless it starts empty
 RECEIVING = "receiving"  # names the tree that a volume is to have when it has arrived
+RECEIVED = "received"  # what has arrived from its source, see `dfs.client.backup.following`
+PENDING = "pending"  # names a received snapshot that the volume has yet to be rolled to
 
 
 class VolumeInfo(NamedTuple):
@@ -150,8 +153,11 @@ class Registry:
         }
         return VolumeInfo(name, self.cluster.random.randbytes(16), CREATING, {**own, **params})
 
-    async def finish(self, info: VolumeInfo) -> VolumeInfo:
-        """Do what is left of the creation of a volume whose name was written by `begin`."""
+    async def finish(self, info: VolumeInfo, settings: Settings | None = None) -> VolumeInfo:
+        """Do what is left of the creation of a volume whose name was written by `begin`.
+
+        `settings` replace those of the tree that the volume starts from.
+        """
         await self.genesis(info)
         async with open_session(
             self.cluster, info.volume_id, name="volume create", deadline=self.session.deadline
@@ -165,7 +171,9 @@ class Registry:
                     info.params.get("owner", (0, 0)),
                 )
             )
-        return await self.session.transact(partial(complete, info=info))
+            if settings is not None:
+                await session.transact(partial(settings.write, params=session.params))
+        return await self.session.transact(partial(complete, info=info, settings=settings))
 
     async def keep(self, name: str, policy: str) -> VolumeInfo:
         """Change how much history is kept of a volume (`dfs.volume.history`).
@@ -366,8 +374,8 @@ def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
     return there
 
 
-def complete(txn: Txn, info: VolumeInfo) -> VolumeInfo:
-    """The volume is there: from now on it can be opened."""
+def complete(txn: Txn, info: VolumeInfo, settings: Settings | None = None) -> VolumeInfo:
+    """The volume is there: from now on it can be opened.  `settings`: those that it was given."""
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:
         raise _deleted_meanwhile(info)
@@ -375,9 +383,24 @@ def complete(txn: Txn, info: VolumeInfo) -> VolumeInfo:
         raise _exists(there)  # somebody else has done it
     # What it started from is its own tree now, or was followed by one.
     params = {k: v for k, v in there.params.items() if k not in (ROOT, RECEIVING)}
-    done = there._replace(state=CREATED, params=params)
+    done = there._replace(state=CREATED, params=settings.in_params(params) if settings else params)
     _put(txn, done)
     return done
+
+
+def change_params(
+    txn: Txn, info: VolumeInfo, change: Callable[[dict[str, Any]], dict[str, Any]]
+) -> dict[str, Any]:
+    """Change the registry's parameters of a volume, and return them.
+
+    Does nothing if the volume was deleted or renamed meanwhile.
+    """
+    there = _get(txn, info.name)
+    if there is None or there.volume_id != info.volume_id:
+        return {}
+    if (params := change(there.params)) != there.params:
+        _put(txn, there._replace(params=params))
+    return params
 
 
 def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:

@@ -21,9 +21,11 @@ from itertools import chain, count
 from typing import Any, TypeVar
 
 from dfs.client import states
-from dfs.client.registry import ROOT, Registry, VolumeInfo, begin
+from dfs.client.registry import PENDING, RECEIVED, ROOT, Registry, VolumeInfo, begin
+from dfs.client.session.fixed import FixedSession
 from dfs.client.session.flushing import flush
 from dfs.client.session.marking import Marked, mark
+from dfs.client.settings import present_for, read_settings
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
@@ -33,6 +35,7 @@ T = TypeVar("T")
 Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
 _OLD = "a metadata daemon is of a version without snapshots: upgrade all of them"
+_NOT_CLONED = frozenset(("n", "w", "name", "created", RECEIVED, PENDING))  # parameters
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,126}")
 
 
@@ -136,13 +139,12 @@ async def clone_volume(
 ) -> VolumeInfo:
     """Make the volume `new` with what `volume` holds now, or held in a kept state.
 
-    From then on they have nothing to do with each other.  The new one has the quotas of the other,
-    and all else that was chosen for it, but for `params`; limits that the other was given later are
-    part of what is cloned (`dfs.client.usage.change_limits`).  Raises `VolumeNotFound`,
-    `AlreadyExists`, `NoQuorum`, and `NotFound` for a state that was given up meanwhile.
+    From then on the two are independent.  The new volume gets the settings that `volume` has now
+    (`dfs.client.settings`), except those in `params`.  Raises `VolumeNotFound`, `AlreadyExists`,
+    `NoQuorum`, and `NotFound` for a state that was given up meanwhile.
     """
     info = await volumes.find(volume)
-    chosen = {k: v for k, v in info.params.items() if k not in ("n", "w", "name", "created")}
+    chosen = {k: v for k, v in info.params.items() if k not in _NOT_CLONED}
 
     def start(txn: Txn, root: bytes) -> VolumeInfo:
         new_volume = volumes.new(new, {**chosen, **(params or {}), ROOT: root})
@@ -152,28 +154,43 @@ async def clone_volume(
         check_there(txn, info)
         return start(txn, now_is.root)
 
-    def start_then(txn: Txn, then: State) -> VolumeInfo:
+    def check_kept(txn: Txn, then: State) -> None:
         if not states.is_kept(txn, info.volume_id, then):
             raise NotFound(f"what was to be cloned of volume {volume} is not kept any more")
+
+    def start_then(txn: Txn, then: State) -> VolumeInfo:
+        check_kept(txn, then)
         return start(txn, then.root)
 
+    if state is not None:
+        await volumes.read(partial(check_kept, then=state))
+    shown = state or await mark_now(volumes, info)
+    source = FixedSession(
+        *(volumes.cluster, info.volume_id, info.params, shown.root, shown.seq),
+        deadline=volumes.session.deadline,
+    )
+    present = None if state is None else await present_for(source)
+    settings = await read_settings(source) if present is None else present.settings
+    # A clone shares the data of its source, so parameters cannot give it another key.
+    settings = settings.changed(params or {})._replace(secret=settings.secret)
     if state is None:
         begun = await list_now(volumes, info, start_now)
     else:
         begun = await volumes.session.transact(partial(start_then, then=state))
-    return await volumes.finish(begun)
+    return await volumes.finish(begun, settings)
+
+
+async def mark_now(volumes: Registry, info: VolumeInfo) -> Marked:
+    """The state of now as a tree, which is not listed yet."""
+    try:
+        return await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+    except UnknownMethod as e:
+        raise UnknownMethod(_OLD) from e
 
 
 async def list_now(volumes: Registry, info: VolumeInfo, write: Callable[[Txn, Marked], T]) -> T:
     """Have `write` list the state of now while its tree is certain to be there."""
-
-    async def find() -> Marked:
-        try:
-            return await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
-        except UnknownMethod as e:
-            raise UnknownMethod(_OLD) from e
-
-    return await list_found(volumes, find, write)
+    return await list_found(volumes, partial(mark_now, volumes, info), write)
 
 
 async def list_found(

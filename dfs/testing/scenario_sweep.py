@@ -25,7 +25,7 @@ from dfs import groupsync, workers
 from dfs.chunkserver import ledger, segmentfiles, segments, writes
 from dfs.chunkserver.records import TOUCH
 from dfs.chunkserver.service import ChunkNode
-from dfs.client import registry, rollback, states
+from dfs.client import registry, rollback, snapshots, states
 from dfs.client.chunks import client as chunkclient
 from dfs.client.chunks import dedup, put, touch
 from dfs.client.registry import Registry
@@ -149,7 +149,7 @@ class World:
         random = self.random
         names = [info.name for info in await volumes.list()]
         volume, luck = random.choice(names), random.random()
-        snapshots = sorted(self.homes.snapshots((await volumes.find(volume)).volume_id))
+        kept = sorted(self.homes.snapshots((await volumes.find(volume)).volume_id))
         if luck < 0.15 and len(names) < 4:
             self.counts["clones"] += 1
             await clone_volume(volumes, volume, f"c{self.counts['clones']}")
@@ -160,16 +160,16 @@ class World:
                 return
             await volumes.delete(volume, force=True)
             self.counts["deleted"] += 1
-        elif luck < 0.6 or not snapshots:
+        elif luck < 0.6 or not kept:
             self.counts["snapshots"] += 1
             await create_snapshot(volumes, volume, f"s{self.counts['snapshots']}")
         elif luck < 0.75:
-            name = random.choice(snapshots)
+            name = random.choice(kept)
             await roll_back(volumes, volume, name, force=True)
             self.counts["rollbacks"] += 1
             await delete_snapshot(volumes, volume, name)
         else:
-            await delete_snapshot(volumes, volume, random.choice(snapshots))
+            await delete_snapshot(volumes, volume, random.choice(kept))
 
     async def weather(self) -> None:
         """Servers die and come back, perhaps with an empty disk; homes move, and change."""
@@ -326,8 +326,8 @@ def play(seed: int, *, mutant: str | None = None) -> World:
     with _replaced(changes), quickloop.replacing(_WAIT):
         world = World(seed)
         sessions = [(place, "open_session", world.homes.open_session) for place in _OPEN]
-        others = [(rollback, "FixedSession", PastSession), (endings, "forget", _forgetting_none)]
-        with _replaced([*others, *sessions]):
+        pasts = [(place, "FixedSession", PastSession) for place in (rollback, snapshots)]
+        with _replaced([(endings, "forget", _forgetting_none), *pasts, *sessions]):
             world.loop.run(world.run())
     return world
 

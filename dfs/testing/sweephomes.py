@@ -482,6 +482,7 @@ class PastSession:
     ) -> None:
         """At the tree `root`."""
         del deadline
+        self.params = params
         self._cluster = cluster
         self._view = View(NodeCache(), root, seq, params["salt"])
 

@@ -226,6 +226,11 @@ class Reader:
         except (DfsError, TypeError, ValueError, LookupError, AttributeError) as e:
             raise self._corrupt(str(e), began) from e
 
+    async def skip(self) -> None:
+        """Read the rest of the stream and discard it, so that its sender can finish."""
+        while not (isinstance(frame := await self.next(), End) and frame.last):
+            pass
+
     async def finish(self) -> None:
         """Raise `Corrupt` if something follows the end of the last part."""
         if len(await self._read(1)):

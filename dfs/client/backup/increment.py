@@ -10,32 +10,46 @@ the volume, and the volume is rolled to that: all at once, or not at all.
    the stream is not needed.
 4. NAME is rolled to the snapshot.  If it was changed since the state before, that is a snapshot,
    too.
+
+A stream that has arrived before, or that holds an older state than one that has, leaves the files
+and settings of NAME as they are (`following`).
 """
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from dfs.client import states
+from dfs.client.backup.following import Offer, Record
 from dfs.client.backup.format import Head
 from dfs.client.backup.receiving import Received
 from dfs.client.backup.sending import differences
-from dfs.client.past.kept import kept
-from dfs.client.registry import RECEIVING, ROOT, Registry, VolumeInfo, begin_receiving
+from dfs.client.past.kept import Kept, kept
+from dfs.client.registry import (
+    PENDING,
+    RECEIVING,
+    ROOT,
+    Registry,
+    VolumeInfo,
+    begin_receiving,
+    change_params,
+)
 from dfs.client.rollback import roll_back
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.marking import mark
+from dfs.client.settings import KINDS, Settings, read_settings
 from dfs.client.snapshots import check_there, delete_snapshot
-from dfs.client.states import State
+from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
 from dfs.hashing import digest
 from dfs.volume import items
-from dfs.volume.effects import SET
 from dfs.volume.entries import FOREIGN
 from dfs.volume.tree import EMPTY
 from dfs.volume.view import Txn
 
 SUFFIX = ".receiving"
 LONGEST = 63  # letters of a volume's name
+_NO_FILES = KINDS | {items.ORPHAN, items.USAGE}  # item types that change without any file changing
 
 Fill = Callable[[VolumeInfo], Awaitable[Received]]  # receives the stream into a volume
 
@@ -58,10 +72,12 @@ async def bring_forward(
     *,
     by: str,
     force: bool,
+    skip: Callable[[], Awaitable[None]],
 ) -> Received:
     """Make the volume `name` what the stream says.
 
     `new`: how the new state is to be listed.  `force`: end the sessions of who has it open.
+    `skip` is called instead of `fill` if the stream is not needed.
 
     Raises `VolumeNotFound`, `NotFound` if the volume never had the state that the stream starts
     from, `AlreadyExists` for a snapshot of that name, `InUse`, and what `fill` raises.
@@ -75,51 +91,101 @@ async def bring_forward(
         ) from e
     there = await volumes.read(partial(kept, info=info))
     state = next((s for s in there.snapshots if s.name == new.name), None)
-    received = Received()
-    if state is None or state.root != head.root:
-        if state is not None:
-            raise AlreadyExists(
-                f"volume {name} has another snapshot {new.name}: delete it first, or send one that"
-                " is called otherwise"
-            )
+    known = Record.of(info.params).root
+    if state is None:
         received = await _stage(volumes, info, head, params, fill)
-        now_is = await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
-        state = new._replace(seq=now_is.seq)
-        await volumes.session.transact(partial(_list, info=info, state=state))
-    # else it has arrived before, and what follows was not done
+        state = new
+        received.applied = await _list(volumes, info, head, state, received.settings)
+    elif state.root == head.root:
+        await skip()
+        received = Received(repeated=True, applied=await _is_due(volumes, info, head, there, state))
+    else:
+        raise AlreadyExists(
+            f"volume {name} has another snapshot {new.name}: delete it first, or send one that"
+            " is called otherwise"
+        )
     if (staging := await _staging(volumes, name)) and staging.params.get(RECEIVING) == head.root:
         await volumes.delete(staging.name, force=True, by=by)
     received.snapshot = state.name
+    if received.applied:
+        received.before = await _apply(volumes, name, state, (head.base, known), by=by, force=force)
+    return received
+
+
+async def _is_due(
+    volumes: Registry, info: VolumeInfo, head: Head, there: Kept, state: State
+) -> bool:
+    """Whether a volume still has to be rolled to a snapshot that has arrived before."""
+    if PENDING in info.params:
+        return bool(info.params[PENDING] == state.name)
+    # A receiver of 7bc1a43 has left no note.  Moving on from the base loses nothing, provided that
+    # no later snapshot shows that the volume has been further already.
+    if any(other.seq > state.seq and until(other.name) is None for other in there.snapshots):
+        return False
+    if not any(other.root == head.base for other in there.by_time()):
+        return False
+    now = await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+    return await _same_files(volumes, info, head.base or EMPTY, now.root)
+
+
+async def _apply(
+    volumes: Registry,
+    name: str,
+    state: State,
+    earlier: tuple[bytes | None, ...],
+    *,
+    by: str,
+    force: bool,
+) -> str:
+    """Roll a volume to the snapshot that has arrived.
+
+    Returns the snapshot of what it held before, or "" if that was a state that is kept anyway.
+    `earlier`: the roots of the states that it probably held.
+    """
+    info = await volumes.find(name)
+    record = Record.of(info.params)
     try:
-        before = await roll_back(volumes, name, state.name, by=by, force=force)
+        before = await roll_back(
+            volumes, name, state.name, by=by, force=force, adjust=record.follow
+        )
     except InUse as e:
         raise InUse(
             f"{e}; everything has arrived, as snapshot {state.name}: when nobody uses the volume,"
             f" `dfs snapshot rollback {name} {state.name}` brings it forward",
             *e.details,
         ) from e
+
+    def applied(params: dict[str, Any]) -> dict[str, Any]:
+        return params | record.applied().as_params() if Record.of(params) == record else params
+
+    await volumes.session.transact(partial(change_params, info=info, change=applied))
     there = await volumes.read(partial(kept, info=info))
-    known = {s.root for s in there.snapshots if s.name != before.name}
-    if before.root in known or await _only_purged(volumes, info, head.base or EMPTY, before):
-        await delete_snapshot(volumes, name, before.name)  # nobody has changed anything
-    else:
-        received.before = before.name
-    return received
+    others = {s.root for s in there.snapshots if s.name != before.name}
+    unchanged = before.root in others
+    listed = others | {s.root for s in there.history}
+    for root in dict.fromkeys((*earlier, state.root)):
+        if not unchanged and root in listed:
+            unchanged = await _same_files(volumes, info, root or EMPTY, before.root)
+    if not unchanged:
+        return before.name
+    await delete_snapshot(volumes, name, before.name)
+    return ""
 
 
-async def _only_purged(volumes: Registry, info: VolumeInfo, base: bytes, now: State) -> bool:
-    """Whether a volume is what it was, but for deleted files that programs had open when sent.
+async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: bytes) -> bool:
+    """Whether two trees of a volume have the same files.
 
-    The first who has it to himself removes these.
+    Settings do not count, nor do deleted files that programs had open when `base` was sent: the
+    first exclusive session removes these.
     """
-    there = FixedSession(volumes.cluster, info.volume_id, info.params, now.root, now.seq)
+    there = FixedSession(volumes.cluster, info.volume_id, info.params, now, 0)
     group = items.group(items.ADMIN_INO, items.ORPHAN)
     gone = {items.suffix_u64(key) for key, _ in await there.look(base, lambda t: t.scan(group))}
     after = b""
-    while found := await differences(there, base, now.root, after):
+    while found := await differences(there, base, now, after):
         for key, _, value in found:
             ino, kind, _ = items.split_key(key)
-            if not (value is None and ino in gone) and kind not in (items.ORPHAN, items.USAGE):
+            if not (value is None and ino in gone) and kind not in _NO_FILES:
                 return False
         after = found[-1][0]
     return True
@@ -165,12 +231,29 @@ async def _stage(
     return await fill(staging)
 
 
-def _list(txn: Txn, info: VolumeInfo, state: State) -> None:
-    """Add the state to the snapshots; clones of the volume have numbers from elsewhere, too."""
-    check_there(txn, info)
-    states.put_snapshot(txn, info.volume_id, state)
-    patch = ((items.F_VOLUME_PARAMS, SET, {**info.params, FOREIGN: True}),)
-    txn.patch(items.volume_key(info.name.encode()), patch)
+async def _list(
+    volumes: Registry, info: VolumeInfo, head: Head, state: State, in_new: Settings
+) -> bool:
+    """Add the state that has arrived to the snapshots; whether the volume is to be rolled to it."""
+    cluster, deadline = volumes.cluster, volumes.session.deadline
+    now = await mark(cluster, info.volume_id, deadline=deadline)
+    in_base = await read_settings(
+        FixedSession(cluster, info.volume_id, info.params, head.base or EMPTY, 0, deadline=deadline)
+    )
+
+    def arrived(params: dict[str, Any]) -> dict[str, Any]:
+        record = Record.of(params).with_offer(Offer.of(head), in_base, in_new)
+        params = {**params, FOREIGN: True}  # its clones have inode numbers from elsewhere, too
+        if record.is_ahead_of(head):
+            return params | record.as_params()
+        return params | record.with_state(head, state.name).as_params() | {PENDING: state.name}
+
+    def write(txn: Txn) -> bool:
+        check_there(txn, info)
+        states.put_snapshot(txn, info.volume_id, state._replace(seq=now.seq))
+        return bool(change_params(txn, info, arrived).get(PENDING) == state.name)
+
+    return await volumes.session.transact(write)
 
 
 def _base(head: Head) -> str:

@@ -11,7 +11,7 @@ laid over it: what it does not have is removed as it goes by, and chunks that ar
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import NamedTuple
@@ -24,6 +24,7 @@ from dfs.client.backup.landing import Landing
 from dfs.client.backup.sending import chunk_of, inline_size
 from dfs.client.session.marking import mark
 from dfs.client.session.session import Session
+from dfs.client.settings import Settings, read_settings
 from dfs.codec import pack, unpack
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.volume import items
@@ -68,6 +69,9 @@ class Received:
     snapshot: str = ""  # under which it is kept
     root: bytes = b""
     before: str = ""  # the snapshot of what the volume was, if somebody had changed it
+    settings: Settings = field(default_factory=Settings)  # in the tree that has arrived
+    repeated: bool = False  # the volume had this state already
+    applied: bool = True  # False: the volume's files were left as they were
 
 
 class _Group(NamedTuple):
@@ -116,6 +120,7 @@ class Receiver:
         if error := self._failure or error:
             raise error
         await self._finish(head)
+        self.received.settings = await read_settings(self._session)
         self.received.stored = self._landing.stored
         return self.received
 

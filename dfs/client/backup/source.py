@@ -7,11 +7,13 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.backup.following import offered
 from dfs.client.backup.format import Head
 from dfs.client.past.kept import Kept, kept
 from dfs.client.pins import Pin, pin
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
+from dfs.client.settings import present_for
 from dfs.client.snapshots import flush_volume
 from dfs.client.states import State, until
 from dfs.errors import DfsError, InvalidArgument, NotFound
@@ -102,6 +104,9 @@ async def source(
             deadline=volumes.session.deadline,
         )
         usage = await session.read(lambda txn: txn.get(items.USAGE_KEY))
+        params = {key: info.params[key] for key in CHOSEN if key in info.params}
+        if (present := await present_for(session)) is not None:
+            params |= offered(present, info.volume_id)
         head = Head(
             salt=info.params["salt"],
             root=state.root,
@@ -112,7 +117,7 @@ async def source(
             base_snapshot=_shown(base),
             time=state.time,
             size=0 if usage is None or base is not None else items.decode_usage(usage)[0],
-            params={key: info.params[key] for key in CHOSEN if key in info.params},
+            params=params,
         )
         yield Source(session, head, tuple(pins), silent)
     except BaseException:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from dfs.client import states
+from dfs.client.backup.following import Offer, Record
 from dfs.client.backup.format import Cut, Head, Reader
 from dfs.client.backup.increment import bring_forward, staging_name
 from dfs.client.backup.landing import Landing
@@ -15,15 +16,18 @@ from dfs.client.chunks.client import ChunkClient
 from dfs.client.registry import (
     CREATED,
     RECEIVING,
+    SEALED_KEY,
     Registry,
     VolumeInfo,
     begin_receiving,
+    change_params,
     check_name,
     complete,
 )
 from dfs.client.session.marking import mark
 from dfs.client.session.session import open_session
-from dfs.client.snapshots import check_snapshot_name
+from dfs.client.settings import Settings
+from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
 from dfs.volume import history
@@ -66,16 +70,40 @@ async def receive(
         await volumes.genesis(info)
         received = await fill(info)
         state = state._replace(seq=received.seq)
-
-        def write(txn: Txn) -> None:
-            states.put_snapshot(txn, complete(txn, info).volume_id, state)
-
-        await volumes.session.transact(write)
+        await _publish(volumes, info, head, state, received.settings, by)
         received.snapshot = state.name
     else:
-        received = await bring_forward(volumes, name, head, params, fill, state, by=by, force=force)
+        received = await bring_forward(
+            *(volumes, name, head, params, fill, state), by=by, force=force, skip=reader.skip
+        )
     received.root = head.root
     return received
+
+
+async def _publish(
+    volumes: Registry, info: VolumeInfo, head: Head, state: State, own: Settings, by: str
+) -> None:
+    """Give a volume the settings of its source instead of its `own`, and let clients open it."""
+    cluster, deadline = volumes.cluster, volumes.session.deadline
+    record = Record().with_offer(Offer.of(head), own, own).with_state(head, state.name).applied()
+    settings = record.sent[-1]
+
+    def keep(txn: Txn) -> None:
+        check_there(txn, info)
+        states.put_snapshot(txn, info.volume_id, state)
+
+    def publish(txn: Txn) -> None:
+        complete(txn, info, settings)
+        keep(txn)
+        change_params(txn, info, lambda params: params | record.as_params())
+
+    if settings != own:
+        await volumes.session.transact(keep)  # first, because other settings make another tree
+        async with open_session(
+            cluster, info.volume_id, mode="rwx", name=by, deadline=deadline
+        ) as session:
+            await session.transact(partial(settings.write, params=session.params))
+    await volumes.session.transact(publish)
 
 
 async def _check_new(volumes: Registry, name: str, head: Head) -> None:
@@ -151,6 +179,8 @@ def _params(head: Head) -> dict[str, Any]:
             if not (_is_number(value) if key in _NUMBERS else type(value) is _CHOSEN[key]):
                 raise InvalidArgument(f"the stream has {value!r} as the volume's {key}")
             found[key] = value
+    if (offer := Offer.of(head)) is not None and offer.settings.secret:
+        found[SEALED_KEY] = offer.settings.secret  # marks the volume as encrypted
     history.policy_of(found)  # or the collector would find out
     return found
 

@@ -1,7 +1,7 @@
 """How many copies the data of a volume has, where that is not what the cluster keeps.
 
-The number is an item of the volume, so clones, rollbacks and streams take it along and every mount
-hears of a change.  A chunk that is written asks for so many copies by its id (`dfs.ids`), and who
+The number is an item of the volume, so every mount hears of a change (`dfs.client.settings`).
+A chunk that is written asks for so many copies by its id (`dfs.ids`), and who
 has or wants it finds its homes by that alone: there is nothing to agree about.
 
 What was written before is given the new number by `dfs.client.data.recopy`.

@@ -1,0 +1,131 @@
+"""The settings of a volume, which belong to the volume and never to one of its past states.
+
+Quotas, the number of copies and the wrapped key are items of the volume's tree, so that every
+client learns of a change from the journal.  Every snapshot therefore holds the values of its time.
+Those old values must never take effect again: a rollback, a clone, a read of the past and a backup
+take the files from a state and the settings from the present, and all of them use this module.
+
+The other settings are not in the tree: the history policy is in the registry, and compression is a
+genesis parameter.  `docs/volume-settings.md` has the table of what each operation does.
+"""
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+from dfs.client.posix.limits import limits_of
+from dfs.client.session.fixed import FixedSession
+from dfs.client.session.marking import mark
+from dfs.client.session.session import Session
+from dfs.errors import FsError
+from dfs.volume import items, tree
+from dfs.volume.node import Missing
+from dfs.volume.nodecache import NodeCache
+from dfs.volume.view import Txn
+
+log = logging.getLogger(__name__)
+
+KINDS = frozenset((items.QUOTA, items.COPIES, items.SECRET))  # the item types that are settings
+
+
+class Settings(NamedTuple):
+    """The settings that are stored in a volume's tree.  The field names are those of parameters."""
+
+    quota_bytes: int = 0  # 0: no limit
+    quota_inodes: int = 0
+    copies: int = 0  # 0: as many as the cluster keeps
+    secret: bytes = b""  # the SECRET item; empty if the volume is not encrypted
+
+    @classmethod
+    def read(cls, txn: Txn, params: dict[str, Any]) -> "Settings":
+        """The settings in a tree of a volume with these genesis parameters."""
+        copies = txn.get(items.COPIES_KEY)
+        return cls(
+            *limits_of(params, txn.get(items.QUOTA_KEY)),
+            0 if copies is None else items.decode_copies(copies),
+            txn.get(items.SECRET_KEY) or b"",
+        )
+
+    def changed(self, changes: Mapping[str, Any]) -> "Settings":
+        """These settings with the values of a mapping; keys that name no setting are ignored."""
+        return self._replace(**{name: changes[name] for name in self._fields if name in changes})
+
+    def edits(self, old: "Settings") -> list[tuple[bytes, bytes]]:
+        """The items that turn `old` into these settings, ordered by key.
+
+        A key is never removed, because the data would be unreadable without it.
+        """
+        found = []
+        if (self.quota_bytes, self.quota_inodes) != (old.quota_bytes, old.quota_inodes):
+            found.append((items.QUOTA_KEY, items.encode_quota(self.quota_bytes, self.quota_inodes)))
+        if self.copies != old.copies:
+            found.append((items.COPIES_KEY, items.encode_copies(self.copies)))
+        if self.secret and self.secret != old.secret:
+            found.append((items.SECRET_KEY, self.secret))
+        return found
+
+    def write(self, txn: Txn, params: dict[str, Any]) -> None:
+        """Give these settings to a volume with these genesis parameters."""
+        for key, value in self.edits(Settings.read(txn, params)):
+            txn.put(key, value)
+
+    def in_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
+        """Registry parameters with these settings in place of the ones that they had."""
+        others = {name: value for name, value in params.items() if name not in self._fields}
+        return others | {name: value for name, value in self._asdict().items() if value}
+
+
+class Present(NamedTuple):
+    """The settings that a volume had at entry `seq` of its journal."""
+
+    settings: Settings
+    seq: int
+
+
+async def read_settings(session: Session) -> Settings:
+    """The settings in the tree that a session sees."""
+    return await session.read(partial(Settings.read, params=session.params))
+
+
+async def read_present(past: FixedSession) -> Present:
+    """The settings that the volume of a past state has now.  Raises `FsError`.
+
+    It opens no session, so a mount that holds the delegation keeps it.
+    """
+    now = await mark(past.cluster, past.volume, deadline=past.deadline)
+    return Present(await past.look(now.root, partial(Settings.read, params=past.params)), now.seq)
+
+
+async def present_for(past: FixedSession) -> Present | None:
+    """The settings to use with a past state, or None if the state's own have to do.
+
+    A snapshot is the way to rescue the files of a volume that has lost its quorum or a part of its
+    tree, so it stays usable while the present cannot be read.  An encrypted volume raises `FsError`
+    then, because its key may have been replaced.
+    """
+    try:
+        return await read_present(past)
+    except FsError as e:
+        if (await read_settings(past)).secret:
+            raise
+        log.warning("the present settings cannot be read, so those of the state are used: %s", e)
+        return None
+
+
+async def tree_with(session: Session, root: bytes, edits: list[tuple[bytes, bytes]]) -> bytes:
+    """Store a tree of a session's volume that is `root` after `Settings.edits`; returns its root.
+
+    The caller must list the new tree in the same round (`dfs.client.snapshots.list_found`).
+    """
+    if not edits:
+        return root
+    blobs, nodes = session.cluster.blobs, NodeCache()
+    while True:
+        try:
+            new_root, new_nodes = tree.apply(nodes.get, root, edits, session.params["salt"])
+        except Missing as e:
+            nodes.add(await blobs.get_many(e.hashes, timeout=session.deadline))
+        else:
+            await blobs.put_many([*new_nodes.values()], timeout=session.deadline)
+            return new_root
