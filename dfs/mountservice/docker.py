@@ -50,11 +50,16 @@ class Known:
 
 
 class Volumes(dict[str, Known]):
-    """The volumes, by name, as they are in a file."""
+    """The volumes, by name, as they are in a file.
+
+    `receipts` has the names that own their volume in the cluster (`dockervolume.create`).  The file
+    keeps them apart from the volumes, because `7bc1a43` refuses unknown fields in a volume.
+    """
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
         """Read them; ids of another boot are over.  Raises `ConfigError`."""
         super().__init__()
+        self.receipts: dict[str, str] = {}
         self._path = path
         self._boot = BOOT.read_text().strip() if boot is None else boot
         try:
@@ -62,6 +67,7 @@ class Volumes(dict[str, Known]):
             written = value["format"], value["boot"]
             if written[0] == FORMAT:
                 self.update({name: Known(**known) for name, known in value["volumes"].items()})
+                self.receipts.update(value.get("receipts", {}))
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as e:
@@ -79,6 +85,7 @@ class Volumes(dict[str, Known]):
         """Keep what was changed; raises `DiskFull`, `DfsError`."""
         volumes = {name: asdict(known) for name, known in self.items()}
         value = {"format": FORMAT, "boot": self._boot, "volumes": volumes}
+        value["receipts"] = self.receipts
         try:
             replace_file(self._path, json.dumps(value, indent=1).encode() + b"\n", secret=True)
         except OSError as e:
@@ -90,8 +97,8 @@ class Volumes(dict[str, Known]):
 class Around:
     """What the plugin needs besides mounts; tests have their own."""
 
-    create: Callable[[Wanted], Awaitable[None]]  # the volume in the cluster, if it is not there
-    delete: Callable[[Wanted], Awaitable[None]]
+    create: Callable[[Wanted], Awaitable[str]]  # see `dfs.mountservice.dockervolume`
+    delete: Callable[[Wanted, str], Awaitable[None]]  # likewise
     seen: Callable[[str], Awaitable[bool]]  # whether any container has what is mounted there
 
 
@@ -165,14 +172,15 @@ class Plugin:
                 if known.options != options:
                     raise AlreadyExists(f"volume {name} was created with {_shown(known.options)}")
                 return {}
-            await self._around.create(wanted)
+            if receipt := await self._around.create(wanted):
+                self._volumes.receipts[name] = receipt
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()
             self._volumes[name] = Known(options, created)
             self._volumes.write()
             return {}
 
     async def remove(self, value: Any) -> Any:
-        """Forget a volume, and delete it if it was made here."""
+        """Forget a name; a volume that was created here is deleted with its last name here."""
         name = _name(value)
         async with self._turn(name):
             known = self._there(name)
@@ -182,11 +190,27 @@ class Plugin:
                 # Containers ended while this service was down for longer than the engine waits.
                 await self._keeper.detach(self._target(name), WAIT)
                 known.ids.clear()
-            await self._around.delete(parse(name, known.options))
+            wanted, receipts = parse(name, known.options), self._volumes.receipts
+            if name not in receipts:
+                log.info("Docker forgets %s; volume %s stays in the cluster", name, wanted.name)
+            elif other := self._other_name(name, wanted):
+                log.info("volume %s stays in the cluster until %s is removed", wanted.name, other)
+                receipts[other] = receipts[name]
+            else:
+                await self._around.delete(wanted, receipts[name])
+            receipts.pop(name, None)
             del self._volumes[name]
             self._volumes.write()
             _tidy(self._target(name))
             return {}
+
+    def _other_name(self, name: str, wanted: Wanted) -> str | None:
+        """Another name on this machine for the same volume, or for a folder of it."""
+        for other, known in self._volumes.items():
+            owns_none = other != name and other not in self._volumes.receipts
+            if owns_none and parse(other, known.options).name == wanted.name:
+                return other
+        return None
 
     async def path(self, value: Any) -> Any:
         """Where it is mounted, if it is."""

@@ -13,7 +13,6 @@ from dfs.mountservice.mount import Mount
 from dfs.sizes import parse_bytes, parse_number
 
 LONGEST = 63  # characters of a volume's name; a container's volume without one has 64 in Docker
-MADE_BY = "docker"  # the parameter that names the machine whose Docker made a volume
 MODES = ("shared", "exclusive", "read-only")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")  # as Docker has it
 _FLAG = {"": True, "true": True, "false": False}
@@ -27,6 +26,11 @@ class Wanted(NamedTuple):
     mode: str  # one of `MODES`
     options: tuple[str, ...]  # of the mount, as in /etc/fstab
     cluster: str | None  # another cluster file than that of the service
+
+    @property
+    def name(self) -> str:
+        """The name of the volume in the cluster, without the folder."""
+        return self.volume.partition(":")[0]
 
     def mount(self, target: str) -> Mount:
         """What the mount service is asked for."""
@@ -70,8 +74,18 @@ def parse(name: str, options: Mapping[str, str]) -> Wanted:
     return Wanted(volume, params, mode, mount_options, cluster)
 
 
-async def create(file: Path, wanted: Wanted) -> None:
-    """See that the volume is there.
+def _receipt(volume_id: bytes) -> str:
+    """What the plugin stores locally as proof that it created a volume.
+
+    Nothing in the cluster can prove that: clones inherit parameters, names are reused, and machines
+    may have the same host name.  The host name is included so that a copy of this machine's disk
+    under another name owns nothing.
+    """
+    return f"{volume_id.hex()}@{os.uname().nodename}"
+
+
+async def create(file: Path, wanted: Wanted) -> str:
+    """Create the volume unless it exists; returns a receipt for `delete`, or "" if it existed.
 
     One that is there already is taken as it is; raises `AlreadyExists` if it was made with other
     limits than are asked for, and `VolumeNotFound` if a folder of it is, and it is not there.
@@ -88,8 +102,7 @@ async def create(file: Path, wanted: Wanted) -> None:
         try:
             if not colon:
                 async with registry(cluster) as volumes:
-                    await volumes.create(name, {**params, MADE_BY: os.uname().nodename})
-                    return
+                    return _receipt((await volumes.create(name, params)).volume_id)
         except (AlreadyExists, Forbidden):
             pass  # a user may use what he was granted
         info, _ = await find_volume(cluster, name)
@@ -99,25 +112,23 @@ async def create(file: Path, wanted: Wanted) -> None:
                 f"volume {name} is there already, with another {', '.join(other)}: leave that out,"
                 f" and change it with `dfs volume set {name}`"
             )
+        return ""
 
 
-async def delete(file: Path, wanted: Wanted) -> None:
-    """Delete the volume if Docker on this machine has made it; others stay.
+async def delete(file: Path, wanted: Wanted, receipt: str) -> None:
+    """Delete the volume if it is still the one for which `create` returned the receipt.
 
-    Raises `InUse` if somebody uses it, on whatever machine, or if it has snapshots.
+    Raises `InUse` if any machine uses it, or if it has snapshots.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import registry
 
-    name, colon, _ = wanted.volume.partition(":")
-    if colon:
-        return
-    here = os.uname().nodename
+    by = f"docker volume rm on {os.uname().nodename}"
     async with reached(file) as cluster:
         try:
             async with registry(cluster) as volumes:
-                info = await volumes.there(name)
-                if info.params.get(MADE_BY) == here:
-                    await volumes.delete(name, by=f"docker volume rm on {here}")
+                info = await volumes.there(wanted.name)
+                if _receipt(info.volume_id) == receipt:
+                    await volumes.delete(info.name, by=by)
         except (VolumeNotFound, Forbidden):
             return

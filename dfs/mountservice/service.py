@@ -86,7 +86,7 @@ def run(
         volumes = Volumes(state / "docker.json")
         around = Around(
             lambda wanted: create(machine.cluster_file(wanted.cluster), wanted),
-            lambda wanted: delete(machine.cluster_file(wanted.cluster), wanted),
+            lambda wanted, receipt: delete(machine.cluster_file(wanted.cluster), wanted, receipt),
             machine.is_in_container,
         )
         plugin = Plugin(keeper, volumes, state / "docker", around, clock)

@@ -291,6 +291,16 @@ def test_docker_asks_for_a_volume(service):
     call("Remove", Name="known")
     assert "known" in service.cluster.dfs("volume", "list").stdout
 
+    # A clone of a volume that Docker created is not Docker's, even under the original's name.
+    call("Create", Name="original")
+    service.cluster.dfs("volume", "clone", "original", "cloned")
+    service.cluster.dfs("volume", "delete", "original")
+    service.cluster.dfs("volume", "clone", "cloned", "original")
+    call("Create", Name="cloned")
+    for name in ("cloned", "original"):
+        call("Remove", Name=name)
+    assert {"cloned", "original"} <= set(service.cluster.dfs("volume", "list").stdout.split())
+
 
 def test_containers_share_a_volume_and_survive_who_is_killed(service, engine):
     docker, run = engine.docker, engine.run

@@ -1,6 +1,8 @@
 """Docker's calls, on a machine that is played."""
 
+import json
 from contextlib import asynccontextmanager
+from itertools import permutations
 
 import pytest
 import trio
@@ -40,11 +42,14 @@ class Machine(FakeMachine):
 
     async def create(self, wanted):
         await trio.lowlevel.checkpoint()
-        self.volumes.add(wanted.volume)
+        existed = wanted.name in self.volumes
+        self.volumes.add(wanted.name)
+        return "" if existed else f"receipt for {wanted.name}"
 
-    async def delete(self, wanted):
+    async def delete(self, wanted, receipt):
         await trio.lowlevel.checkpoint()
-        self.volumes.remove(wanted.volume)
+        assert receipt == f"receipt for {wanted.name}"
+        self.volumes.remove(wanted.name)
 
     async def seen(self, target):
         await trio.lowlevel.checkpoint()
@@ -160,6 +165,34 @@ async def test_volumes_outlive_the_machine_and_mounts_do_not(serving, machine):
         await engine.call("Mount", Name="photos", ID="b")
         await engine.call("Unmount", Name="photos", ID="b")
         assert machine.there == {}
+
+
+@pytest.mark.parametrize("order", list(permutations(("photos", "view", "part"))))
+async def test_a_volume_is_deleted_only_with_its_last_name(serving, machine, order):
+    async with serving() as engine:
+        await engine.call("Create", Name="photos")
+        await engine.call("Create", Name="view", Opts={"volume": "photos"})
+        await engine.call("Create", Name="part", Opts={"volume": "photos:/2020"})
+    for name in order:
+        assert machine.volumes == {"photos"}
+        async with serving() as engine:
+            await engine.call("Remove", Name=name)
+    assert machine.volumes == set()
+
+
+async def test_a_volume_without_a_receipt_is_never_deleted(serving, machine, tmp_path):
+    """Neither one that existed before, nor one in the list of a version without receipts."""
+    machine.volumes = {"old", "foreign"}
+    old = {"options": {}, "created": "2026-01-01T00:00:00+00:00", "ids": []}
+    listed = {"format": 1, "boot": "boot", "volumes": {"old": old}}
+    (tmp_path / "docker.json").write_text(json.dumps(listed))
+    async with serving() as engine:
+        await engine.call("Create", Name="foreign")
+        assert json.loads((tmp_path / "docker.json").read_text())["volumes"]["old"] == old
+        for name in ("old", "foreign"):
+            await engine.call("Remove", Name=name)
+        assert (await engine.call("List"))["Volumes"] == []
+    assert machine.volumes == {"old", "foreign"}
 
 
 def test_options():
