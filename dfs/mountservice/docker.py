@@ -157,8 +157,8 @@ class Plugin:
                             await self.unmount({"Name": name, "ID": mount_id})
 
     async def capabilities(self, _: Any) -> Any:
-        """A volume is the same on all machines."""
-        return {"Capabilities": {"Scope": "global"}}
+        """Names and options are local: each machine needs its own `docker volume create`."""
+        return {"Capabilities": {"Scope": "local"}}
 
     # ------------------------------------------------------------------------------ volumes
 

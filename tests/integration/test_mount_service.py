@@ -267,7 +267,7 @@ def test_docker_asks_for_a_volume(service):
         return service.call(f"/VolumeDriver.{name}", **value)["Err"]
 
     assert service.call("/Plugin.Activate") == {"Implements": ["VolumeDriver"]}
-    assert call("Capabilities") == {"Capabilities": {"Scope": "global"}}
+    assert call("Capabilities") == {"Capabilities": {"Scope": "local"}}
     call("Create", Name="asked", Opts={"size": "1GiB"})
     (where,) = {call("Mount", Name="asked", ID=one)["Mountpoint"] for one in "ab"}
     assert os.statvfs(where).f_blocks * os.statvfs(where).f_bsize == 1 << 30
