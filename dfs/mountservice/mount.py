@@ -45,8 +45,13 @@ class Mount:
 
     def __repr__(self) -> str:
         """Without secrets: this is what logs show."""
-        shown = [f.name for f in fields(self) if f.name not in SECRETS and getattr(self, f.name)]
-        return f"Mount({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
+        shown = {name: value for name, value in self._given().items() if name not in SECRETS}
+        return f"Mount({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+
+    def _given(self) -> dict[str, Any]:
+        """The fields that differ from their defaults."""
+        values = ((f, getattr(self, f.name)) for f in fields(self))
+        return {f.name: value for f, value in values if value != f.default}
 
     def without_secret(self) -> "Mount":
         """The same for everybody to see."""
@@ -54,11 +59,10 @@ class Mount:
 
     def to_json(self) -> dict[str, Any]:
         """What is not as usual; secrets as text, which they mostly are."""
-        found = {f.name: getattr(self, f.name) for f in fields(self)}
-        for name in SECRETS:
-            if found[name] is not None:
-                found[name] = found[name].decode("latin-1")
-        return {name: value for name, value in found.items() if value not in (None, False, ())}
+        return {
+            name: value.decode("latin-1") if name in SECRETS else value
+            for name, value in self._given().items()
+        }
 
     @classmethod
     def from_json(cls, value: Any) -> "Mount":

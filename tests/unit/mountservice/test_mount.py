@@ -18,6 +18,12 @@ def test_a_mount_survives_its_journey():
     assert Mount("photos", "/mnt").to_json() == {"volume": "photos", "target": "/mnt"}
 
 
+def test_group_zero_is_a_group():
+    mount = Mount("photos", "/mnt", group=0)
+    assert Mount.from_json(mount.to_json()).group == 0
+    assert "group=0" in repr(mount)
+
+
 def test_a_credential_is_in_no_log():
     assert "PRIVATE" not in repr(Mount("photos", "/mnt", credential=SECRET))
 
