@@ -74,20 +74,25 @@ def copies(mount: Mount) -> list[Copy]:
     One for each other mount namespace that has it and a process.
     """
     found = [Copy(other.point, None) for other in mounts() if _same(other, mount)]
+    for _, pid, table in other_namespaces():
+        if there := [other for other in table if _same(other, mount)]:
+            found.append(Copy(f"/proc/{pid}/root{there[-1].point}", pid))
+    return found
+
+
+def other_namespaces() -> Iterator[tuple[str, int, list[Mount]]]:
+    """Each other mount namespace that has a process: its name, one process, and its mounts."""
     seen = {_namespace("self")}
     for pid in pids():
         namespace = _namespace(pid)
         if namespace is None or namespace in seen:
             continue
-        seen.add(namespace)
         try:
-            there = [other for other in mounts(pid) if _same(other, mount)]
+            table = mounts(pid)
         except OSError:  # it has ended: another one may be in that namespace
-            seen.discard(namespace)
             continue
-        if there:
-            found.append(Copy(f"/proc/{pid}/root{there[-1].point}", pid))
-    return found
+        seen.add(namespace)
+        yield namespace, pid, table
 
 
 def _same(one: Mount, other: Mount) -> bool:

@@ -12,7 +12,6 @@ import os
 import select
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -29,6 +28,7 @@ from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DfsError
 from dfs.mountinfo import KIND, canonical, mounts_at
 from dfs.mountinfo import Mount as MountedThere
+from dfs.mountservice.containers import Containers
 from dfs.mountservice.mount import Mount
 
 log = logging.getLogger(__name__)
@@ -37,6 +37,7 @@ T = TypeVar("T")
 PEM = b"-----BEGIN"
 CREDENTIAL, KEY = ".dfs", ".key"  # how files with secrets end
 DEVICE = ".device"  # and one with the number of the file system that was mounted last
+SURVEY = 3.0  # seconds between looks at what containers have mounted inside our mounts
 ANSWER = 5.0  # seconds in which a mount is to say how full it is
 END = 60.0  # seconds in which a mount is to commit what it has
 THREADS = 64  # mounts that start or end at once
@@ -107,21 +108,6 @@ def _began(pid: int) -> float:
     return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")
 
 
-def _replace(dead: MountedThere, target: str) -> None:
-    """Have containers see what is mounted now, where they have a mount that has died."""
-    for copy in copies(dead):
-        if copy.pid is None:
-            continue
-        words = ["-m", "dfs.mountservice.replacing", str(copy.pid), dead.device, target]
-        done = subprocess.run(  # noqa: S603 - our own interpreter and module
-            [sys.executable, "-P", *words], capture_output=True, text=True, check=False
-        )
-        if done.returncode:
-            log.warning("%s keeps a dead mount until it ends: %s", copy, done.stderr.strip())
-        else:
-            log.info("%s has the new mount, too", copy)
-
-
 class Machine:
     """This machine; a `target` is absolute and without symbolic links."""
 
@@ -132,7 +118,22 @@ class Machine:
         self._cluster = cluster
         self._visitors: dict[str, subprocess.Popen[bytes]] = {}  # that got no answer yet
         self._dead: dict[str, list[MountedThere]] = {}  # what containers may have instead
+        self._containers = Containers(state / "nested.json")
         self._limiter = trio.CapacityLimiter(THREADS)
+
+    async def watch_containers(self) -> None:
+        """Keep the record of nested mounts current, until cancelled."""
+        while True:
+            await trio.sleep(SURVEY)
+            try:
+                await self._run(self._survey)
+            except DfsError as e:
+                log.warning("the mounts of containers cannot be recorded: %s", e)
+
+    def _survey(self) -> None:
+        have_mounts = any(self._secrets.glob(f"*{DEVICE}"))
+        if have_mounts or self._containers.has_record:
+            self._containers.survey()
 
     async def canonical(self, target: str) -> str:
         """A target without symbolic links."""
@@ -183,9 +184,7 @@ class Machine:
         with contextlib.suppress(FileNotFoundError):
             device = last.read_text()
             before.setdefault(device, MountedThere(device, target, KIND, new.source))
-        before.pop(new.device, None)  # numbers are used again once nobody has the file system
-        for dead in before.values():
-            _replace(dead, target)
+        self._containers.show(new, before.values())
         replace_file(last, new.device.encode(), secret=True)
 
     def _call(self, target: str, mount: Mount) -> tuple[Path, str, list[str]]:
@@ -219,6 +218,7 @@ class Machine:
     def _clear(self, where: Path) -> None:
         """Take away mounts whose processes have ended; containers have them still."""
         while self._look(str(where)) == DEAD:
+            self._containers.survey()  # while the dead mount still shows where its copies came from
             self._dead.setdefault(str(where), []).append(mounts_at(where)[-1])
             unmount(where, lazy=True)
 
@@ -256,6 +256,7 @@ class Machine:
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
                 unmount(Path(target), lazy=lazy or self._look(target) == DEAD)
+            self._containers.forget(target)
             if serves is not None and not lazy:
                 serves.end()
             forget_dead(self._place)

@@ -1,66 +1,144 @@
 """Puts a mount of this machine into another mount namespace, in place of one that has died.
 
-    python -m dfs.mountservice.replacing PID DEVICE TARGET
+    python -m dfs.mountservice.replacing PID DEVICE TARGET [RECORD]
 
 A container has mounts of its own: it keeps the dead one when the machine has a new one at TARGET.
-This copies the new one (open_tree(2)), enters the namespace of process PID, and puts the copy where
-DEVICE, the dead file system's number, is mounted there: as much of it, and as read-only.
+For each mount of DEVICE, the dead file system, in the namespace of process PID, this program copies
+the same directory of the new mount with the same restrictions.  It attaches to the copy whatever
+was mounted inside the dead mount (`dfs.mountservice.nesting`, which also writes RECORD), and then
+exchanges the two in one step.  If a part cannot be restored, that mount stays dead: errors are
+better than writes to the wrong volume.
 
 It is a process of its own since only one without threads may change its namespace.
 """
 
-import ctypes
+import contextlib
+import errno
 import os
+import re
 import sys
-from struct import pack
+from pathlib import Path
 
-from dfs.mountinfo import Mount, mounts
-
-# The same on all machines: system calls of Linux 5.2 and 5.12.
-OPEN_TREE, MOVE_MOUNT, MOUNT_SETATTR = 428, 429, 442
-HERE = -100  # AT_FDCWD
-EMPTY_PATH = 0x1000  # AT_EMPTY_PATH
-CLONE = 1  # OPEN_TREE_CLONE
-FROM_EMPTY_PATH = 4  # MOVE_MOUNT_F_EMPTY_PATH
-NEW_NAMESPACE = 0x20000  # CLONE_NEWNS
-DETACH, NOFOLLOW = 2, 8  # of umount2(2)
-ATTRIBUTES = {"ro": 1, "nosuid": 2, "nodev": 4, "noexec": 8}  # MOUNT_ATTR_*
-
-_libc = ctypes.CDLL(None, use_errno=True)
+from dfs.mountinfo import KIND, Mount, mounts
+from dfs.mountservice import mountcalls, nesting
+from dfs.mountservice.mountcalls import CACHED, PRIVATE, SAME_MOUNT, SLAVE, find
+from dfs.mountservice.nesting import Nested, covered, relative, root_of
 
 
-def _checked(result: int, what: str) -> int:
-    if result < 0:
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error), what)
-    return result
+class Replacer:
+    """Replaces the mounts of one dead file system in one namespace."""
+
+    def __init__(self, pid: int, device: str, target: str, record: nesting.Record) -> None:
+        """Read the mount tables; raises `OSError` if the process has ended."""
+        self._device = device
+        self._target = target
+        self._table, self._our_table = mounts(pid), mounts()
+        self._name = str(Path(f"/proc/{pid}/ns/mnt").readlink())
+        self._record = nesting.updated(
+            record, {self._name: self._table}, self._our_table, lambda _: False
+        )
+        # The container's /proc, if it has one, does not show this process.
+        self._fdinfo = os.open("/proc/self/fdinfo", os.O_PATH)
+        self._ours = os.open("/proc/self/ns/mnt", os.O_RDONLY)
+        self._theirs = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
+
+    def run(self) -> list[str]:
+        """Replace every mount that can be replaced; returns why the others stay dead."""
+        dead = [m for m in self._table if m.device == self._device and not covered(m, self._table)]
+        carried = {one.mount.number for outer in dead for one in self._nested(outer)}
+        problems = []
+        for outer in dead:
+            if outer.number not in carried:
+                try:
+                    self._replace(outer)
+                except OSError as e:
+                    problems.append(f"{outer.point}: {e.filename}: {e.strerror}")
+        return problems
+
+    def _nested(self, outer: Mount) -> list[Nested]:
+        return self._record.get(nesting.key(self._name, outer), [])
+
+    def _replace(self, outer: Mount) -> None:
+        mountcalls.enter(self._theirs)
+        old = self._open(outer, outer.point)
+        nested = self._nested(outer)
+        if nested:  # a mount that propagates from the host would hide the nested ones
+            mountcalls.configure(old, PRIVATE)
+        new = self._copy(outer, self._target, root_of(outer))
+        parts = [(one.mount.point, self._restored(one, outer, old)) for one in nested]
+        if parts:
+            # The kernel attaches mounts only within a namespace, so use one that no program sees.
+            mountcalls.enter(self._ours)
+            mountcalls.isolate()
+            mountcalls.attach(new, find(self._target))
+            for point, part in parts:
+                mountcalls.attach(part, find(relative(point, outer.point) or "/", new))
+            new = mountcalls.copy(new, recursive=True)
+        mountcalls.enter(self._theirs)
+        mountcalls.exchange(old, outer.point, new)
+
+    def _restored(self, nested: Nested, outer: Mount, old: int) -> int:
+        """A copy of a nested mount."""
+        mount = nested.mount
+        if mount.device == self._device:
+            return self._copy(mount, self._target, root_of(mount))
+        # Another dfs volume may have died too, and then only its origin has the new mount.
+        if mount.kind == KIND:
+            with contextlib.suppress(OSError):  # the container's own mount is tried next
+                return self._from_origin(nested)
+        try:
+            mountcalls.enter(self._theirs)
+            # An uncached lookup in the dead mount would make the kernel unmount the nested one.
+            place = self._open(mount, relative(mount.point, outer.point) or "/", old, CACHED)
+            copy = mountcalls.copy(place)
+        except OSError:
+            return self._from_origin(nested)
+        mountcalls.configure(copy, SLAVE)
+        return copy
+
+    def _from_origin(self, nested: Nested) -> int:
+        """A new copy of the files of a nested mount, from the service's namespace."""
+        mount, origin = nested
+        for now in self._our_table:
+            if origin is not None and _same_files(now, origin):
+                mountcalls.enter(self._ours)
+                self._open(now, now.point)
+                return self._copy(mount, now.point, relative(root_of(mount), now.root) or "/")
+        raise OSError(errno.ENOENT, "this nested mount cannot be restored", mount.point)
+
+    def _copy(self, like: Mount, source: str, path: str) -> int:
+        """A copy of `path` in our mount at `source`, with the restrictions of `like`."""
+        if "idmapped" in like.options.split(","):
+            raise OSError(errno.EOPNOTSUPP, "its id mapping cannot be restored", like.point)
+        mountcalls.enter(self._ours)
+        copy = mountcalls.copy(find(path, find(source), SAME_MOUNT))
+        # As a peer of our mount, it would pass the container's nested mounts on to the host.
+        mountcalls.configure(copy, PRIVATE, like.options)
+        return copy
+
+    def _open(self, mount: Mount, path: str, below: int | None = None, resolve: int = 0) -> int:
+        """A descriptor of the root of a mount; raises `OSError` if the path leads to another."""
+        place = find(path, below, resolve)
+        info = os.read(os.open(str(place), os.O_RDONLY, dir_fd=self._fdinfo), 4096)
+        if not re.search(rb"^mnt_id:\s*%d$" % mount.number, info, re.MULTILINE):
+            raise OSError(errno.ESTALE, "another mount is there now", mount.point)
+        return place
 
 
-def _copy(target: str, old: Mount) -> int:
-    """A descriptor of a mount that is nowhere yet, of the part and with the options of `old`."""
-    path = os.fsencode(target + old.root.rstrip("/"))
-    copy = _checked(_libc.syscall(OPEN_TREE, HERE, path, CLONE | os.O_CLOEXEC), target)
-    attributes = sum(ATTRIBUTES.get(option, 0) for option in old.options.split(","))
-    asked = pack("4Q", attributes, 0, 0, 0)
-    result = _libc.syscall(MOUNT_SETATTR, copy, b"", EMPTY_PATH, asked, ctypes.c_size_t(len(asked)))
-    _checked(result, target)
-    return copy
+def _same_files(now: Mount, origin: Mount) -> bool:
+    """Whether a mount shows what `origin` showed; a dfs mount may have been made again since."""
+    same = all(getattr(now, f) == getattr(origin, f) for f in ("point", "kind", "source", "root"))
+    return same and (now.kind == KIND or now.device == origin.device)
 
 
-def replace(pid: int, device: str, target: str) -> None:
-    """See above; raises `OSError`."""
-    copies = [(old, _copy(target, old)) for old in mounts(pid) if old.device == device]
-    namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-    _checked(_libc.setns(namespace, NEW_NAMESPACE), f"the mount namespace of process {pid}")
-    for old, copy in copies:
-        point = os.fsencode(old.point)
-        _checked(_libc.umount2(point, DETACH | NOFOLLOW), old.point)
-        result = _libc.syscall(MOVE_MOUNT, copy, b"", HERE, point, FROM_EMPTY_PATH)
-        _checked(result, old.point)
+def main(pid: str, device: str, target: str, record: str | None = None) -> str | None:
+    """See above; returns what went wrong."""
+    try:
+        known = nesting.read(Path(record)) if record else {}
+        return "; ".join(Replacer(int(pid), device, target, known).run()) or None
+    except OSError as e:
+        return f"{e.filename}: {e.strerror}"
 
 
 if __name__ == "__main__":
-    try:
-        replace(int(sys.argv[1]), *sys.argv[2:])
-    except OSError as e:
-        sys.exit(f"{e.filename}: {e.strerror}")
+    sys.exit(main(*sys.argv[1:]))

@@ -90,7 +90,7 @@ def run(
             machine.is_in_container,
         )
         plugin = Plugin(keeper, volumes, state / "docker", around, clock)
-        trio.run(_run, sockets, keeper, plugin)
+        trio.run(_run, sockets, machine, keeper, plugin)
 
 
 def end_all(state: Path, secrets: Path = SECRETS) -> None:
@@ -114,12 +114,13 @@ async def _end_all(machine: Machine, book: Book) -> None:
             nursery.start_soon(end, target)
 
 
-async def _run(sockets: Sequence[Path], keeper: Keeper, plugin: Plugin) -> None:
+async def _run(sockets: Sequence[Path], machine: Machine, keeper: Keeper, plugin: Plugin) -> None:
     routes = {**Requests(keeper).routes(), **plugin.routes()}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             await nursery.start(keeper.run)
             nursery.start_soon(plugin.run)
+            nursery.start_soon(machine.watch_containers)
             for path in sockets:
                 await nursery.start(serve_at, path, routes)
             notify(READY)

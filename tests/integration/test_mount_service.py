@@ -1,5 +1,6 @@
 """The mount service: it comes and goes, the mounts that it has made stay.  And its Docker plugin."""
 
+import contextlib
 import json
 import os
 import signal
@@ -23,7 +24,7 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.mountinfo import mounts_at
+from dfs.mountinfo import mounts, mounts_at
 from dfs.mountservice.client import Mount
 
 pytestmark = pytest.mark.mount
@@ -147,6 +148,75 @@ def test_a_mount_that_died_is_made_again_for_containers_too(service, mount, tmp_
                 assert (part_inside / "file").read_text() == "kept"
                 with pytest.raises(OSError, match="Read-only"):
                     (part_inside / "new").touch()
+        finally:
+            process.stdin.close()
+
+
+def test_nested_mounts_are_restored_or_the_outer_mount_stays_dead(service, mount, tmp_path):
+    outer, inner = mount(), mount()
+    for name in ("host", "volume", "self", "memory", "folder", "gone"):
+        Path(outer.target, name).mkdir()
+    for name in ("source", "source/deep", "deep", "data", "part", "lost", "broken"):
+        (tmp_path / name).mkdir()
+    sources = {
+        "data/host": tmp_path / "source",
+        "data/host/deep": tmp_path / "deep",
+        "data/volume": Path(inner.target),
+        "data/self": Path(outer.target, "folder"),
+    }
+    for point, source in sources.items():
+        (source / "name").write_text(point)
+    fsync(outer.target)
+    fsync(inner.target)
+    with container(
+        service.base,
+        (outer.target, tmp_path / "data", "rw"),
+        *((source, tmp_path / point, "ro") for point, source in sources.items()),
+        (f"{outer.target}/gone", tmp_path / "broken", "rw"),
+        (f"{outer.target}/folder", tmp_path / "part", "rw"),
+        (outer.target, tmp_path / "lost", "rw"),
+    ) as process:
+        try:
+            inside = Path(f"/proc/{process.pid}/root{tmp_path}")
+            enter = ["nsenter", "-m", "-t", str(process.pid)]
+            subprocess.run(
+                [*enter, "mount", "-t", "tmpfs", "own", tmp_path / "lost/memory"], check=True
+            )
+            Path(outer.target, "gone").rmdir()
+            Path(outer.target, "gone").symlink_to("/etc")
+            fsync(outer.target)
+            record = service.state / "nested.json"
+            wait_until(lambda: record.exists() and "lost/memory" in record.read_text(), 60)
+
+            service.end()
+            for wanted in (outer, inner):
+                holder = service.holder(wanted.target)
+                servers = servers_of(holder)
+                os.stat(wanted.target)
+                for pid in (holder, *servers):
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
+                for pid in (holder, *servers):
+                    wait_gone(pid)
+            # mkdir always looks a name up again. That fails, and the kernel drops what is there.
+            for name in ("host", "volume", "memory", "folder"):
+                with contextlib.suppress(OSError):
+                    Path(outer.target, name).mkdir()
+            # On a slow machine the root's attributes have expired, and no name is looked up.
+            dropped = f"{tmp_path}/lost/memory" not in {one.point for one in mounts(process.pid)}
+            service.start()
+            for wanted in (outer, inner):
+                service.ask("attach", wanted, wait=120)
+
+            for point in sources:
+                assert (inside / point / "name").read_text() == point
+                with pytest.raises(OSError, match="Read-only"):
+                    (inside / point / "new").touch()
+            assert (inside / "part/name").read_text() == "data/self"
+            for dead in ("broken", "lost/memory") if dropped else ("broken",):
+                with pytest.raises(OSError, match="not connected"):
+                    (inside / dead / "new").touch()
+            assert not [one for one in mounts() if one.point.startswith(f"{outer.target}/")]
         finally:
             process.stdin.close()
 
@@ -294,7 +364,7 @@ def test_docker_asks_for_a_volume(service):
     # A clone of a volume that Docker created is not Docker's, even under the original's name.
     call("Create", Name="original")
     service.cluster.dfs("volume", "clone", "original", "cloned")
-    service.cluster.dfs("volume", "delete", "original")
+    service.cluster.dfs("volume", "delete", "--yes", "original")
     service.cluster.dfs("volume", "clone", "cloned", "original")
     call("Create", Name="cloned")
     for name in ("cloned", "original"):

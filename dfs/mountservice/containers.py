@@ -1,0 +1,113 @@
+"""The copies that containers have of the service's mounts, and replacing those that died.
+
+Everything here blocks, and is called in threads.  One lock orders it all, because two volumes of
+one container may be replaced at the same time, one inside the other.
+"""
+
+import logging
+import subprocess
+import sys
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+
+from dfs.admin.holders import Copy, copies, other_namespaces
+from dfs.admin.mounts import serving
+from dfs.admin.sharedfile import replace_file
+from dfs.errors import ConfigError
+from dfs.mountinfo import Mount, mounts, mounts_at
+from dfs.mountservice import nesting
+
+log = logging.getLogger(__name__)
+
+PATIENCE = 30.0  # seconds for replacing the mounts of one namespace
+
+
+class Containers:
+    """The other mount namespaces of this machine."""
+
+    def __init__(self, file: Path) -> None:
+        """`file` keeps the nested mounts for the next service; raises `ConfigError`."""
+        self._file = file
+        self._lock = threading.RLock()
+        self._live: dict[str, str] = {}  # target -> device of the mount that we made there
+        self._waiting: dict[str, dict[str, Mount]] = {}  # target -> device -> a dead mount
+        try:
+            self._record = nesting.read(file)
+        except (OSError, ValueError, TypeError, AttributeError) as e:
+            raise ConfigError(
+                f"the list of nested mounts {file} is unreadable ({e}): move it away"
+            ) from e
+
+    @property
+    def has_record(self) -> bool:
+        """Whether any nested mount is recorded."""
+        return bool(self._record)
+
+    def survey(self) -> None:
+        """Record what containers have mounted inside dfs mounts; raises `OSError`."""
+        with self._lock:
+            tables = {namespace: table for namespace, _, table in other_namespaces()}
+            record = nesting.updated(self._record, tables, mounts(), _alive)
+            if record == self._record:
+                return
+            replace_file(self._file, nesting.encode(record), secret=True)
+            self._record = record
+
+    def forget(self, target: str) -> None:
+        """The mount at a target has ended for good."""
+        with self._lock:
+            self._live.pop(target, None)
+            self._waiting.pop(target, None)
+
+    def show(self, new: Mount, earlier: Iterable[Mount]) -> None:
+        """Put a new mount wherever containers have one of the `earlier` mounts of its target.
+
+        Mounts that could not be replaced before are tried again: this one may be nested in them.
+        """
+        with self._lock:
+            self._live[new.point] = new.device
+            dead = {mount.device: mount for mount in earlier}
+            if dead:
+                self.survey()
+                dead |= self._waiting.pop(new.point, {})
+                for target, waiting in {new.point: dead, **self._waiting}.items():
+                    self._waiting[target] = {
+                        device: mount
+                        for device, mount in waiting.items()
+                        if not self._replace(mount, target)
+                    }
+                self.survey()
+
+    def _replace(self, dead: Mount, target: str) -> bool:
+        """Whether no container is left with a dead mount."""
+        if dead.device in self._live.values():  # numbers are used again once they are free
+            return True
+        if [mount.device for mount in mounts_at(target)[-1:]] != [self._live[target]]:
+            return False  # the target is being mounted again
+        done = [self._run(copy, dead, target) for copy in copies(dead) if copy.pid is not None]
+        return all(done)
+
+    def _run(self, copy: Copy, dead: Mount, target: str) -> bool:
+        words = ["dfs.mountservice.replacing", str(copy.pid), dead.device, target, str(self._file)]
+        helper = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+            [sys.executable, "-P", "-m", *words], stderr=subprocess.PIPE, text=True
+        )
+        try:
+            said = helper.communicate(timeout=PATIENCE)[1].strip()
+            problem = (said or f"exit status {helper.returncode}") if helper.returncode else ""
+        except subprocess.TimeoutExpired:
+            helper.kill()  # and do not wait: it ends only when the FUSE mount answers
+            problem = f"a mount did not answer within {PATIENCE:g} s"
+        if problem:
+            log.warning("%s keeps a dead mount; restart that container: %s", copy, problem)
+        else:
+            log.info("%s has the new mount, too", copy)
+        return not problem
+
+
+def _alive(copy: Mount) -> bool:
+    """Whether a process still serves the file system of a container's mount."""
+    ours = [mount for mount in mounts() if mount.device == copy.device]
+    # The table is read again, as the process may be that of the next mount at the same place.
+    return any(serving(Path(mount.point)) and mount in mounts() for mount in ours)

@@ -1,0 +1,120 @@
+"""Which mounts containers have inside their dfs mounts, such as /data/wal inside /data.
+
+When a dead mount is replaced, these nested mounts must be attached to the new one.  Otherwise
+programs would read and write the directory under them, which is on the wrong volume.
+
+The mount table at that time is not enough.  If a program looks up /data/wal after /data has died,
+the lookup fails and the kernel unmounts /data/wal.  So the service records the nested mounts while
+the outer mount is alive, and forgets one only if it disappears from a mount that is still alive.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from dfs.mountinfo import KIND, Mount
+
+DELETED = "//deleted"  # ends the root of a mount whose directory entry the kernel has dropped
+
+
+class Nested(NamedTuple):
+    """A nested mount, and a mount in the service's namespace that has the same files."""
+
+    mount: Mount
+    origin: Mount | None
+
+
+Record = dict[str, list[Nested]]  # by `key` of the outer mount
+
+
+def key(namespace: str, outer: Mount) -> str:
+    """What identifies a mount on this machine for as long as it exists."""
+    return f"{namespace} {outer.number} {outer.device} {outer.point}"
+
+
+def relative(path: str, directory: str) -> str | None:
+    """The part of a path below a directory, with a leading slash; None if it is not in there."""
+    if path == directory:
+        return "/"
+    prefix = directory.rstrip("/")
+    return path.removeprefix(prefix) if path.startswith(f"{prefix}/") else None
+
+
+def root_of(mount: Mount) -> str:
+    """The path that a mount shows of its file system.
+
+    A failed lookup in a dead dfs mount marks a directory as deleted although it still exists.
+    """
+    return mount.root.removesuffix(DELETED) if mount.kind == KIND else mount.root
+
+
+def covered(mount: Mount, table: Sequence[Mount]) -> bool:
+    """Whether another mount lies on this one, or beside it on a directory above it."""
+    return any(
+        (other.parent == mount.number and other.point == mount.point)
+        or (other.parent == mount.parent and relative(mount.point, other.point) not in (None, "/"))
+        for other in table
+        if other.number not in (mount.number, mount.parent)
+    )
+
+
+def inside(outer: Mount, table: Sequence[Mount]) -> Iterator[Mount]:
+    """The visible mounts below a mount, at any depth; each comes before those inside it."""
+    children = [m for m in table if m.parent == outer.number != m.number]
+    on_top = [m for m in children if m.point == outer.point]
+    for child in on_top or children:
+        if not covered(child, table):
+            yield child
+            yield from inside(child, table)
+        elif not covered(child, children):
+            yield from inside(child, table)
+
+
+def _origin(mount: Mount, ours: Sequence[Mount]) -> Mount | None:
+    root = root_of(mount)
+    if root.endswith(DELETED):
+        return None
+    same = (m for m in ours if m.device == mount.device and not covered(m, ours))
+    return next((m for m in same if relative(root, m.root) is not None), None)
+
+
+def updated(
+    record: Record,
+    tables: Mapping[str, Sequence[Mount]],
+    ours: Sequence[Mount],
+    alive: Callable[[Mount], bool],
+) -> Record:
+    """The record after reading the mount `tables` of other namespaces, and our own."""
+    new: Record = {}
+    for namespace, table in tables.items():
+        for outer in (mount for mount in table if mount.kind == KIND):
+            before = {one.mount.point: one for one in record.get(key(namespace, outer), ())}
+            now = {}
+            for mount in inside(outer, table):
+                known = before.get(mount.point)
+                same = known is not None and known.mount[:5] == mount[:5]
+                origin = known.origin if known and same else None
+                now[mount.point] = Nested(mount, _origin(mount, ours) or origin)
+            if before.keys() - now.keys() and not alive(outer):
+                now = before | now
+            if now:
+                new[key(namespace, outer)] = [now[point] for point in sorted(now)]
+    return new
+
+
+def encode(record: Record) -> bytes:
+    """The content of the record's file."""
+    return json.dumps(record).encode()
+
+
+def read(file: Path) -> Record:
+    """The record in a file; empty if there is no file."""
+    try:
+        found = json.loads(file.read_bytes())
+    except FileNotFoundError:
+        return {}
+    return {
+        outer: [Nested(Mount(*mount), origin and Mount(*origin)) for mount, origin in nested]
+        for outer, nested in found.items()
+    }
