@@ -27,11 +27,11 @@ from dfs.client.session.unsaved import Ranges
 from dfs.codec import Buffer
 from dfs.errors import FsError
 from dfs.fuse.again import repeat
+from dfs.fuse.barrier import Barrier
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.guard import guarded
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.holder import END, MOUNTED, SERVING, TRACE
-from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.keptlocks import KeptLocks
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.desk import Desk
@@ -432,9 +432,9 @@ class Held:
         self.slate.put(MOUNT, 0, where.encode())
         socket.send_fds(self._socket, [MOUNTED + where.encode()], [self._transport.device])
 
-    def locks(self, fs: FileSystem, invalidator: Invalidator) -> KeptLocks:
+    def locks(self, fs: FileSystem, barrier: Barrier) -> KeptLocks:
         """Those of programs, which have them still."""
-        self._locks = KeptLocks(fs, invalidator, self.slate)
+        self._locks = KeptLocks(fs, barrier, self.slate)
         return self._locks
 
     async def restore(self, fs: FileSystem, operations: Operations) -> None:

@@ -32,8 +32,8 @@ class InodeTable:
     """
 
     __slots__ = (
-        "_also", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget", "partial",
-        "root", "used",
+        "_also", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget", "displaced",
+        "partial", "root", "used",
     )  # fmt: skip
 
     def __init__(
@@ -48,6 +48,8 @@ class InodeTable:
         self.root = ROOT_INO
         self.partial = False  # whether the kernel holds others, that another process gave it
         self.used = 0  # bytes, roughly
+        # Called with the (parent, name) that an inode had here when it is found under another one.
+        self.displaced: Callable[[int, bytes], None] = lambda _parent, _name: None
         self._prune = prune
         self._prune_at = budget
         self._places: dict[int, bytes] = {}  # inode -> its last known place
@@ -73,6 +75,8 @@ class InodeTable:
                 return
             self._leave(ino, old)
             self._enter(ino, key, place)
+            if len(old) > KEY_SIZE:  # O_TMPFILE has no name
+                self.displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
             return
         self._enter(ino, key, place)
         if self.used > self._prune_at:

@@ -15,17 +15,20 @@ not know it (before Linux 6.18) nothing is asked.
 import errno
 import logging
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
+from dfs.fuse.kernel.notices import extend as notify_extend
 from dfs.fuse.kernel.notices import prune as notify_prune
 
 log = logging.getLogger(__name__)
 
 LIMIT = 10_000
 END = 0.1  # seconds that the end of the thread may take
-Key = tuple[int, bytes]  # (inode, b"") or (parent, name)
+Key = tuple[int, bytes]  # (inode, b"") or (parent, name); a negative inode is a marker
+NAMES_VALID = 1.0  # seconds until the kernel asks again for a name that was dropped from the queue
 
 PRUNE_AT_ONCE = 512  # inodes in one notification
 PRUNE_LATER = 1 << 16  # inodes that may wait before others are asked for: two or three times' worth
@@ -56,6 +59,8 @@ class Invalidator:
         # to take in an answer with their old attributes.
         self._untold: set[int] = set()
         self._late: set[int] = set()  # inodes that it is told of when nothing else is pending
+        self._markers = 0
+        self._expired_at = 0.0  # when the kernel relies on none of the dropped names any more
         self._condition = threading.Condition()
         self._stopped = False
         self._sent = 0
@@ -125,6 +130,41 @@ class Invalidator:
         Safe in a handler of `open`: dropping an inode's pages waits for reads that are being
         answered, and for nothing that this handler holds.
         """
+        with trio.move_on_after(timeout):
+            await self._until_told((ino, b""))
+            return True
+        return False
+
+    def settled(self, ino: int) -> bool:
+        """Whether `drain` has nothing to wait for."""
+        with self._condition:
+            busy = self._pending or self._present or self._late or ino in self._untold
+            return not busy and time.monotonic() >= self._expired_at
+
+    async def drain(self, ino: int) -> None:
+        """Wait until the kernel has dropped all that was queued so far, and `knows` the inode."""
+        if self.settled(ino):
+            return
+        with self._condition:
+            while self._late:
+                self._pending.setdefault((self._late.pop(), b""), [])
+            if ino in self._untold:
+                self._pending.setdefault((ino, b""), [])
+        self._markers += 1
+        await self._until_told((-self._markers, b""))
+        if (left := self._expired_at - time.monotonic()) > 0:
+            await trio.sleep(left)
+
+    async def extend(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file; this may wait for a read of the file's last page."""
+        try:
+            await trio.to_thread.run_sync(
+                lambda: notify_extend(self.device, ino, size), abandon_on_cancel=True
+            )
+        except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
+            log.debug("size of inode %x: %s", ino, e)
+
+    async def _until_told(self, key: Key) -> None:
         done = trio.Event()
         token = trio.lowlevel.current_trio_token()
 
@@ -134,10 +174,8 @@ class Invalidator:
             except trio.RunFinishedError:
                 log.debug("the loop ended before an invalidation did")
 
-        self._put((ino, b""), wake)
-        with trio.move_on_after(timeout):
-            await done.wait()
-        return done.is_set()
+        self._put(key, wake)
+        await done.wait()
 
     async def write_back(self, ino: int, timeout: float) -> bool:
         """Have the kernel write and drop a file's pages; whether it did within `timeout` seconds.
@@ -188,12 +226,14 @@ class Invalidator:
             waiting = self._pending.setdefault(key, [])
             if done is not None:
                 waiting.append(done)
-            if len(self._pending) > self._limit:
+            if len(self._pending) > self._limit and key[0] >= 0:
                 # Who waits for the kernel to know relies on that.
                 oldest = next((k for k, who in self._pending.items() if not who), None)
                 if oldest is not None:
                     del self._pending[oldest]
-                    if not oldest[1]:
+                    if oldest[1]:
+                        self._expired_at = time.monotonic() + NAMES_VALID
+                    else:
                         self._late.add(oldest[0])
                     self._dropped += 1
             self._condition.notify()
@@ -221,10 +261,10 @@ class Invalidator:
             try:
                 if key[1]:
                     self._entry(*key)
-                else:
+                elif key[0] >= 0:
                     self._untold.discard(key[0])
                     self._inode(key[0])
-                self._sent += 1
+                self._sent += key[0] >= 0
             except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
                 log.debug("invalidation of %s: %s", key, e)
                 if e.errno == errno.ENOENT and not key[1]:

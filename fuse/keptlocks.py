@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dfs.client.filesystem import FileSystem
 from dfs.codec import pack, unpack
 from dfs.errors import FsError
-from dfs.fuse.invalidate import Invalidator
+from dfs.fuse.barrier import Barrier
 from dfs.fuse.kernel.locks import Lock
 from dfs.fuse.locks import MountLocks
 from dfs.fuse.slate import Slate
@@ -22,9 +22,9 @@ LOCKED, THROUGH = 20, 21  # kinds of records: locks of a file; which were taken 
 class KeptLocks(MountLocks):
     """`MountLocks` that leave a trace; `restore` follows that of the process before."""
 
-    def __init__(self, fs: FileSystem, invalidator: Invalidator, slate: Slate) -> None:
+    def __init__(self, fs: FileSystem, barrier: Barrier, slate: Slate) -> None:
         """With what is on the slate, which is not in force yet."""
-        super().__init__(fs, invalidator)
+        super().__init__(fs, barrier)
         self._slate = slate
         self._numbers = {unpack(data)[0]: number for number, data in slate.records(LOCKED)}
         self._last = max(self._numbers.values(), default=0)

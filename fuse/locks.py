@@ -1,33 +1,30 @@
 """`flock` and `fcntl` locks of a mount, as the file system has them: they hold on all mounts.
 
-Whoever gets a lock reads what its last owner wrote.  The file system knows that when it has the
-lock, and the kernel has to forget its pages of the file first.
+A program that gets a lock sees what the last owner wrote.  The file system has that when the lock
+is granted, and the kernel has to catch up before the program goes on (`dfs.fuse.barrier`).
 """
 
-import errno
 import fcntl
 
 import trio
 
 from dfs.client.data.filelocks import Claim
 from dfs.client.filesystem import FileSystem
-from dfs.client.posix.attributes import fs_error
 from dfs.errors import FsError
-from dfs.fuse.invalidate import Invalidator
+from dfs.fuse.barrier import Barrier
 from dfs.fuse.kernel.locks import Lock
 from dfs.volume.locks import SHARED
 
 MOST = 4096  # processes whose numbers are remembered
-FORGETTING = 30.0  # seconds that the kernel may take to forget a file's pages
 
 
 class MountLocks:
     """See `dfs.fuse.kernel.locks.Locks`."""
 
-    def __init__(self, fs: FileSystem, invalidator: Invalidator) -> None:
+    def __init__(self, fs: FileSystem, barrier: Barrier) -> None:
         """Nobody has locked anything."""
         self._fs = fs
-        self._invalidator = invalidator
+        self._barrier = barrier
         self._pids: dict[int, int] = {}  # by owner
 
     async def test(self, _ino: int, handle: int, owner: int, wanted: Lock) -> Lock | None:
@@ -55,13 +52,14 @@ class MountLocks:
         self._pids[owner] = lock.pid
         if len(self._pids) > MOST:
             del self._pids[next(iter(self._pids))]
-        # That the file was opened since proves nothing: an open waits for a second at most.
-        if self._invalidator.knows(ino):
+        if self._barrier.is_clear(ino):
             return
         with trio.CancelScope(shield=True):
-            if not await self._invalidator.wait_inode(ino, FORGETTING):
+            try:
+                await self._barrier.cross(ino)
+            except FsError:
                 await self._fs.unlock(handle, claim)
-                raise fs_error(errno.EIO, "the kernel does not forget what the file was")
+                raise
 
     def idle(self, handle: int) -> bool:
         """Most files are never locked, and each is closed."""

@@ -19,6 +19,7 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.cycles import spare_what_is_there
 from dfs.errors import ConfigError, DfsError, FsError, leaves
+from dfs.fuse.barrier import Barrier
 from dfs.fuse.grouped import GroupedOperations
 from dfs.fuse.guard import guarded
 from dfs.fuse.held import Held
@@ -27,6 +28,7 @@ from dfs.fuse.mapped import MappedOperations
 from dfs.fuse.metrics import measure
 from dfs.fuse.mountpoint import claimed
 from dfs.fuse.operations import Operations
+from dfs.fuse.prober import Prober
 from dfs.fuse.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.squashed import SquashedOperations
 from dfs.fuse.transport import KERNEL, Transport, default, make
@@ -176,8 +178,10 @@ async def mounted(
         forms=transport.forms,
         open_inodes=None if held is None else held.inodes,
     )
+    prober = Prober(options.mountpoint)
     if options.transport == KERNEL and not fs.session.exclusive:
-        operations.locks = (MountLocks if held is None else held.locks)(fs, invalidator)
+        barrier = Barrier(fs, invalidator, operations.sizes, operations.inodes, prober)
+        operations.locks = (MountLocks if held is None else held.locks)(fs, barrier)
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = operations.inodes.__contains__
     try:
@@ -240,6 +244,7 @@ async def mounted(
         # It unmounts whatever stands there: another mount, after ours was detached while in use.
         there = mounts_at(options.mountpoint)
         transport.close(unmount=bool(there) and there[-1].device == where)
+        prober.close()
 
 
 async def serve(

@@ -131,6 +131,12 @@ class Operations(Parts, binding.Operations):
         if not self._alone:
             fs.session.on_change(self._changed_elsewhere)
             fs.files.dirty.dropped = invalidator.inode
+            self.inodes.displaced = self._displaced
+
+    @property
+    def sizes(self) -> Sizes:
+        """The files of which the kernel may have an old size."""
+        return self._sizes
 
     # ------------------------------------------------------------------ encoding
 
@@ -188,6 +194,11 @@ class Operations(Parts, binding.Operations):
         entry.attr_timeout = 0.0
         return entry
 
+    def _displaced(self, parent: int, name: bytes) -> None:
+        """The table keeps one name of an inode, so a change of this one would not be passed on."""
+        if not self._fs.session.alone and self.validity.expires():
+            self._invalidator.entry(parent, name)
+
     def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
         """Another session's commit: have the kernel forget what it knows of these items."""
         inodes, invalidator = self.inodes, self._invalidator
@@ -237,7 +248,13 @@ class Operations(Parts, binding.Operations):
             self.directories.listings.looked_up(parent, name)
         if self._sizes:
             self._sizes.looked_up(ctx.pid, attr.ino)
-        return self._entry(parent, name, attr)
+        entry = self._entry(parent, name, attr)
+        session = self._fs.session
+        if self._fs.files.is_open(attr.ino) and session.locks and not session.alone:
+            # The caller's thread may take this answer in late, after the name was invalidated.
+            # The next owner of a lock would then find a lock file that has been removed.
+            entry.entry_timeout = 0.0
+        return entry
 
     async def forget(self, forgotten: Sequence[tuple[int, int]]) -> None:
         """FORGET and BATCH_FORGET; must not fail."""
@@ -494,6 +511,8 @@ class Operations(Parts, binding.Operations):
                 self._sizes.led_astray(ctx.pid)  # the name may lead to another one by now
                 await self._fs.release(handle)
                 raise FUSEError(errno.ESTALE)
+            else:
+                self._sizes.behind.add(ino)  # changed again since the caller was sent back
         self._opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of pages that the kernel has do not arrive here, so this counts as one.

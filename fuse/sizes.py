@@ -44,12 +44,13 @@ class Sizes:
     of them is taken for another it may get in too early; it is never sent back twice for that.
     """
 
-    __slots__ = ("_astray", "_changes", "_last", "_sent", "_told", "gone")
+    __slots__ = ("_astray", "_changes", "_last", "_sent", "_told", "behind", "gone")
 
     def __init__(self) -> None:
         """The kernel is right about everything."""
         self._last = 0
         self._changes: dict[int, int] = {}  # inode -> number of its last change by others
+        self.behind: set[int] = set()  # changed since a lock last passed `dfs.fuse.barrier`
         self._sent: dict[tuple[int, int], _Sent] = {}  # by thread and inode
         self._astray: dict[int, float] = {}  # thread -> until when it is expected to find another
         self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
@@ -78,10 +79,12 @@ class Sizes:
         """Somebody else changed these inodes, which the kernel holds."""
         self._last += 1
         self._changes.update(dict.fromkeys(inos, self._last))
+        self.behind.update(inos)
 
     def forget(self, ino: int) -> None:
         """The kernel holds the inode no more, or has cut it to nothing itself."""
         self._changes.pop(ino, None)
+        self.behind.discard(ino)
         self._told.pop(ino, None)
 
     def send_back(self, thread: int, ino: int) -> None:

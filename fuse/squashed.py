@@ -118,6 +118,8 @@ class SquashedOperations(MappedOperations):
         try:
             await self._check(parent, X)
         except FsError:
+            if is_visitor(ctx.pid):  # the mount's own `Prober`
+                return await super().lookup(parent, name, ctx)
             attr = await self._fs.find(parent, name)
             if attr is None or not ctx.pid or self.inodes.place(attr.ino) != (parent, name):
                 raise

@@ -5,6 +5,8 @@ it is about (`dfs.fuse.invalidate` has a thread for that).  Raises `OSError`: EN
 does not know the inode or name.
 """
 
+import errno
+import mmap
 import os
 from collections.abc import Sequence
 from struct import pack
@@ -12,6 +14,8 @@ from struct import pack
 from dfs.codec import Buffer
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.protocol import Notice
+
+_UNREADABLE = memoryview(mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE, prot=0))
 
 
 def _tell(device: int, what: Notice, *parts: Buffer) -> None:
@@ -42,6 +46,20 @@ def delete(device: int, parent: int, name: bytes, ino: int) -> None:
 def store(device: int, ino: int, offset: int, data: Buffer) -> None:
     """Here is what a file contains there: put it into its pages."""
     _tell(device, Notice.STORE, wire.STORE.pack(ino, offset, len(data)), data)
+
+
+def extend(device: int, ino: int, size: int) -> None:
+    """Raise the kernel's size of a file to `size`, which is positive; a larger one stays.
+
+    A STORE of the last byte does that.  But that byte could overwrite one that a program writes at
+    the same moment, so it comes from memory that cannot be read: the kernel sets the size first,
+    then fails to copy, and leaves the page as it was.
+    """
+    try:
+        store(device, ino, size - 1, _UNREADABLE)
+    except OSError as e:
+        if e.errno != errno.EFAULT:
+            raise
 
 
 def prune(device: int, inos: Sequence[int]) -> None:

@@ -182,3 +182,19 @@ async def test_what_the_kernel_did_not_know_yet_it_is_told_again():
     assert await invalidator.forgotten(5)
     assert told == [5]
     invalidator.stop()
+
+
+@pytest.mark.realtime
+async def test_a_drain_ends_when_all_that_was_queued_before_is_told():
+    kernel = Kernel()
+    invalidator = kernel.busy_invalidator()
+    invalidator.entry(1, b"lock")
+    invalidator.inode(5)
+    assert not invalidator.settled(9)
+    with trio.move_on_after(0.05) as waited:
+        await invalidator.drain(9)
+    assert waited.cancelled_caught
+    kernel.free.set()
+    await invalidator.drain(9)
+    assert kernel.told == [1, (1, b"lock"), 5]
+    invalidator.stop()

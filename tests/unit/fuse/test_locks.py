@@ -1,44 +1,85 @@
-"""Locks of a mount: the kernel forgets old pages before a program has the lock."""
+"""Locks of a mount: the kernel catches up before a program has the lock."""
 
+import contextlib
 import errno
 import fcntl
-from types import SimpleNamespace
 
 import pytest
+import trio
 
 from dfs.client.data.filelocks import Claim
 from dfs.errors import FsError
+from dfs.fuse.barrier import Barrier
+from dfs.fuse.inodes import InodeTable
 from dfs.fuse.kernel.locks import Lock
 from dfs.fuse.locks import MountLocks
+from dfs.fuse.sizes import Sizes
 from dfs.ids import ROOT_INO
-from tests.unit.client.support import filesystem, new_home
+from dfs.volume import items
+from tests.unit.client.support import filesystem, new_home, write_file
 
 
-@pytest.mark.parametrize("willing", [True, False])
-async def test_nobody_has_a_lock_before_the_kernel_has_forgotten_old_pages(willing):
-    done = []
+class Kernel:
+    """Stands for the invalidator and the prober of a mount, and notes what they are asked."""
 
-    async def lock(*_, **__):
-        done.append("locked")
+    def __init__(self):
+        self.asked = []
+        self.free = trio.Event()
 
-    async def unlock(*_, **__):
-        done.append("unlocked")
+    def settled(self, _ino):
+        return True
 
-    async def wait_inode(ino, _timeout):
-        done.append(ino)
-        return willing
+    async def drain(self, _ino):
+        await self.free.wait()
 
-    kernel = SimpleNamespace(knows=lambda _: False, wait_inode=wait_inode)
-    table = MountLocks(SimpleNamespace(lock=lock, unlock=unlock), kernel)
-    wanted = Lock(0, 9, fcntl.F_WRLCK, 1)
-    if willing:
-        await table.set(5, 1, 7, wanted, flock=True, wait=True)
-        assert done == ["locked", 5]
-        return
-    with pytest.raises(FsError) as caught:
-        await table.set(5, 1, 7, wanted, flock=True, wait=True)
-    assert caught.value.errno == errno.EIO
-    assert done == ["locked", 5, "unlocked"]
+    async def extend(self, ino, size):
+        self.asked.append((ino, size))
+
+    async def stat(self, path):
+        self.asked.append(path)
+
+
+@contextlib.asynccontextmanager
+async def changed_file():
+    """(fs, take, kernel, inode) of an open file that the kernel has an old size of."""
+    async with filesystem(new_home()) as fs:
+        ino = await write_file(fs, ROOT_INO, b"f", b"12345")
+        closed = await write_file(fs, ROOT_INO, b"closed", b"1")
+        kernel, sizes, inodes = Kernel(), Sizes(), InodeTable()
+        inodes.looked_up(ino, items.entry_key(ROOT_INO, 1), b"f")
+        sizes.changed(ino, closed)
+        locks = MountLocks(fs, Barrier(fs, kernel, sizes, inodes, kernel))
+        handle = await fs.open(ino, writable=True)
+
+        async def take(owner):
+            wanted = Lock(owner, owner, fcntl.F_WRLCK, 1)
+            await locks.set(ino, handle, owner, wanted, flock=False, wait=True)
+            kernel.asked.append("granted")
+
+        yield fs, take, kernel, ino
+
+
+async def test_no_lock_is_granted_before_the_kernel_has_caught_up():
+    async with changed_file() as (_, take, kernel, ino):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take, 1)
+            nursery.start_soon(take, 2)
+            await trio.sleep(5)
+            assert kernel.asked == []
+            kernel.free.set()
+        await take(3)
+        assert kernel.asked == [(ino, 5), b"/f", "granted", "granted", "granted"]
+
+
+async def test_a_lock_is_given_back_if_the_kernel_does_not_catch_up():
+    async with changed_file() as (fs, take, kernel, ino):
+        with pytest.raises(FsError) as caught:
+            await take(1)
+        assert caught.value.errno == errno.EIO
+        assert not fs.session.locks.held(ino)
+        kernel.free.set()
+        await take(1)
+        assert kernel.asked == [(ino, 5), b"/f", "granted"]
 
 
 async def test_a_close_concerns_the_locks_of_its_own_file_only():

@@ -33,7 +33,7 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         operations = Operations(fs, Told())
-        operations.locks = MountLocks(fs, Told())
+        operations.locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
         requests = Requests(operations)
         ino = await write_file(fs, 1, b"f", b"x")
         here = await write_file(fs, 1, b"here", b"x")
