@@ -160,7 +160,7 @@ class ChunkNode:
                 for worker in self.workers:
                     nursery.start_soon(worker.run)
                 if self.presence is not None:
-                    nursery.start_soon(self.presence.run)
+                    nursery.start_soon(self._gossip_while_writable, self.presence)
                 if self.life is not None:
                     nursery.start_soon(self.life.run)
                 nursery.start_soon(self.door.run)
@@ -482,6 +482,16 @@ class ChunkNode:
         health.add(lambda: broken_loops(self.workers))
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
+
+    async def _gossip_while_writable(self, presence: Presence) -> None:
+        """Leave the gossip when the disk fails, so that other servers take over as from a dead one.
+
+        This server goes on serving reads, and joins again when it restarts.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(presence.run)
+            await self.store.wait_failed()
+            nursery.cancel_scope.cancel()
 
     async def _end_when_that_helps(self) -> None:
         """Raise `StoreFailed` once the disk of a store that failed takes writes again.

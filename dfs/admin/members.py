@@ -14,8 +14,9 @@ from dfs.admin.nodes import PING_TIMEOUT, statuses
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
-from dfs.cluster.change import Edit, NewNode
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.domains import beside, common_domains, split_hosts
+from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
 from dfs.cluster.settings import Settings
 from dfs.errors import ConfigError, DfsError, Unreachable
 from dfs.words import count
@@ -46,40 +47,57 @@ def new_node(
     rack: str,
     host: str | None,
     weights: tuple[float, float],
+    like: Node | None = None,
 ) -> NewNode:
     """Fill in what was not given: on a local cluster, the next free loopback ports and a zone.
 
-    `weights` are those of the metadata and the chunk role.  Raises `ConfigError` if addresses are
+    `weights` are those of the metadata and the chunk role.  Without `zone`, the node gets the zone
+    and rack of its host's other nodes, or else of `like`.  Raises `ConfigError` if addresses are
     needed and were not given.
     """
     check_name(name)
+    coming = [edit.node for edit in staged if isinstance(edit, Add | Replace)]
+    default_zone = name
     if metadata is None and chunk is None:
         if not ClusterDir.of_file(file).local_nodes(cluster):
             raise ConfigError(
                 f"where will {name} listen? give --metadata ADDRESS, --chunk ADDRESS, or both"
             )
         taken = {a for node in cluster.nodes for role in ROLES if (a := node.address(role))}
-        taken |= {
-            a
-            for edit in staged
-            if (new := getattr(edit, "node", None))
-            for a in (new.metadata_addr, new.chunk_addr)
-        }
+        taken |= {a for new in coming for a in (new.metadata_addr, new.chunk_addr)}
         metadata, chunk = _free_addresses(taken)
         host = host or f"host-{name}"
-        zone = zone or _smallest_zone(cluster, staged)
-    first = metadata or chunk or ""
+        default_zone = _smallest_zone(cluster, coming)
+    host = host or (metadata or chunk or "").removeprefix("tcp://").rpartition(":")[0]
+    zone, rack = beside([*cluster.nodes, *coming], host, zone or "", rack)
+    if not zone and like is not None:
+        zone, rack = like.zone, rack or like.rack
     return NewNode(
         node_id=secrets.token_bytes(16),
         name=name,
-        zone=zone or name,
+        zone=zone or default_zone,
         rack=rack,
-        host=host or first.removeprefix("tcp://").rpartition(":")[0],
+        host=host,
         metadata_addr=metadata or "",
         chunk_addr=chunk or "",
         metadata_weight=weights[0],
         chunk_weight=weights[1],
     )
+
+
+def place_by_host(cluster: ClusterMap) -> list[Edit]:
+    """The edits that give all nodes of a host one zone and rack; `ConfigError` if they have."""
+    edits: list[Edit] = []
+    for nodes in split_hosts(cluster.nodes).values():
+        zone, rack = common_domains(nodes)
+        edits += [
+            SetDomains(node.name, zone, rack, None)
+            for node in nodes
+            if (node.zone, node.rack) != (zone, rack)
+        ]
+    if not edits:
+        raise ConfigError("nothing to change: the nodes of each host are in one zone and one rack")
+    return edits
 
 
 def _free_addresses(taken: set[str]) -> tuple[str, str]:
@@ -100,15 +118,13 @@ def _free_addresses(taken: set[str]) -> tuple[str, str]:
     raise ConfigError("no free loopback ports above those of the cluster: give --metadata, --chunk")
 
 
-def _smallest_zone(cluster: ClusterMap, staged: Sequence[Edit]) -> str:
+def _smallest_zone(cluster: ClusterMap, coming: Sequence[NewNode]) -> str:
     """The zone with the least capacity, so that zones stay even."""
     weights: dict[str, float] = {}
     for node in cluster.nodes:
         weights[node.zone] = weights.get(node.zone, 0.0) + node.weight(METADATA)
-    for edit in staged:
-        new = getattr(edit, "node", None)
-        if new is not None:
-            weights[new.zone] = weights.get(new.zone, 0.0) + new.metadata_weight
+    for new in coming:
+        weights[new.zone] = weights.get(new.zone, 0.0) + new.metadata_weight
     return min(sorted(weights), key=lambda zone: weights[zone])
 
 

@@ -15,6 +15,7 @@ import trio
 
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.members import membership
+from dfs.cluster.domains import beside
 from dfs.cluster.edits import NewNode, let_in, replacement_weights
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import check_not_removed
@@ -43,10 +44,7 @@ class Newcomer:
         Without a zone it is where others of its host are, or else its host is taken for one.
         """
         host = self.host or self.address.removeprefix("tcp://").rpartition(":")[0]
-        beside = next((node for node in m.nodes if node.host == host), None)
-        zone, rack = self.zone, ""
-        if beside is not None and zone in ("", beside.zone):
-            zone, rack = beside.zone, beside.rack
+        zone, rack = beside(m.nodes, host, self.zone)
         weights = replacement_weights(m, "")  # the usual ones
         return NewNode(
             node_id=secrets.token_bytes(16),

@@ -5,8 +5,9 @@ A file lists the nodes; everything but `name` and one address has a default:
     replication: {n: 3, w: 2, r: 2, pw: 2}
     nodes:
       - name: node1
-        zone: a                        # default: the name
-        rack: r1                       # default: ""
+        zone: a                        # default: that of the host's other nodes; if none of
+                                       # them has one, the host; for a host's only node, its name
+        rack: r1                       # default: that of the host's other nodes, or ""
         host: machine1                 # default: the host part of the address
         metadata_addr: tcp://10.0.0.1:7400   # or unix:///path; leave out for no metadata role
         chunk_addr: tcp://10.0.0.1:7401      # likewise
@@ -27,6 +28,7 @@ from typing import Any
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
 from dfs.cluster.address import is_address
+from dfs.cluster.domains import beside
 from dfs.cluster.map import Node, Params
 from dfs.cluster.mapformat import validate_members
 from dfs.errors import ConfigError
@@ -87,12 +89,26 @@ def read_spec(path: Path) -> tuple[list[Node], Params | None]:
     params = None
     if spec.get("replication") is not None:
         params = _params(f"{path}: replication", spec["replication"])
-    nodes = [_node(path, i, fields) for i, fields in enumerate(spec["nodes"], 1)]
+    nodes = _with_domains([_node(path, i, fields) for i, fields in enumerate(spec["nodes"], 1)])
     try:
         validate_members(sorted(nodes, key=lambda node: node.number), params or Params(1, 1, 1, 1))
     except ConfigError as e:
         raise ConfigError(f"{path}: {e}") from e
     return nodes, params
+
+
+def _with_domains(nodes: list[Node]) -> list[Node]:
+    """Fill in the zones and racks that the file leaves out, so that no host is split."""
+    on_host: dict[str, list[Node]] = {}
+    for node in sorted(nodes, key=lambda node: (not node.zone, not node.rack)):
+        on_host.setdefault(node.host, []).append(node)  # the most fully labelled ones first
+    filled = []
+    for node in nodes:
+        others = on_host[node.host]
+        zone, rack = beside(others, node.host, node.zone, node.rack)
+        zone = zone or (node.host if len(others) > 1 else node.name)
+        filled.append(dataclasses.replace(node, zone=zone, rack=rack))
+    return filled
 
 
 def _params(where: str, fields: Any) -> Params:
@@ -130,7 +146,7 @@ def _node(path: Path, position: int, fields: Any) -> Node:
         number=_whole(f"{where}: number", given.get("number", position)),
         node_id=secrets.token_bytes(16),
         name=name,
-        zone=text("zone", name),
+        zone=text("zone", ""),
         rack=text("rack", ""),
         host=text("host", _host(metadata or chunk)),
         metadata_addr=metadata,

@@ -15,6 +15,7 @@ from dfs.client.opening import registry
 from dfs.client.registry import CREATED
 from dfs.client.usage import usages
 from dfs.cluster.address import is_local
+from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.datadir import PROGRAMS
 from dfs.errors import DfsError
@@ -133,6 +134,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "copies": cluster.n,
         "nodes": nodes,
         "partitions_without_quorum": lost,
+        "partitions_sharing_a_host": avoidable_sharing(cluster),
         "redundancy": _redundancy(cluster, answers),
         "volumes": [
             {"id": key, "system": key == SYSTEM_VOLUME.hex(), **value}

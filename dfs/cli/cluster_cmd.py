@@ -96,6 +96,7 @@ def init(
     from dfs.admin.spec import local_nodes, read_spec
     from dfs.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
+    from dfs.cluster.domains import avoidable_sharing, sharing_warning
     from dfs.cluster.map import ROLES, ClusterMap
 
     if machines is not None:
@@ -127,6 +128,8 @@ def init(
             f"too, there {'is 1 copy' if new.n == 1 else f'are {new.n} copies'}",
             err=True,
         )
+    if warning := sharing_warning(avoidable_sharing(new)):
+        click.echo(f"WARNING: {warning}", err=True)
     away = len(new.nodes) - len(here)
     if away:
         format_ = f"dfs node format --cluster-map {target.path / 'map'} --name NAME --data DIR"

@@ -68,8 +68,9 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 @node.command()
 @cluster_option
 @_description(
-    zone="if ports are chosen, the zone with the least capacity; else a zone of its own, NAME",
-    rack="none",
+    zone="that of the other nodes on its host; else, if ports are chosen, the zone with the least "
+    "capacity; else a zone of its own, NAME",
+    rack="that of the other nodes on its host",
     weight="1",
 )
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
@@ -137,8 +138,8 @@ def remove(cluster_path: str | None, name: str) -> None:
 @node.command()
 @cluster_option
 @_description(
-    zone="that of OLD",
-    rack="that of OLD, unless --zone is given",
+    zone="that of the other nodes on its host, or else of OLD",
+    rack="likewise, unless --zone is another zone",
     weight="that of OLD; if it is drained, the mean of the others",
 )
 @click.argument("old", shell_complete=node_names)
@@ -160,11 +161,10 @@ def replace(
         raise ConfigError("give the new node another name: the old one's directories may be left")
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
-        if given["zone"] is None:  # it stands where the old one stood
-            for place in (n for n in cluster.nodes if n.name == old):
-                given.update(zone=place.zone, rack=given["rack"] or place.rack)
+        like = next((n for n in cluster.nodes if n.name == old), None)
         weights = replacement_weights(cluster, old) if weight is None else (weight, weight)
-        return [Replace(old, new_node(file, cluster, staged, new, weights=weights, **given))]
+        made = new_node(file, cluster, staged, new, weights=weights, like=like, **given)
+        return [Replace(old, made)]
 
     _stage(file, make)
 
@@ -201,6 +201,42 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Non
     from dfs.cluster.change import SetWeight
 
     _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
+
+
+@node.command()
+@cluster_option
+@click.option("--zone", help="The new zone. [default: unchanged]")
+@click.option("--rack", help="The new rack. [default: unchanged]")
+@click.option("--host", help="The new name of the machine. [default: unchanged]")
+@click.option(
+    "--by-host",
+    is_flag=True,
+    help="Instead of NAME: put all nodes that share a host into one zone and rack.",
+)
+@click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=node_names)
+def place(
+    cluster_path: str | None, by_host: bool, names: tuple[str, ...], **labels: str | None
+) -> None:
+    """Stage other failure domains for nodes.
+
+    Copies are placed by these labels, so applying the change moves data.
+
+    \b
+    Examples:
+      dfs cluster node place --zone north --rack r2 node4 node5
+      dfs cluster node place --by-host
+    """
+    from dfs.admin.members import place_by_host
+    from dfs.cluster.edits import SetDomains
+
+    labelled = any(label is not None for label in labels.values())
+    file = cluster_file(cluster_path)
+    if by_host and not (names or labelled):
+        _stage(file, lambda cluster, _staged: place_by_host(cluster))
+    elif names and labelled and not by_host:
+        _stage(file, lambda *_: [SetDomains(name, **labels) for name in names])
+    else:
+        raise click.UsageError("give NAME with --zone, --rack or --host, or give only --by-host")
 
 
 @node.command()

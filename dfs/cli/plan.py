@@ -49,7 +49,7 @@ def words(members: list[Node], found: Balance, params: Params) -> list[str]:
     for one, many, shared, count in (
         ("zone", "zones", found.shared_zone, len({n.zone for n in members})),
         ("rack", "racks", found.shared_rack, len({(n.zone, n.rack) for n in members})),
-        ("host", "hosts", found.shared_host, len({(n.zone, n.rack, n.host) for n in members})),
+        ("host", "hosts", found.shared_host, len({n.host for n in members})),
     ):
         if params.n == 1:
             lines.append("WARNING: one copy only: any lost disk loses data")

@@ -10,6 +10,7 @@ from dfs.admin.status import collect
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.client.diagnosis import grouped
+from dfs.cluster.domains import sharing_warning
 from dfs.datadir import PROGRAMS
 from dfs.hashing import PARTITIONS
 from dfs.limits import Level
@@ -149,6 +150,8 @@ def _problems(report: dict[str, Any]) -> list[str]:
     if down:
         lines.append(f"down: {grouped(down)}; `dfs cluster up` starts nodes of this machine")
     lines += _redundancy(report)
+    if warning := sharing_warning(report["partitions_sharing_a_host"]):
+        lines.append(f"warning: {warning}")
     lines += [
         f"{node['name']} {program} cannot do its work: {role['unhealthy']}"
         for node in report["nodes"]

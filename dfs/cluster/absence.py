@@ -5,13 +5,14 @@ long.  Only what a majority of them agrees about counts, so a node that is cut o
 `decide` says who shall be *out* (README.md) and, in words, what keeps full redundancy away.
 
 Lost machines are one thing, a switch, a power cut or a network in two halves another: then moving
-data helps nobody and costs much.  So nothing happens when more than a quarter of the nodes is away
-at once, or a whole zone or rack (Ceph's `mon_osd_down_out_subtree_limit`), or when the copies would
-lie closer together than they do.
+data helps nobody and costs much.  So nothing happens when more than a quarter of the nodes, on more
+than a quarter of the hosts, is away at once, or a whole zone or rack of several hosts (Ceph's
+`mon_osd_down_out_subtree_limit`), or when the copies would lie closer together than they do.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import NamedTuple
 
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
@@ -48,11 +49,11 @@ class Rules:
         return seconds >= after
 
     def most(self, members: int) -> int:
-        """Nodes that may be away at once without that being taken for a larger failure."""
+        """Nodes, or hosts, that may be away at once without being taken for a larger failure."""
         return max(1, members // 4)
 
     def whole(self, members: int) -> bool:
-        """Whether a zone or rack of so many nodes that are all away has failed as such."""
+        """Whether a zone or rack of so many hosts that are all away has failed as such."""
         return members > 1
 
     def moment(self, after: float) -> float:
@@ -156,6 +157,17 @@ def decide(
     return Decision((frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _once(waits))
 
 
+def obstacles(m: ClusterMap, away: Mapping[Member, float], rules: Rules = RULES) -> tuple[str, ...]:
+    """Why other nodes will not take over from these members, however long they stay away."""
+    waits: dict[str, str] = {}
+    for role in ROLES:
+        members = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in m.out(role)]
+        gone = {x: away[x, role] for x in members if (x, role) in away}
+        if gone and (problem := _problem(m, role, members, gone, rules)):
+            waits[role] = problem
+    return _once(waits)
+
+
 def _once(waits: Mapping[str, str]) -> tuple[str, ...]:
     """What keeps each role waiting; if it is the same for both it is said once."""
     plain = {text.replace(f"{role} node", "node") for role, text in waits.items()}
@@ -177,8 +189,12 @@ def _agreed(
 def _larger(
     m: ClusterMap, role: str, members: Sequence[int], away: Collection[int], rules: Rules
 ) -> str:
-    """What larger failure this looks like; "" for single machines."""
-    if len(away) > rules.most(len(members)):
+    """What larger failure this looks like; "" for single machines, however many nodes they run."""
+
+    def hosts(numbers: Iterable[int]) -> int:
+        return len({m.node(number).host for number in numbers})
+
+    if len(away) > rules.most(len(members)) and hosts(away) > rules.most(hosts(members)):
         return (
             f"{len(away)} of {count(len(members), f'{role} node')} are away at once, as after a "
             "network or power failure"
@@ -189,7 +205,7 @@ def _larger(
             node = m.node(number)
             domains.setdefault((node.zone, node.rack)[:parts], []).append(number)
         for domain, inside in domains.items():
-            if rules.whole(len(inside)) and set(away).issuperset(inside):
+            if rules.whole(hosts(inside)) and set(away).issuperset(inside):
                 return (
                     f"all {role} nodes of {what} {' '.join(domain)} are away at once, as after a "
                     "failure of its network or power"
@@ -215,10 +231,8 @@ def _problem(
             "bring it back or add a node"
         )
     everybody = [m.node(number) for number in members]
-    for what, parts in (("zone", 1), ("rack", 2), ("host", 3)):
-        before, then = (
-            len({(x.zone, x.rack, x.host)[:parts] for x in nodes}) for nodes in (everybody, stay)
-        )
+    for what, labels in (("zone", ["zone"]), ("rack", ["zone", "rack"]), ("host", ["host"])):
+        before, then = (len(set(map(attrgetter(*labels), nodes))) for nodes in (everybody, stay))
         if min(m.n, then) < min(m.n, before):
             return (
                 f"without {names} there are {role} nodes in {count(then, what)} only, and copies "

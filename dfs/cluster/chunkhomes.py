@@ -2,8 +2,10 @@
 
 Fewer copies are at the first of the homes.  More take the homes of the next partitions along: so
 the further ones follow weights as all homes do, and a node that comes or goes moves few of them.
+A host gets a second copy only when every other host has one.
 """
 
+from collections import Counter
 from itertools import chain
 
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -26,13 +28,26 @@ def homes(m: ClusterMap, partition: int, copies: int = 0) -> Row:
     if not copies:
         return row
     if copies > len(row):
-        copies = min(copies, able(m))
-        found = dict.fromkeys(row)
-        rows = chain(range(partition + 1, PARTITIONS), range(partition))
-        while len(found) < copies:
-            found.update(dict.fromkeys(m.homes(CHUNK, next(rows))))
-        row = tuple(found)
+        return _extended(m, partition, min(copies, able(m)))
     return row[:copies]
+
+
+def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
+    """The homes of a partition, then homes of the next ones on the hosts with the fewest copies."""
+    found = list(m.homes(CHUNK, partition))
+    out = m.out(CHUNK)
+    free = {x.number: x.host for x in m.nodes if x.weight(CHUNK) > 0 and x.number not in out}
+    used = Counter(m.node(number).host for number in found)
+    for number in found:
+        free.pop(number, None)
+    while len(found) < copies:
+        least = min(used[host] for host in free.values())
+        following = chain(range(partition + 1, PARTITIONS), range(partition))
+        stream = chain.from_iterable(m.homes(CHUNK, p) for p in following)
+        number = next(x for x in stream if x in free and used[free[x]] == least)
+        found.append(number)
+        used[free.pop(number)] += 1
+    return tuple(found)
 
 
 def able(m: ClusterMap) -> int:
@@ -43,6 +58,14 @@ def able(m: ClusterMap) -> int:
 def quorum(m: ClusterMap, chunk_id: bytes) -> int:
     """How many servers must have a chunk before it counts as written: W, or most of its homes."""
     return len(homes_of(m, chunk_id)) // 2 + 1 if copies_of(chunk_id) else m.w
+
+
+def host_quorum(m: ClusterMap, homes: Row, servers: int) -> int:
+    """On how many hosts the `servers` must be that have a chunk before it counts as written.
+
+    As many as the servers, unless the homes are on fewer or writes would then need every host.
+    """
+    return max(1, min(servers, len({m.node(x).host for x in homes}), m.count_hosts(CHUNK) - 1))
 
 
 def preference(m: ClusterMap, chunk_id: bytes) -> tuple[Row, Row]:

@@ -93,7 +93,22 @@ class SetWeight:
     weight: float
 
 
-Edit = Add | Drain | Undrain | Remove | Replace | SetAddress | SetWeight
+@dataclass(frozen=True, slots=True)
+class SetDomains:
+    """A node's failure domains; None keeps one as it is."""
+
+    name: str
+    zone: str | None
+    rack: str | None
+    host: str | None
+
+    def labels(self) -> dict[str, str]:
+        """The fields of `Node` that change."""
+        given = {"zone": self.zone, "rack": self.rack, "host": self.host}
+        return {field: label for field, label in given.items() if label is not None}
+
+
+Edit = Add | Drain | Undrain | Remove | Replace | SetAddress | SetWeight | SetDomains
 _VERBS: dict[str, type[Edit]] = {
     "add": Add,
     "drain": Drain,
@@ -102,6 +117,7 @@ _VERBS: dict[str, type[Edit]] = {
     "replace": Replace,
     "address": SetAddress,
     "weight": SetWeight,
+    "place": SetDomains,
 }
 _NAMES = {verb: name for name, verb in _VERBS.items()}
 
@@ -128,6 +144,9 @@ def edit_from_fields(value: Any) -> Edit:
                 return SetAddress(target, metadata, chunk)
             case ("weight", [str(target), str(role), float(weight)]):
                 return SetWeight(target, role, weight)
+            case ("place", [str(target), *labels]):
+                if all(isinstance(label, str | None) for label in labels):
+                    return SetDomains(target, *labels)
     except (TypeError, ValueError) as e:
         raise RemoteProtocolError(f"malformed change of the cluster: {e}") from e
     raise RemoteProtocolError(f"unknown change of the cluster: {value!r}")
@@ -144,6 +163,9 @@ def describe(edit: Edit) -> str:
             return f"move {name} to {' and '.join(filter(None, (metadata, chunk)))}"
         case SetWeight(name, role, weight):
             return f"set the {role} weight of {name} to {weight:g}"
+        case SetDomains(name):
+            labels = (f"{field} {label or '(none)'}" for field, label in edit.labels().items())
+            return f"place {name} in {', '.join(labels)}"
         case Drain(name) | Undrain(name) | Remove(name):
             return f"{_NAMES[type(edit)]} {name}"
 
@@ -220,6 +242,8 @@ class _Draft:
                 self._set_address(name, metadata, chunk)
             case SetWeight(name, role, weight):
                 self._set_weight(name, role, weight)
+            case SetDomains():
+                self._set_domains(edit)
 
     def _find(self, name: str) -> int:
         for at, node in enumerate(self.nodes):
@@ -292,6 +316,13 @@ class _Draft:
             metadata_addr=metadata or node.metadata_addr,
             chunk_addr=chunk or node.chunk_addr,
         )
+
+    def _set_domains(self, edit: SetDomains) -> None:
+        if "" in (edit.zone, edit.host):
+            raise ConfigError(f"the zone and the host of node {edit.name} cannot be empty")
+        at = self._find(edit.name)
+        labels: dict[str, Any] = edit.labels()
+        self.nodes[at] = replace(self.nodes[at], **labels)
 
     def _set_weight(self, name: str, role: str, weight: float) -> None:
         at = self._find(name)

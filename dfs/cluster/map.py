@@ -78,6 +78,7 @@ class ClusterMap:
     _changed: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
     _left: dict[str, dict[int, Row]] = field(init=False, repr=False, default_factory=dict)
     _out: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
+    _hosts: dict[str, int] = field(init=False, repr=False, default_factory=dict)
     _preferences: dict[tuple[str, int], Row] = field(init=False, repr=False, default_factory=dict)
     _placers: dict[str, tuple[Placer, tuple[Node, ...]]] = field(
         init=False, repr=False, default_factory=dict
@@ -114,7 +115,7 @@ class ClusterMap:
     ) -> "ClusterMap":
         """The first map (epoch 1) of a new cluster; raises `ConfigError` naming what is wrong.
 
-        `params` default to three copies (fewer with fewer nodes), `voters` to the first seven
+        `params` default to three copies (fewer with fewer nodes), `voters` to at most seven
         metadata nodes.
         """
         members = in_order(nodes)
@@ -431,6 +432,11 @@ class ClusterMap:
         node = self._by_number.get(number)
         return f"node {number}" if node is None else node.name
 
+    def host_of(self, number: int) -> str | None:
+        """The host of a member; None for a node that is not a member (any more)."""
+        node = self._by_number.get(number)
+        return None if node is None else node.host
+
     def number_for_new(self) -> int:
         """A number that no node has or had; raises `ConfigError` when all of them are used up."""
         numbers = [node.number for node in self.nodes] + [number for number, _ in self.banned]
@@ -452,6 +458,14 @@ class ClusterMap:
             used = set(chain.from_iterable(self.tables[role == CHUNK]))
             able = (node.number for node in self.nodes if node.weight(role) > 0)
             found = self._out[role] = tuple(number for number in able if number not in used)
+        return found
+
+    def count_hosts(self, role: str) -> int:
+        """How many hosts have a node that is home to partitions of the role."""
+        found = self._hosts.get(role)
+        if found is None:
+            used = set(chain.from_iterable(self.tables[role == CHUNK]))
+            found = self._hosts[role] = len({self.node(number).host for number in used})
         return found
 
     def old_homes(self, role: str, partition: int) -> Row:

@@ -317,7 +317,7 @@ def balance(candidates: Sequence[Candidate], table: Sequence[Sequence[int]]) -> 
             deviation[i] = replicas[i] / ideal - 1 if ideal else 0.0
     zone = _numbered([(c.zone,) for c in candidates])
     rack = _numbered([(c.zone, c.rack) for c in candidates])
-    host = _numbered([(c.zone, c.rack, c.host) for c in candidates])
+    host = _numbered([(c.host,) for c in candidates])  # one machine, whatever its other labels say
     shared = [
         sum(len({domain[i] for i in row}) < len(row) for row in table)
         for domain in (zone, rack, host)

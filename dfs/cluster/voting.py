@@ -40,10 +40,11 @@ def wanted_voters(
 
 
 def first_voters(members: Sequence[Node], voters: Sequence[int] | None) -> tuple[int, ...]:
-    """`voters` in order; by default the first metadata nodes, at most seven."""
+    """`voters` in order; by default all metadata nodes, or seven that are spread over the zones."""
     if voters is not None:
         return tuple(sorted(voters))
-    return tuple(node.number for node in members if node.metadata_addr)[:MAX_VOTERS]
+    able = tuple(node.number for node in members if node.metadata_addr)
+    return able if len(able) <= MAX_VOTERS else tuple(sorted(wanted_voters(members, ())))
 
 
 def next_voters(

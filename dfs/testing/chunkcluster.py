@@ -41,16 +41,16 @@ async def inline(fn: Callable[..., Any], *args: Any) -> Any:
     return fn(*args)
 
 
-def cluster_map(count: int, *, n: int = 3, w: int = 2) -> ClusterMap:
-    """A map of `count` nodes, each in a zone of its own."""
+def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> ClusterMap:
+    """A map of `count` nodes, `per_host` of them on each host, each host in a zone of its own."""
     nodes = tuple(
         Node(
             number=i,
             node_id=bytes([i]) * 16,
             name=f"n{i}",
-            zone=f"z{i}",
+            zone=f"z{(i - 1) // per_host + 1}",
             rack="r",
-            host=f"h{i}",
+            host=f"h{(i - 1) // per_host + 1}",
             metadata_addr=f"tcp://10.0.0.{i}:7401",
             chunk_addr=f"tcp://10.0.0.{i}:7402",
             metadata_weight=1.0,
@@ -77,13 +77,14 @@ class ChunkCluster:
         node_class: type[ChunkNode] = ChunkNode,
         n: int = 3,
         w: int = 2,
+        per_host: int = 1,
     ) -> None:
         """Make disks and a map; nothing runs yet."""
         self.random = random
         self.network = network
         self.clock = clock
         self.nursery = nursery
-        self.map = cluster_map(count, n=n, w=w)
+        self.map = cluster_map(count, n=n, w=w, per_host=per_host)
         self.disks = {i: SimDisk(random, capacity=capacity) for i in range(1, count + 1)}
         self.nodes: dict[int, ChunkNode] = {}
         self.node_class = node_class

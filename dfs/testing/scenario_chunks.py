@@ -88,9 +88,9 @@ class _TrustingNode(ChunkNode):
 
 
 class _IgnoresBoot(ChunkClient):
-    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> int:
+    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
         """Take any answer to a sync as a proof."""
-        return sum(node in runs for node in acks)
+        return [node for node in acks if node in runs]
 
 
 class _FewerAcks(ChunkClient):

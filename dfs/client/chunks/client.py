@@ -205,10 +205,9 @@ class ChunkClient:
 
     async def _wait_for_room(self, put: Put) -> None:
         """Wait until the budget of bytes allows the put, and W servers take it."""
-        homes, others = chunkhomes.preference(self.get_map(), put.chunk_id)
-        wanted = min(chunkhomes.quorum(self.get_map(), put.chunk_id), len(homes) + len(others))
-        while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or (
-            sum(map(self.has_room, (*homes, *others))) < wanted
+        put.aim()
+        while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or not put.is_quorum(
+            [*filter(self.has_room, put.preference)]
         ):
             await self._room.park()
 
@@ -335,7 +334,9 @@ class ChunkClient:
                 priority=Priority.NORMAL,
             )
         while True:
-            left = {p.chunk_id for p in puts if self.proven(acks[p.chunk_id], runs) < p.wanted}
+            left = {
+                p.chunk_id for p in puts if not p.is_quorum(self.proven(acks[p.chunk_id], runs))
+            }
             if not left or not waiting:
                 return left
             with trio.move_on_after(PATIENCE) as scope:
@@ -344,9 +345,9 @@ class ChunkClient:
                 return left
             changed = trio.Event()
 
-    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> int:
-        """How many servers proved a chunk durable: synced in the run that acknowledged it."""
-        return sum(runs.get(node) == run_id for node, run_id in acks.items())
+    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
+        """The servers that proved a chunk durable: they synced in the run that acknowledged it."""
+        return [node for node, run_id in acks.items() if runs.get(node) == run_id]
 
     async def _put_all_again(self, puts: list[Put]) -> None:
         """Servers restarted or vanished since they acknowledged: send the kept buffers again.

@@ -130,6 +130,13 @@ def judged(m, views, after=OUT_AFTER, past=None):
     return decide(m, views, after, past or Past(), 1000.0)
 
 
+def test_a_dead_machine_with_many_disks_is_not_taken_for_a_lost_zone():
+    m = cluster_map(16, per_host=4)
+    one, two = range(1, 5), range(1, 9)
+    assert judged(m, seen(m, dict.fromkeys(one, OUT_AFTER))).out == (frozenset(one),) * 2
+    assert judged(m, seen(m, dict.fromkeys(two, OUT_AFTER), voters=7)).out == NOBODY
+
+
 def test_others_take_over_after_the_time_if_most_voters_agree():
     assert judged(FIVE, seen(FIVE, {2: OUT_AFTER})).out == (frozenset({2}),) * 2
     assert judged(FIVE, seen(FIVE, {2: OUT_AFTER - 1})).out == NOBODY

@@ -60,3 +60,12 @@ def test_the_id_says_how_many_and_where():
         assert sorted(homes + others) == [1, 2, 3, 4, 5]
         assert chunkhomes.quorum(m, chunk_id) == quorum
     assert copies_of(plain[:24] + b"\0copies" + bytes([200])) == 0
+
+
+def test_further_copies_go_to_hosts_that_have_none():
+    m = cluster_map(10, per_host=2)
+    for p in range(0, PARTITIONS, 17):
+        for copies in range(1, 11):
+            on_host = Counter(m.node(x).host for x in set(chunkhomes.homes(m, p, copies)))
+            assert on_host.total() == copies
+            assert len(on_host) == min(copies, 5)
