@@ -27,6 +27,7 @@ from dfs.cluster.absence import (
     Sight,
     View,
     decide,
+    obstacles,
 )
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, Settings, decode
@@ -104,7 +105,7 @@ class Redundancy(Worker):
             self._told, self.progress = {}, f"{current.node(line[0]).name} sees to it"
             return 0
         if not (due and after) and not back:
-            self._tell(current, after, away, ())
+            self._tell(current, after, away, obstacles(current, away, self.rules))
             return 0
         views = [view, *await self._views(current)]
         decision = decide(current, views, after, self._past, now, self.rules)

@@ -91,6 +91,17 @@ async def test_nobody_is_asked_as_long_as_nobody_is_away():
     assert cluster.worker.told() == {}
 
 
+async def test_no_takeover_is_announced_that_cannot_happen():
+    cluster = Cluster()
+    cluster.keeper.current = cluster_map(3)
+    cluster.lose(3)
+    await trio.sleep(5)
+    assert await cluster.worker.run_once() == 0
+    assert cluster.worker.told()["waits"] == (
+        "3 copies need 3 nodes, and without n3 there are 2: bring it back or add a node",
+    )
+
+
 async def test_others_take_over_after_the_time_that_is_set_and_give_back():
     cluster = Cluster()
     cluster.lose(4)
