@@ -30,14 +30,12 @@ def quota_options(command: F) -> F:
 
 def _policy(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     from dfs.errors import InvalidArgument
-    from dfs.volume.history import parse
+    from dfs.volume.history import storable
 
-    if text is not None:
-        try:
-            parse(text)
-        except InvalidArgument as e:
-            raise click.BadParameter(str(e)) from e
-    return text
+    try:
+        return None if text is None else storable(text)
+    except InvalidArgument as e:
+        raise click.BadParameter(str(e)) from e
 
 
 history_option = click.option(

@@ -8,13 +8,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from dfs import durations
 from dfs.errors import InvalidArgument
 
 PARAMETER = "history"  # of a volume: its policy, as text
 DEFAULT = "1m:1h 1h:1d 1d:30d"
 NONE = "none"
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400, "y": 365 * 86400}
-_TIER = re.compile(r"(\d{1,6})([smhdwy]):(\d{1,6})([smhdwy])")
+_STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
 
 class Tier(NamedTuple):
@@ -28,23 +28,40 @@ def parse(text: str) -> tuple[Tier, ...]:
     """The tiers of a policy; raises `InvalidArgument`."""
     if text == NONE:
         return ()
-    tiers = []
-    for word in text.split():
-        found = _TIER.fullmatch(word)
-        if found is None:
-            break
-        number, unit, length, of = found.groups()
-        tier = Tier(int(number) * _SECONDS[unit] * 10**9, int(length) * _SECONDS[of] * 10**9)
-        if not 0 < tier.step <= tier.span:
-            break
-        tiers.append(tier)
-    else:
-        if tiers:
-            return tuple(tiers)
-    raise InvalidArgument(
-        f"{text!r} is no policy of history: `{NONE}`, or steps and for how long, such as"
-        f" `{DEFAULT}` (one state a minute for an hour, and so on; units s m h d w y)"
-    )
+    try:
+        tiers = tuple(map(_tier, text.split()))
+        why = "" if tiers else "it is empty"
+    except InvalidArgument as e:
+        why = str(e)
+    if why:
+        raise InvalidArgument(
+            f"{text!r} is no policy of history: {why}. Write `{NONE}`, or steps and for how long to"
+            f" keep them, such as `{DEFAULT}` (one state a minute for an hour, and so on)"
+        )
+    return tiers
+
+
+def _tier(word: str) -> Tier:
+    if word.count(":") != 1:
+        raise InvalidArgument(f"{word!r} is not STEP:SPAN")
+    step, span = (durations.parse(part).total() for part in word.split(":"))
+    if not 0 < step <= span or step % 1 or span % 1:
+        raise InvalidArgument(f"{word!r} needs whole seconds, and a step no longer than its span")
+    return Tier(int(step) * 10**9, int(span) * 10**9)
+
+
+def storable(text: str) -> str:
+    """A policy in the form in which it is stored; raises `InvalidArgument`.
+
+    COMPAT(7bc1a43): older collectors read one number of up to six digits and one letter only.
+    """
+    tiers = parse(text)
+    if not tiers or all(map(_STORED.fullmatch, text.split())):
+        return text
+    words = [":".join(durations.spell(ns // 10**9, "ydhms") for ns in tier) for tier in tiers]
+    if not all(map(_STORED.fullmatch, words)):
+        raise InvalidArgument(f"history policy {text!r} is too precise: round it to whole hours")
+    return " ".join(words)
 
 
 def policy_of(params: Mapping[str, Any]) -> tuple[Tier, ...]:

@@ -11,20 +11,14 @@ import re
 from calendar import monthrange
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 
+from dfs import durations
+from dfs.durations import AmbiguousDuration
+from dfs.errors import InvalidArgument
+
 SECOND = 10**9  # nanoseconds
 WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
 EXAMPLES = '"2 hours ago", "yesterday 14:00", "monday 9:00", "2026-12-23 14:30"'
 
-_UNITS = {  # of what `ago` counts: seconds, or days and months of the calendar
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), (1, 0, 0)),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), (60, 0, 0)),
-    **dict.fromkeys(("h", "hour", "hours"), (3600, 0, 0)),
-    **dict.fromkeys(("d", "day", "days"), (0, 1, 0)),
-    **dict.fromkeys(("w", "week", "weeks"), (0, 7, 0)),
-    **dict.fromkeys(("month", "months"), (0, 0, 1)),
-    **dict.fromkeys(("year", "years"), (0, 0, 12)),
-}
-_STEP = re.compile(r"(\d{1,9}|an?\b)\s*([a-z]+)\s*(?:(?:,|and\b)\s*)?")
 _CLOCK = re.compile(r"(\d\d?):(\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?")
 _DATE = re.compile(r"(\d{4})-(\d\d)-(\d\d)")
 _ZONE = re.compile(r"\s*(?:z|utc|([+-])(\d\d):?(\d\d))")
@@ -34,9 +28,11 @@ _EPOCH = re.compile(r"@(\d{1,11})(?:\.(\d{1,9}))?")
 def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
     """The moment that a text means, as its last nanosecond since 1970; None if it is no time.
 
-    `now` in nanoseconds; `zone`: where people are, by default where this machine is.
+    `now` in nanoseconds; `zone`: where people are, by default where this machine is.  Raises
+    `AmbiguousDuration` for `6M ago`.
     """
-    text = " ".join(text.lower().split())
+    typed = " ".join(text.split())
+    text = typed.lower()
     try:
         if not text:
             return None
@@ -45,7 +41,7 @@ def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
         if match := _EPOCH.fullmatch(text):
             return int(match[1]) * SECOND + _fraction(match[2])
         if text.endswith(" ago"):
-            return _ago(text.removesuffix("ago"), now, zone)
+            return _ago(typed[: -len("ago")], now, zone)
         return _dated(text, now, zone)
     except (ValueError, OverflowError):  # 25:00, February 30, a million years ago
         return None
@@ -72,24 +68,22 @@ def _moment(day: date, clock: time, zone: tzinfo | None) -> int:
 
 
 def _ago(text: str, now: int, zone: tzinfo | None) -> int | None:
-    seconds = days = months = at = 0
-    while match := _STEP.match(text, at):
-        count = int(match[1]) if match[1].isdigit() else 1
-        unit = _UNITS.get(match[2])
-        if unit is None:
-            return None
-        seconds, days, months = (
-            total + count * each for total, each in zip((seconds, days, months), unit, strict=True)
-        )
-        at = match.end()
-    if not at or at < len(text):
+    try:
+        seconds, days, months = durations.parse(text)
+    except AmbiguousDuration:
+        raise
+    except InvalidArgument:
         return None
+    if text.strip()[-1].isdigit():  # "2 ago" is more likely a slip than two seconds
+        return None
+    seconds += days % 1 * durations.DAY + months % 1 * durations.MONTH
+    days, months = int(days), int(months)
     if days or months:
         there = _local(now, zone)
         year, month = divmod(there.year * 12 + there.month - 1 - months, 12)
         day = date(year, month + 1, min(there.day, monthrange(year, month + 1)[1]))
         now = _moment(day - timedelta(days), there.time(), zone) + now % SECOND
-    return now - seconds * SECOND
+    return now - round(seconds * SECOND)
 
 
 def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
