@@ -212,15 +212,20 @@ class Registry:
 
         return await self.session.transact(op)
 
-    async def delete(self, name: str, *, force: bool = False, by: str = "") -> VolumeInfo:
+    async def delete(
+        self, name: str, *, force: bool = False, by: str = "", volume_id: bytes | None = None
+    ) -> VolumeInfo:
         """End a volume and remove its name; its data goes with the next garbage collection.
 
         Raises `VolumeNotFound`, and `InUse` naming who has it open or reads its past, or saying how
         many snapshots there are: `force` ends those sessions, and deletes the snapshots.  `by`: who
-        deletes it, for those who have it open.
+        deletes it, for those who have it open.  With `volume_id`, another volume that has taken the
+        name meanwhile is not deleted.
         """
         while True:
             info = await self.there(name)
+            if volume_id not in (None, info.volume_id):
+                raise VolumeNotFound(f"volume {name!r} was deleted; another one has its name now")
             if not force:
                 await self._check_past(info)
             await end_volume(

@@ -35,7 +35,8 @@ T = TypeVar("T")
 Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
 _OLD = "a metadata daemon is of a version without snapshots: upgrade all of them"
-_NOT_CLONED = frozenset(("n", "w", "name", "created", RECEIVED, PENDING))  # parameters
+# Parameters that describe one volume.  "csi" and "docker" say who created it, and for what.
+_NOT_CLONED = frozenset(("n", "w", "name", "created", RECEIVED, PENDING, "csi", "docker"))
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,126}")
 
 

@@ -26,6 +26,11 @@ def own_name(given: str) -> str:
     return f"csi-{digest(given.encode()).hex()[:40]}"
 
 
+def gone_name(volume_id: bytes) -> str:
+    """The name of a volume that was deleted and is kept for its snapshots."""
+    return f"{GONE}{volume_id.hex()}"
+
+
 class VolumeId(NamedTuple):
     """A volume, as an orchestrator remembers it; `id` is "" if a person wrote it."""
 

@@ -14,11 +14,11 @@ from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.snapshots import create_snapshot, delete_snapshot
 from dfs.client.states import State
 from dfs.csi.acting import volumes as registry
-from dfs.csi.names import GONE, SnapshotId, VolumeId, own_name
+from dfs.csi.names import SnapshotId, VolumeId, own_name
 from dfs.csi.refusal import invalid
 from dfs.csi.requests import needed, page
 from dfs.csi.turns import Turns
-from dfs.csi.volumes import RECORD, find, find_snapshot, flushed, kept
+from dfs.csi.volumes import RECORD, find, find_snapshot, flushed, is_gone, kept
 from dfs.errors import AlreadyExists, NotFound
 from dfs.volume.view import Txn
 
@@ -31,11 +31,6 @@ def volume_of(info: VolumeInfo) -> str:
     """The id of a snapshot's volume, which may have been deleted since."""
     name = info.params.get(RECORD, {}).get("was", info.name) if is_gone(info) else info.name
     return str(VolumeId(name, info.volume_id.hex()))
-
-
-def is_gone(info: VolumeInfo) -> bool:
-    """Whether a volume is there for its snapshots only."""
-    return info.name.startswith(GONE)
 
 
 def described(info: VolumeInfo, state: State) -> dict[str, Any]:
@@ -116,7 +111,8 @@ class Snapshots:
                 with contextlib.suppress(NotFound):  # it may have been the last one all the same
                     await delete_snapshot(volumes, info.name, wanted.name)
                 if is_gone(info) and not await kept(volumes, info):
-                    await volumes.delete(info.name, by=BY)
+                    with contextlib.suppress(NotFound):  # another call has deleted it
+                        await volumes.delete(info.name, by=BY, volume_id=info.volume_id)
         return {}
 
     async def list_snapshots(self, request: Any) -> dict[str, Any]:

@@ -4,6 +4,7 @@ What was asked for stands in the registry of volumes (`RECORD`), so that a call 
 whatever driver, finds what became of the first one.  Nothing is kept here.
 """
 
+import contextlib
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from dfs.client.states import State, until
 from dfs.client.usage import change_limits
 from dfs.csi.acting import KEY, acting
 from dfs.csi.acting import volumes as registry
-from dfs.csi.names import GONE, SnapshotId, VolumeId, own_name
+from dfs.csi.names import SnapshotId, VolumeId, gone_name, own_name
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import ENCRYPT, Access, Room, claim, needed, page, parameters
 from dfs.csi.turns import Turns
@@ -120,6 +121,14 @@ def described(info: VolumeInfo) -> dict[str, Any]:
     return found
 
 
+def is_gone(info: VolumeInfo) -> bool:
+    """Whether the driver has deleted a volume, and keeps it for its snapshots only.
+
+    A clone or a received backup of such a volume has another id, whatever it is called.
+    """
+    return info.name == gone_name(info.volume_id)
+
+
 async def find(volumes: Registry, text: str) -> VolumeInfo:
     """The volume of an id; raises `VolumeNotFound`, also if another one has its name now."""
     wanted = VolumeId.parse(text)
@@ -208,7 +217,8 @@ class Volumes:
             if there.state == CREATED and await kept(volumes, there):
                 await self._outlive(volumes, there)
             else:
-                await volumes.delete(there.name, by=_self(volumes))
+                with contextlib.suppress(VolumeNotFound):  # another call has deleted it
+                    await volumes.delete(there.name, by=_self(volumes), volume_id=there.volume_id)
         return {}
 
     async def _outlive(self, volumes: Registry, info: VolumeInfo) -> None:
@@ -224,7 +234,7 @@ class Volumes:
             deadline=volumes.session.deadline,
         ):
             record = {**info.params.get(RECORD, {}), "was": info.name}
-            await volumes.rename(info.name, f"{GONE}{info.volume_id.hex()}", {RECORD: record})
+            await volumes.rename(info.name, gone_name(info.volume_id), {RECORD: record})
 
     async def list_volumes(self, request: Any) -> dict[str, Any]:
         """Those that can be used, by name, also those that were not made here."""
@@ -233,7 +243,7 @@ class Volumes:
             found = [
                 (info.name, {"volume": described(info)})
                 for info in await volumes.list()
-                if info.state == CREATED and not info.name.startswith(GONE)
+                if info.state == CREATED and not is_gone(info)
             ]
         entries, token = page(found, request)
         return {"entries": entries, "next_token": token}

@@ -129,6 +129,6 @@ async def delete(file: Path, wanted: Wanted, receipt: str) -> None:
             async with registry(cluster) as volumes:
                 info = await volumes.there(wanted.name)
                 if _receipt(info.volume_id) == receipt:
-                    await volumes.delete(info.name, by=by)
+                    await volumes.delete(info.name, by=by, volume_id=info.volume_id)
         except (VolumeNotFound, Forbidden):
             return

@@ -165,6 +165,21 @@ def test_snapshots_and_clones(driver):
     assert "csi-deleted" not in driver.cluster.dfs("volume", "list").stdout  # that was the last one
 
 
+def test_a_copy_of_a_volume_does_not_belong_to_the_driver(driver):
+    dfs = driver.cluster.dfs
+    volume = driver.create("model").volume_id
+    lookalike = f"csi-deleted-{volume.partition('@')[2]}"
+    dfs("volume", "clone", "model", lookalike)
+    own = driver("CreateSnapshot", name="last", source_volume_id=lookalike).snapshot.snapshot_id
+    driver("DeleteSnapshot", snapshot_id=own)
+    driver.delete(volume)
+    dfs("volume", "clone", lookalike, "model")
+    driver.refused("ALREADY_EXISTS", "CreateVolume", name="model", volume_capabilities=[WRITER])
+    driver.delete(volume)
+    assert driver("ControllerGetVolume", volume_id="model").volume.volume_id != volume
+    driver.delete(lookalike)
+
+
 def test_a_pod(driver):
     """For one node alone, in its size, to its group, and larger while it is used."""
     volume = driver.create("data").volume_id
