@@ -26,7 +26,11 @@ from dfs.errors import ConfigError
     metavar="NAME",
     help="What the orchestrator calls this machine.  [default: its host name; env: NODE_NAME]",
 )
-@click.option("--zone", default="", help="Of this machine.  [default: as the cluster's map says]")
+@click.option(
+    "--zone",
+    default="",
+    help="Zone to report for this machine; kubelet refuses a later change.  [default: none]",
+)
 @click.option(
     "--mounts",
     type=click.Path(path_type=Path),

@@ -24,15 +24,15 @@ from dfs.mountservice.client import Mount, Mounted, MountService
 
 T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
+REACHABLE = f"topology.{NAME}/reachable"  # on every node: the provisioner needs at least one key
 PATIENCE = 30.0  # seconds for a mount: a node that was cut off keeps others out for 15
 ANSWER = 5.0  # seconds for a mount to say how full it is
 POLL = 0.2
-START = 60.0  # seconds for a cluster that starts together with us; kubelet waits for 120
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the driver runs; without a `zone` the cluster is asked for that of its host."""
+    """Where the driver runs; `zone` is reported only if the operator has given one."""
 
     node: str
     zone: str = ""
@@ -49,23 +49,14 @@ class Node:
         self._place = place
 
     async def node_get_info(self, _request: Any) -> dict[str, Any]:
-        """Who we are, and in which zone."""
-        zone = self._place.zone or await self._own_zone()
-        return {"node_id": self._place.node, "accessible_topology": {"segments": {ZONE: zone}}}
+        """The node's name and topology.
 
-    async def _own_zone(self) -> str:
-        """As the cluster has it, which is waited for: the registrar ends when it is refused."""
-        end = trio.current_time() + START
-        while True:
-            try:
-                async with acting(self._file, {}) as cluster:
-                    nodes = cluster.get_map().nodes
-            except Unreachable:
-                if trio.current_time() > end:
-                    raise
-                await trio.sleep(1)
-            else:
-                return next((n.zone for n in nodes if self._place.node in (n.host, n.name)), "none")
+        Kubelet turns the topology into labels, and refuses the driver if a value ever differs from
+        its label.  So nothing here may come from the cluster map, which changes.
+        """
+        zone = {ZONE: self._place.zone} if self._place.zone else {}
+        segments = {REACHABLE: "true", **zone}
+        return {"node_id": self._place.node, "accessible_topology": {"segments": segments}}
 
     async def node_stage_volume(self, request: Any) -> dict[str, Any]:
         """Mount a volume, once for all pods of the node; returns when the mount answers.
