@@ -55,6 +55,7 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     where = canonical(Path(target))
     there = mounts_at(where)
     if there and there[-1].device == device:
+        read_only = read_only or bool(os.statvfs(source).f_flag & MS_RDONLY)  # binds inherit it
         if bool(os.statvfs(where).f_flag & MS_RDONLY) != read_only:
             raise Refused("ALREADY_EXISTS", f"{target} has the volume in another way")
         return

@@ -113,7 +113,7 @@ class Node:
                     staging,
                     request.target_path,
                     name,
-                    read_only=access.read_only or request.readonly,
+                    read_only=request.readonly or not access.writes,
                     single=access.single,
                 ),
                 PATIENCE,

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from dfs.admin.fstab import program_arguments
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
@@ -34,6 +35,7 @@ class Access:
     """How a volume is to be used on a node.
 
     `single`: by one pod only.  `group`: who is shown as the group of all files, None: as they are.
+    `read_only` comes from the access mode; `options` may make the mount read-only too.
     """
 
     exclusive: bool
@@ -41,6 +43,11 @@ class Access:
     single: bool = False
     group: int | None = None
     options: tuple[str, ...] = ()
+
+    @property
+    def writes(self) -> bool:
+        """Whether both the access mode and the options allow writing."""
+        return not self.read_only and "--read-only" not in program_arguments([*self.options])
 
     @classmethod
     def of(cls, capability: Any) -> "Access":
@@ -57,12 +64,19 @@ class Access:
         if group and not (group.isascii() and group.isdecimal() and int(group) < 2**32 - 1):
             raise invalid(f"volume_mount_group {group!r} is no number of a group")
         exclusive, read_only = MODES[mode]
+        options = [one for flag in mount.mount_flags for one in flag.split(",") if one]
+        try:
+            arguments = program_arguments(options)
+        except InvalidArgument as e:
+            raise invalid(f"mount_flags: {e}") from None
+        if read_only or "--read-only" in arguments:  # a reader has no writers to keep out
+            exclusive, options = False, [one for one in options if one != "exclusive"]
         return cls(
             exclusive,
             read_only,
             mode == "SINGLE_NODE_SINGLE_WRITER",
             int(group) if group else None,
-            tuple(mount.mount_flags),
+            tuple(options),
         )
 
 

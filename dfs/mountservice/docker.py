@@ -172,6 +172,7 @@ class Plugin:
                 if known.options != options:
                     raise AlreadyExists(f"volume {name} was created with {_shown(known.options)}")
                 return {}
+            wanted.check()
             if receipt := await self._around.create(wanted):
                 self._volumes.receipts[name] = receipt
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()

@@ -32,6 +32,12 @@ class Wanted(NamedTuple):
         """The name of the volume in the cluster, without the folder."""
         return self.volume.partition(":")[0]
 
+    def check(self) -> None:
+        """Raise `InvalidArgument` for a volume that could be created but never mounted."""
+        arguments = program_arguments([*self.options, *({self.mode} - {"shared"})])
+        if {"--exclusive", "--read-only"} <= set(arguments):
+            raise InvalidArgument("a volume cannot be exclusive and read-only: leave one out")
+
     def mount(self, target: str) -> Mount:
         """What the mount service is asked for."""
         return Mount(

@@ -251,6 +251,16 @@ def test_many_pods_and_many_nodes(driver):
         pod.end()
 
 
+def test_a_read_only_mount_option_and_group_zero(driver):
+    capability = mode("SINGLE_NODE_MULTI_WRITER", mount_flags=["ro"], volume_mount_group="0")
+    pod = Pod(driver, driver.create("viewed").volume_id, "viewed", capability)
+    for _ in range(2):
+        pod.stage().publish()
+    with pytest.raises(OSError, match="Read-only"):
+        (pod.where / "f").touch()
+    pod.end()
+
+
 def test_many_at_once_on_one_volume(driver):
     with ThreadPoolExecutor(24) as pool:
         made = set(pool.map(lambda _: driver.create("busy").volume_id, range(12)))

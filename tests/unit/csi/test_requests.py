@@ -40,6 +40,13 @@ def test_how_a_volume_is_used():
     assert shared == Access(False, False, group=100, options=("noexec",))
 
 
+@pytest.mark.parametrize("flags", [["ro"], ["read-only"], ["noexec,ro"], ["exclusive", "ro"]])
+def test_a_read_only_mount_option_makes_a_reader(flags):
+    access = Access.of(capability("SINGLE_NODE_SINGLE_WRITER", mount_flags=flags))
+    assert (access.writes, access.exclusive, access.single) == (False, False, True)
+    assert "exclusive" not in access.options
+
+
 @pytest.mark.parametrize(
     "given",
     [
@@ -49,6 +56,7 @@ def test_how_a_volume_is_used():
         capability("MULTI_NODE_SINGLE_WRITER"),
         CLASSES["VolumeCapability"](mount={}, access_mode={"mode": 99}),
         capability(fs_type="ext4"),
+        capability(mount_flags=["colour=red"]),
         capability(volume_mount_group="staff"),
         capability(volume_mount_group=str(2**32)),
     ],

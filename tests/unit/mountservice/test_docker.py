@@ -195,6 +195,13 @@ async def test_a_volume_without_a_receipt_is_never_deleted(serving, machine, tmp
     assert machine.volumes == {"old", "foreign"}
 
 
+async def test_a_volume_that_could_never_be_mounted_is_not_created(serving, machine):
+    async with serving() as engine:
+        for options in ({"mode": "exclusive", "ro": ""}, {"mode": "read-only", "exclusive": ""}):
+            assert "read-only" in await engine.refused("Create", Name="photos", Opts=options)
+    assert not machine.volumes
+
+
 def test_options():
     wanted = parse(
         "photos", {"size": "10GiB", "files": "100", "noexec": "", "gid": "7", "acls": "false"}
