@@ -19,6 +19,7 @@ from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import Access, needed
 from dfs.csi.turns import Turns
+from dfs.csi.volumes import SHARED, is_shared
 from dfs.errors import DeadlineExceeded, Unreachable, VolumeNotFound
 from dfs.mountservice.client import Mount, Mounted, MountService
 
@@ -72,10 +73,12 @@ class Node:
                 info, _ = await find_volume(cluster, wanted.name)
             if wanted.id not in ("", info.volume_id.hex()):
                 raise VolumeNotFound(f"volume {wanted.name} was deleted; another has its name now")
+            # A user's credential cannot read the registry, so the volume context says it too.
+            shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
             mount = Mount(
                 volume=wanted.name,
                 target=request.staging_target_path,
-                exclusive=access.exclusive,
+                exclusive=access.exclusive and (access.single or not shared),
                 read_only=access.read_only,
                 options=access.options,
                 credential=secret or None,

@@ -1,6 +1,6 @@
 """What calls ask for, checked and as values; each raises `Refused` for what cannot be."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -54,7 +54,7 @@ class Access:
         """From a VolumeCapability."""
         if capability.WhichOneof("access_type") != "mount":
             raise invalid("dfs volumes are file systems: ask for access_type mount, not block")
-        mode = label("VolumeCapability.AccessMode.Mode", capability.access_mode.mode)
+        mode = _mode(capability)
         if mode not in MODES:
             raise invalid(f"access mode {mode or 'UNKNOWN'} is not supported: {', '.join(MODES)}")
         mount = capability.mount
@@ -78,6 +78,26 @@ class Access:
             int(group) if group else None,
             tuple(options),
         )
+
+
+def needs_sharing(capabilities: Sequence[Any]) -> bool:
+    """Whether a new volume must be mounted shared although its access mode says one node.
+
+    Kubelet stages a claim with the first of its access modes only.  For [ReadWriteOnce,
+    ReadWriteMany], an exclusive mount would keep out the other nodes that the claim asks for.
+    """
+    accesses = [Access.of(capability) for capability in capabilities]
+    if accesses[0].read_only and any(access.writes for access in accesses):
+        raise invalid(
+            "the first access mode is read-only, and Kubernetes mounts a volume with the first one"
+            " only: list the mode that writes first"
+        )
+    many = any(_mode(capability).startswith("MULTI_NODE") for capability in capabilities)
+    return many and any(access.exclusive for access in accesses)
+
+
+def _mode(capability: Any) -> str:
+    return label("VolumeCapability.AccessMode.Mode", capability.access_mode.mode)
 
 
 @dataclass(frozen=True, slots=True)

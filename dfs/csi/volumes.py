@@ -27,7 +27,7 @@ from dfs.csi.acting import KEY, acting
 from dfs.csi.acting import volumes as registry
 from dfs.csi.names import SnapshotId, VolumeId, gone_name, own_name
 from dfs.csi.refusal import Refused, invalid
-from dfs.csi.requests import ENCRYPT, Access, Room, claim, needed, page, parameters
+from dfs.csi.requests import ENCRYPT, Access, Room, claim, needed, needs_sharing, page, parameters
 from dfs.csi.turns import Turns
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume.history import PARAMETER as HISTORY
@@ -35,6 +35,7 @@ from dfs.volume.history import PARAMETER as HISTORY
 log = logging.getLogger(__name__)
 
 RECORD = "csi"  # the parameter of a volume that says what was asked for
+SHARED = "shared"  # in that record and in the volume context, see `needs_sharing`
 FIRST_LOOK = 5.0  # seconds for servers to say how full their disks are
 
 
@@ -48,13 +49,13 @@ class Wanted:
     params: dict[str, Any]
     source: str
     claim: str
+    shared: bool = False  # see `needs_sharing`
 
     @classmethod
     def of(cls, request: Any) -> "Wanted":
         """From a CreateVolumeRequest; raises `Refused`."""
         needed(request, "name", "volume_capabilities")
-        for capability in request.volume_capabilities:
-            Access.of(capability)
+        shared = needs_sharing(request.volume_capabilities)
         source = ""
         if request.HasField("volume_content_source"):
             content = request.volume_content_source
@@ -69,6 +70,7 @@ class Wanted:
             },
             source,
             claim(request.parameters),
+            shared,
         )
 
     def check(self, there: VolumeInfo) -> None:
@@ -81,6 +83,8 @@ class Wanted:
             why = f"it was made from {record.get('source') or 'nothing'}"
         elif not self.room.fits(size := params.get("quota_bytes", 0)):
             why = f"its size is {size} bytes"
+        elif self.shared and not record.get(SHARED):
+            why = "it was made for other access modes"
         elif (SEALED_KEY in self.params) > (SEALED_KEY in params):
             why = "it is not encrypted"
         elif any(
@@ -94,7 +98,9 @@ class Wanted:
 
     def registered(self) -> dict[str, Any]:
         """What the registry is to have of it."""
-        record = {"name": self.given, "source": self.source, "claim": self.claim}
+        record: dict[str, Any] = {"name": self.given, "source": self.source, "claim": self.claim}
+        if self.shared:
+            record[SHARED] = True
         size = {"quota_bytes": self.room.size} if self.room.size else {}
         return {**self.params, **size, RECORD: record}
 
@@ -115,10 +121,19 @@ def described(info: VolumeInfo) -> dict[str, Any]:
         "volume_id": str(VolumeId(info.name, info.volume_id.hex())),
         "capacity_bytes": info.params.get("quota_bytes", 0),
     }
+    if is_shared(info):
+        found["volume_context"] = {SHARED: "true"}
     kind, _, source = info.params.get(RECORD, {}).get("source", "").partition(" ")
     if kind:
         found["content_source"] = {kind: {f"{kind}_id": source}}
     return found
+
+
+def is_shared(info: VolumeInfo) -> bool:
+    """Whether the driver created this very volume for one node and for many."""
+    record = info.params.get(RECORD, {})
+    # Clones that `7bc1a43` makes inherit the record of their source.
+    return bool(record.get(SHARED)) and own_name(record["name"]) == info.name
 
 
 def is_gone(info: VolumeInfo) -> bool:

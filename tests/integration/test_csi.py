@@ -226,12 +226,15 @@ def test_a_pod(driver):
 
 
 def test_many_pods_and_many_nodes(driver):
-    """Two stagings are two nodes: both write, and a third reads only."""
-    volume = driver.create("shared", capability=mode("MULTI_NODE_MULTI_WRITER")).volume_id
-    writers = [
-        Pod(driver, volume, f"node{i}", mode("MULTI_NODE_MULTI_WRITER"), f"staging{i}").stage()
-        for i in range(2)
-    ]
+    """Two stagings are two nodes: both write, and a third reads only.
+
+    The claim has two access modes, and kubelet may stage it with the one for a single node.
+    """
+    modes = [mode("SINGLE_NODE_MULTI_WRITER"), mode("MULTI_NODE_MULTI_WRITER")]
+    made = driver("CreateVolume", name="shared", volume_capabilities=modes).volume
+    assert dict(made.volume_context) == {"shared": "true"}
+    volume = made.volume_id
+    writers = [Pod(driver, volume, f"node{i}", modes[i], f"staging{i}").stage() for i in range(2)]
     reader = Pod(driver, volume, "node2", mode("MULTI_NODE_READER_ONLY"), "staging2").stage()
     pods = [*writers, reader]
     for pod in pods:

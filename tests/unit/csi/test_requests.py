@@ -4,7 +4,7 @@ import pytest
 
 from dfs.csi.protocol import CLASSES
 from dfs.csi.refusal import Refused, refusal
-from dfs.csi.requests import Access, Room, claim, needed, page, parameters
+from dfs.csi.requests import Access, Room, claim, needed, needs_sharing, page, parameters
 from dfs.errors import Busy, FsError, InUse, NoQuorum, VolumeNotFound
 
 GIB = 1 << 30
@@ -64,6 +64,17 @@ def test_a_read_only_mount_option_makes_a_reader(flags):
 def test_what_volumes_cannot_do(given):
     with refused("INVALID_ARGUMENT"):
         Access.of(given)
+
+
+def test_a_claim_for_one_node_and_for_many_is_shared():
+    once, many = capability("SINGLE_NODE_MULTI_WRITER"), capability("MULTI_NODE_MULTI_WRITER")
+    readers = capability("MULTI_NODE_READER_ONLY")
+    for modes in ([once, many], [many, once], [once, readers]):
+        assert needs_sharing(modes)
+    for modes in ([once], [many], [readers], [once, capability()], [many, readers]):
+        assert not needs_sharing(modes)
+    with refused("INVALID_ARGUMENT"):
+        needs_sharing([readers, many])
 
 
 def test_sizes_are_kept_to_the_byte():
