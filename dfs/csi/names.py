@@ -13,6 +13,8 @@ from typing import NamedTuple
 from dfs.errors import VolumeNotFound
 from dfs.hashing import digest
 
+RECORD = "csi"  # the parameter of a volume that says what was asked for
+BY = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows
 GONE = "csi-deleted-"  # names of volumes that were deleted and have snapshots still
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # volumes may be called so, and snapshots
 _VOLUME = re.compile(rf"({_PLAIN.pattern})(?:@([0-9a-f]{{32}}))?")

@@ -14,15 +14,14 @@ from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.snapshots import create_snapshot, delete_snapshot
 from dfs.client.states import State
 from dfs.csi.acting import volumes as registry
-from dfs.csi.names import SnapshotId, VolumeId, own_name
+from dfs.csi.names import BY, RECORD, SnapshotId, VolumeId, own_name
 from dfs.csi.refusal import invalid
 from dfs.csi.requests import needed, page
+from dfs.csi.sizes import record_size, snapshot_size
 from dfs.csi.turns import Turns
-from dfs.csi.volumes import RECORD, find, find_snapshot, flushed, is_gone, kept
+from dfs.csi.volumes import find, find_snapshot, flushed, is_gone, kept
 from dfs.errors import AlreadyExists, NotFound
 from dfs.volume.view import Txn
-
-BY = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows
 
 Found = list[tuple[VolumeInfo, State]]
 
@@ -34,12 +33,12 @@ def volume_of(info: VolumeInfo) -> str:
 
 
 def described(info: VolumeInfo, state: State) -> dict[str, Any]:
-    """A Snapshot; its size is that of the volume as it is now."""
+    """A Snapshot."""
     seconds, nanos = divmod(state.time, 10**9)
     return {
         "snapshot_id": str(SnapshotId(state.name, info.volume_id.hex())),
         "source_volume_id": volume_of(info),
-        "size_bytes": info.params.get("quota_bytes", 0),
+        "size_bytes": snapshot_size(info, state),
         "creation_time": {"seconds": seconds, "nanos": nanos},
         "ready_to_use": True,
     }
@@ -93,6 +92,7 @@ class Snapshots:
                 return {"snapshot": described(info, state)}
             info = await find(volumes, request.source_volume_id)
             await flushed(volumes, info)
+            info = await record_size(volumes, info)
             state = await create_snapshot(volumes, info.name, name, by=BY)
             return {"snapshot": described(info, state)}
 

@@ -25,16 +25,16 @@ from dfs.client.states import State, until
 from dfs.client.usage import change_limits
 from dfs.csi.acting import KEY, acting
 from dfs.csi.acting import volumes as registry
-from dfs.csi.names import SnapshotId, VolumeId, gone_name, own_name
+from dfs.csi.names import RECORD, SnapshotId, VolumeId, gone_name, own_name
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import ENCRYPT, Access, Room, claim, needed, needs_sharing, page, parameters
+from dfs.csi.sizes import clone_size
 from dfs.csi.turns import Turns
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume.history import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
 
-RECORD = "csi"  # the parameter of a volume that says what was asked for
 SHARED = "shared"  # in that record and in the volume context, see `needs_sharing`
 FIRST_LOOK = 5.0  # seconds for servers to say how full their disks are
 
@@ -214,9 +214,10 @@ class Volumes:
             )
         if wanted.params.pop(SEALED_KEY, b"") and SEALED_KEY not in source.params:
             raise invalid(f"a clone of {source.name} is not encrypted, as that is not")
-        return await clone_volume(
-            volumes, source.name, wanted.name, state, params=wanted.registered()
-        )
+        params = wanted.registered()
+        if size := await clone_size(volumes, source, state, wanted.room):
+            params["quota_bytes"] = size
+        return await clone_volume(volumes, source.name, wanted.name, state, params=params)
 
     async def delete_volume(self, request: Any) -> dict[str, Any]:
         """End a volume and free its data; what has gone already, or never was, is fine."""

@@ -165,6 +165,31 @@ def test_snapshots_and_clones(driver):
     assert "csi-deleted" not in driver.cluster.dfs("volume", "list").stdout  # that was the last one
 
 
+def test_a_volume_is_never_smaller_than_its_source(driver):
+    def too_small(size, **source):
+        wanted = {"capacity_range": {"required_bytes": size}, "volume_content_source": source}
+        driver.refused(
+            "OUT_OF_RANGE", "CreateVolume", name="less", volume_capabilities=[WRITER], **wanted
+        )
+
+    own = {"volume_id": driver.create("growing").volume_id}
+    source = {"source_volume_id": own["volume_id"]}
+    early = driver("CreateSnapshot", name="early", **source).snapshot.snapshot_id
+    driver("ControllerExpandVolume", capacity_range={"required_bytes": 2 * GIB}, **own)
+    driver("CreateSnapshot", name="late", **source)
+    (driver.base / "data").write_bytes(b"x" * 100_000)
+    driver.cluster.dfs("put", driver.base / "data", "growing:/data")
+    driver.cluster.dfs("snapshot", "create", "growing", "manual")
+    listed = [entry.snapshot for entry in driver("ListSnapshots", **source).entries]
+    assert [one.size_bytes for one in listed] == [GIB, 2 * GIB, 0]
+
+    too_small(2 * GIB - 1, volume=own)
+    too_small(GIB - 1, snapshot={"snapshot_id": early})
+    too_small(50_000, snapshot={"snapshot_id": listed[2].snapshot_id})
+    same = driver.create("same", volume_content_source={"snapshot": {"snapshot_id": early}})
+    assert same.capacity_bytes == GIB
+
+
 def test_a_copy_of_a_volume_does_not_belong_to_the_driver(driver):
     dfs = driver.cluster.dfs
     volume = driver.create("model").volume_id

@@ -1,0 +1,69 @@
+"""The sizes of snapshots, and of the volumes that are made from a snapshot or another volume.
+
+A snapshot's size is the quota that its volume had when the driver took it.  It must not change when
+the volume grows, so the volume's record lists each quota with the time from which it applies.
+Snapshots that were taken in another way have no such entry, and their size is 0 ("unspecified").
+"""
+
+from functools import partial
+from typing import Any
+
+from dfs.client.data.quota import read_usage
+from dfs.client.registry import Registry, VolumeInfo, change_params
+from dfs.client.session.fixed import FixedSession
+from dfs.client.snapshots import list_snapshots, mark_now
+from dfs.client.states import State
+from dfs.csi.names import BY, RECORD
+from dfs.csi.refusal import Refused
+from dfs.csi.requests import Room
+
+SIZES = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
+
+
+def snapshot_size(info: VolumeInfo, state: State) -> int:
+    """The size of a snapshot in bytes; 0 if it is unknown or the volume had no quota."""
+    sizes = info.params.get(RECORD, {}).get(SIZES, ()) if state.made_by == (BY,) else ()
+    return next((size for since, size in reversed(sizes) if since <= state.time), 0)
+
+
+async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
+    """Record the volume's quota for the snapshots that are taken from now on."""
+    # Later than every snapshot that exists, whichever clock stamped it.
+    taken = [state.time + 1 for state in await list_snapshots(volumes, info.name)]
+    since = max([volumes.cluster.clock.time_ns(), *taken])
+
+    def change(params: dict[str, Any]) -> dict[str, Any]:
+        record, size = params.get(RECORD, {}), params.get("quota_bytes", 0)
+        sizes = record.get(SIZES, ())
+        if size == (sizes[-1][1] if sizes else 0):
+            return params
+        return {**params, RECORD: {**record, SIZES: [*sizes, [since, size]]}}
+
+    params = await volumes.session.transact(partial(change_params, info=info, change=change))
+    return info._replace(params=params)
+
+
+async def clone_size(volumes: Registry, source: VolumeInfo, state: State | None, room: Room) -> int:
+    """The quota for a copy of a volume or of its snapshot `state`; 0 if any size will do.
+
+    Raises `Refused` if the request is for less than the source's size.  A source of unknown size
+    counts with the bytes that it holds.
+    """
+    if not room.size:
+        return 0
+    least: int = snapshot_size(source, state) if state else source.params.get("quota_bytes", 0)
+    if not least:
+        shown = state or await mark_now(volumes, source)
+        session = FixedSession(
+            *(volumes.cluster, source.volume_id, source.params, shown.root, shown.seq),
+            deadline=volumes.session.deadline,
+        )
+        least, _ = await read_usage(session)
+    if max(room.least, room.most) < least:
+        what = f"snapshot {state.name}" if state else f"volume {source.name}"
+        raise Refused(
+            "OUT_OF_RANGE",
+            f"{what} has {least} bytes, and a volume made from it cannot be smaller:"
+            f" ask for at least {least} bytes",
+        )
+    return max(room.size, least)
