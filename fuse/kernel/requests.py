@@ -20,6 +20,7 @@ from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.locks import Lock
 from dfs.fuse.kernel.protocol import Feature, Opcode
 from dfs.fuse.listen import first_wait
+from dfs.fuse.ofd import wait_for_lock
 from dfs.fuse.validity import Keeps
 
 if TYPE_CHECKING:
@@ -406,7 +407,11 @@ class Requests:
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
         flock = bool(flags & wire.LOCK_FLOCK)
-        await self._asked(locks.set(head[3], handle, owner, Lock(*lock), flock=flock, wait=wait))
+
+        def attempt() -> Coroutine[Any, Any, None]:
+            return locks.set(head[3], handle, owner, Lock(*lock), flock=flock, wait=wait)
+
+        await self._asked(wait_for_lock(attempt, head[6]) if wait else attempt())
         return _DONE
 
 

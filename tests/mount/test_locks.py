@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -164,6 +165,23 @@ def test_two_who_wait_for_each_other_are_told(pair):
         time.sleep(1)
         told = errno_of(fcntl.lockf, one, fcntl.LOCK_EX, 1, 1) or process.wait(30)  # who came last
         assert told == errno.EDEADLK
+
+
+def test_open_file_descriptions_that_wait_for_each_other_go_on_waiting(pair):
+    """Another thread may unlock either of them, so Linux reports no deadlock."""
+
+    def lock(file, kind, byte):
+        fcntl.fcntl(file, fcntl.F_OFD_SETLKW, struct.pack("hhqqi4x", kind, 0, byte, 1, 0))
+
+    for byte, file in enumerate(pair):
+        lock(file, fcntl.F_WRLCK, byte)
+    with ThreadPoolExecutor() as pool:
+        waits = [pool.submit(lock, file, fcntl.F_WRLCK, 1 - n) for n, file in enumerate(pair)]
+        ended, _ = wait(waits, 0.5)
+        for byte, file in enumerate(pair):
+            lock(file, fcntl.F_UNLCK, byte)
+    assert not ended
+    assert [w.exception() for w in waits] == [None, None]
 
 
 def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
