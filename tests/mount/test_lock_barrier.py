@@ -130,3 +130,12 @@ def test_names_that_the_last_owner_removed_are_gone(opened, places):
             os.unlink(places[0] / name)
     with locked(locks[1]):
         assert [name for name in names if (places[1] / name).exists()] == []
+
+
+def test_without_a_lock_rwf_append_writes_at_the_size_that_the_kernel_knew(opened):
+    """A documented limit: the kernel's request does not carry the flag."""
+    fds = opened("log")
+    for fd, line in zip(fds, (b"one\n", b"two\n"), strict=True):
+        os.pwritev(fd, [line], -1, os.RWF_APPEND)
+        os.fsync(fd)
+    assert os.pread(fds[1], 100, 0) == b"two\n"
