@@ -9,13 +9,18 @@ They run under trio; `dfs.blocking` has the same for scripts and notebooks.  Bot
 they are used: everything else in here, daemons included, begins with this module.
 """
 
+import sys
 from typing import TYPE_CHECKING, Any
+
+from dfs.compat import MovedModuleImporter
 
 if TYPE_CHECKING:
     from dfs.client.kv import connect
     from dfs.client.opening import open_volume
 
 __all__ = ["connect", "open_volume"]
+
+sys.meta_path.append(MovedModuleImporter())
 
 
 def __getattr__(name: str) -> Any:

@@ -11,13 +11,14 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 
 from dfs.client.locality import is_here
 from dfs.clock import Clock, SystemClock
 from dfs.cluster.map import METADATA, ClusterMap, Node
+from dfs.compat import moved_names
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
 from dfs.rpc.asking import first_answer
@@ -242,3 +243,7 @@ async def connect(
         nursery.cancel_scope.cancel()
     if error is not None:
         raise error
+
+
+if not TYPE_CHECKING:  # COMPAT(eacc23f)
+    __getattr__ = moved_names(__name__)

@@ -16,7 +16,7 @@ import errno
 import logging
 from collections.abc import Callable, Collection, Container
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
@@ -39,6 +39,7 @@ from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.session.session import Session
 from dfs.codec import Buffer
+from dfs.compat import moved_names
 from dfs.errors import DfsError, FsError
 from dfs.ids import COUNTER_BITS, PAST_INO, ROOT_INO
 from dfs.volume import items
@@ -815,3 +816,8 @@ class FileSystem:
 
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]
+
+
+if not TYPE_CHECKING:  # COMPAT(eacc23f)
+    __getattr__ = moved_names(__name__)
+    __all__ += ["open_filesystem"]  # noqa: F822 - `__getattr__` provides it

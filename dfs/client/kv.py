@@ -18,7 +18,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack
 
 import trio
 
@@ -27,6 +27,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.cluster.map import METADATA
 from dfs.codec import Buffer
+from dfs.compat import moved_names
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -273,3 +274,7 @@ class KV:
         if not self._silence:
             return nodes
         return sorted(nodes, key=partial(self._silence.avoids, METADATA))
+
+
+if not TYPE_CHECKING:  # COMPAT(eacc23f)
+    __getattr__ = moved_names(__name__)

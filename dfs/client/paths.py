@@ -7,12 +7,13 @@ starts at the volume's root).  Nothing here is atomic beyond what the single ope
 import errno
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.codec import Buffer
+from dfs.compat import moved_names
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
 from dfs.volume import items
@@ -290,3 +291,7 @@ def _named(txn: Txn, ino: int) -> tuple[int, bytes] | None:
             if number == ino:
                 return parent, name
     return None
+
+
+if not TYPE_CHECKING:  # COMPAT(eacc23f)
+    __getattr__ = moved_names(__name__)

@@ -566,7 +566,7 @@ def _take_out(txn: Txn, key: bytes, bucket: tuple[EntryRecord, ...], record: Ent
 
 
 def inherit_access_list(
-    txn: Txn, parent: int, ino: int, kind: int, mode: int, umask: int
+    txn: Txn, parent: int, ino: int, kind: int, mode: int, umask: int = 0
 ) -> tuple[int, int]:
     """Give a new inode what its directory's default list says; returns (its mode, its flags)."""
     default = txn.get(items.xattr_key(parent, acl.DEFAULT))

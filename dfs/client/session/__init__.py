@@ -1,1 +1,8 @@
 """One client's standing at one volume: its view, and its commits."""
+
+from typing import TYPE_CHECKING
+
+from dfs.compat import moved_names
+
+if not TYPE_CHECKING:  # COMPAT(eacc23f)
+    __getattr__ = moved_names(__name__)

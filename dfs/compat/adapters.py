@@ -1,0 +1,63 @@
+"""COMPAT(eacc23f): functions and classes whose successors have other arguments or results."""
+
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+from dfs.client import lifetime
+from dfs.client.chunks.store import ChunkStore
+from dfs.client.connect import Cluster
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix import limits
+from dfs.client.session.homes import HomeSelector
+from dfs.client.session.session import DEADLINE, Session
+from dfs.errors import ConfigError, FsError
+from dfs.volume import items
+
+
+@contextlib.asynccontextmanager
+async def open_filesystem(
+    cluster: Cluster,
+    volume: bytes,
+    chunks: Callable[[Session], ChunkStore],
+    *,
+    mode: str = "rw",
+    name: str = "",
+    deadline: float = DEADLINE,
+    delegate: bool = True,
+    warm: bool = False,
+    **options: Any,
+) -> AsyncIterator[FileSystem]:
+    """See `dfs.client.lifetime.open_filesystem`.
+
+    Raises `ConfigError` for an encrypted volume: the caller's chunk client has no key and would
+    store plain text.
+    """
+    async with lifetime.open_filesystem(
+        *(cluster, volume, chunks),
+        mode=mode,
+        name=name,
+        deadline=deadline,
+        delegate=delegate,
+        warm=warm,
+        **options,
+    ) as fs:
+        if await fs.session.read(lambda txn: txn.get(items.SECRET_KEY)) is not None:
+            raise ConfigError(
+                f"volume {volume.hex()} is encrypted, which `open_filesystem` does not support:"
+                " open it with `dfs.open_volume`, whose result has the file system as `fs`"
+            )
+        yield fs
+
+
+class Homes(HomeSelector):
+    """`HomeSelector` under its former name."""
+
+    def no_quorum(self, deadline: float) -> str:  # type: ignore[override]  # as it was released
+        """The message of the error that `HomeSelector.no_quorum` returns."""
+        return str(super().no_quorum(deadline))
+
+
+def exceeded(what: str, limit: int, used: int) -> FsError:
+    """The error for an operation that would exceed a quota."""
+    return limits.exceeded(str(limit), str(used), what)
