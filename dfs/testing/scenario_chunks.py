@@ -94,7 +94,7 @@ class _IgnoresBoot(ChunkClient):
 
 
 class _FewerAcks(ChunkClient):
-    def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int:
+    def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
         """One server less than must have it."""
         return max(1, super().quorum(cluster, chunk_id) - 1)
 

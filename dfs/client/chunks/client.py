@@ -130,8 +130,11 @@ class ChunkClient:
             nursery.start_soon(self._reader.shortcut.run)
             task_status.started()
 
-    def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int:
-        """How many servers must have a chunk before it counts as written."""
+    def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
+        """How many servers must have a chunk before it counts as written.
+
+        COMPAT(eacc23f): without `chunk_id`, for a chunk with the cluster's number of copies.
+        """
         return chunkhomes.quorum(cluster, chunk_id)
 
     # ------------------------------------------------------------------------------------ writing

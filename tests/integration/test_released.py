@@ -1,0 +1,133 @@
+"""Programs and scripts written against a release keep working; `tests/released.py` has the format."""
+
+import contextlib
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import released
+from localcluster import LocalCluster
+
+from dfs.cli import ending
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASES = ("eacc23f", "7bc1a43")
+
+# Hooks through which the parts of the library called each other.  docs/python-api.md names them.
+WITHDRAWN = {
+    "dfs.client.connect Cluster.silent",
+    *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
+    "dfs.client.session Session.returned",
+    *(f"dfs.client.session Session.{name}" for name in ("homes", "lose", "name", "wait_news")),
+    "dfs.client.chunkio ChunkClient.proven",
+}
+
+
+def recorded(*kinds):
+    """The lines of all releases that begin with one of these words."""
+    lines = set()
+    for release in RELEASES:
+        text = (ROOT / "tests" / "data" / f"released-{release}.txt").read_text()
+        found = {line for line in text.splitlines() if line.split()[0] in kinds}
+        assert found, f"{release} has no line of {kinds}"
+        lines |= found
+    return lines
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    c = LocalCluster(tmp_path_factory.mktemp("released"), nodes=1)
+    try:
+        yield c.init().up()
+    finally:
+        c.destroy()
+
+
+def test_commands_and_flags_still_exist():
+    assert not recorded("command", "flag") - set(released.command_lines())
+
+
+def test_json_fields_still_exist_with_their_types(cluster, tmp_path, monkeypatch, capfd):
+    def run(*words):  # in this process: starting Python would take most of the time
+        status = ending.run(list(words))
+        return subprocess.CompletedProcess(words, status, *capfd.readouterr())
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DFS_CLUSTER", cluster.env["DFS_CLUSTER"])
+    assert not recorded("json") - set(released.json_lines(run, tmp_path))
+
+
+def test_error_classes_keep_their_codes_and_bases():
+    assert not recorded("error") - set(released.error_lines())
+
+
+def test_python_names_still_import_and_take_the_same_arguments():
+    problems = {
+        " ".join(line.split()[1:3]): problem
+        for line in recorded("python")
+        if (problem := released.python_problem(line))
+    }
+    assert {name: problems[name] for name in problems.keys() - WITHDRAWN} == {}
+    assert problems.keys() >= WITHDRAWN
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "python dfs.client.nothing resolve",
+        "python dfs.client.chunkio nothing",
+        "python dfs.client.volume Volume.nothing",
+        "python dfs.client.paths resolve (fs, path)",
+        "python dfs.client.paths resolve async(path, fs)",
+        "python dfs.client.paths resolve async(fs)",
+        "python dfs.client.paths resolve async(fs, path=)",
+        "python dfs.client.paths resolve async(fs, path, follow=)",
+        "python dfs.client.paths resolve async(fs, path, *, nothing=)",
+    ],
+)
+def test_the_check_finds_a_broken_name_or_call(line):
+    assert released.python_problem(line)
+
+
+def test_the_manual_lists_the_public_modules():
+    page = (ROOT / "docs" / "python-api.md").read_text()
+    assert set(re.findall(r"`(dfs[\w.]*)`", page)) >= released.PUBLIC
+
+
+@pytest.mark.realtime
+async def test_a_program_written_against_the_first_release_runs(cluster, tmp_path):
+    from dfs.client.homes import Homes
+
+    from dfs.client import chunkio
+    from dfs.client.connect import ClusterRef, connect
+    from dfs.client.filesystem import open_filesystem
+    from dfs.client.paths import read_path, remove_tree, write_path
+    from dfs.client.registry import open_volume_by_name
+    from dfs.client.session import Session, open_session
+    from dfs.errors import ConfigError
+
+    def chunks(session):
+        salt = session.params["salt"]
+        return chunkio.ChunkClient(c.rpc, c.get_map, c.clock, salt=salt, random=c.random)
+
+    cluster.dfs("volume", "create", "old")
+    (tmp_path / "key").write_text("secret")
+    cluster.env["DFS_KEY_FILE"] = str(tmp_path / "key")
+    cluster.dfs("volume", "create", "--encrypt", "encrypted")
+    data = bytes(range(256)) * 1000
+    async with connect(ClusterRef.load(cluster.dir / "cluster.json")) as c:
+        volume = (await open_volume_by_name(c, "old")).volume_id
+        async with open_filesystem(c, volume, chunks, name="old program") as fs:
+            await write_path(fs, b"/file", data)
+            assert await read_path(fs, b"/file") == data
+            assert await remove_tree(fs, b"/file") == 1
+        async with open_session(c, volume, mode="ro", name="reader") as session:
+            assert isinstance(session, Session)
+        assert Homes(c, volume).no_quorum(3).startswith("no quorum")
+
+        encrypted = (await open_volume_by_name(c, "encrypted")).volume_id
+        with pytest.raises(ConfigError, match="is encrypted"):
+            await contextlib.AsyncExitStack().enter_async_context(
+                open_filesystem(c, encrypted, chunks)
+            )
