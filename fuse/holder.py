@@ -15,7 +15,7 @@ copy of itself, a *spare* (`dfs.fuse.turns`), which waits to be called.
 
 If the holder is killed, so are all of them, and the mount is as dead as any.
 
-Only the standard library is imported, and nothing on the mount is ever touched.
+Only the standard library and `dfs.linux` are imported, and nothing on the mount is ever touched.
 """
 
 import contextlib
@@ -29,6 +29,8 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+
+from dfs import linux
 
 PATIENCE = 15.0  # seconds without a process that serves
 LOOK = 1.0  # seconds between looks whether its main thread is gone and others are not
@@ -88,7 +90,7 @@ class Spare:
             os.close(self._life)
         self.pid, self._life = pid, -1
         with contextlib.suppress(OSError):  # it is dead already
-            self._life = os.pidfd_open(pid)
+            self._life = linux.pidfd_open(pid)
 
     def lives(self) -> bool:
         """Whether it can be called."""
@@ -109,7 +111,7 @@ class Holder:
     def __init__(self, arguments: list[str]) -> None:
         """Nothing is started."""
         self._command, self._ready = command(arguments)
-        self._slate = os.memfd_create("dfs-slate")
+        self._slate = linux.memfd_create("dfs-slate")
         self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._device = self._trace = -1
         self._where = ""  # the mount, as in /proc/self/mountinfo

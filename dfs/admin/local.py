@@ -27,6 +27,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from dfs import linux
 from dfs.admin.papers import issue_all
 from dfs.admin.sharedfile import replace_file
 from dfs.authority import FILE as AUTHORITY
@@ -410,7 +411,7 @@ def _open(process: Process, stack: contextlib.ExitStack) -> int:
     if pid is None:
         return -1
     try:
-        fd = os.pidfd_open(pid)
+        fd = linux.pidfd_open(pid)
     except ProcessLookupError:
         return -1
     stack.callback(os.close, fd)
@@ -419,7 +420,7 @@ def _open(process: Process, stack: contextlib.ExitStack) -> int:
 
 def _send(process: int, number: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, number)
+        linux.pidfd_send_signal(process, number)
 
 
 def _wait_ended(process: int, seconds: float) -> bool:

@@ -19,6 +19,7 @@ from typing import Protocol, TypeVar
 
 import trio
 
+from dfs import linux
 from dfs.admin.fstab import program_arguments
 from dfs.admin.holders import copies
 from dfs.admin.local import ClusterDir
@@ -66,7 +67,7 @@ class MountProcess:
         """Raises `OSError` if it has ended."""
         self.pid = pid
         self._began = _began(pid)
-        self._descriptor = os.pidfd_open(pid)
+        self._descriptor = linux.pidfd_open(pid)
 
     @property
     def age(self) -> float:
@@ -84,7 +85,7 @@ class MountProcess:
         would keep it, and an exclusive one from being used elsewhere.  Raises `DfsError`.
         """
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._descriptor, signal.SIGTERM)
+            linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
         if not select.select([self._descriptor], [], [], END)[0]:
             raise DfsError(f"process {self.pid} serves a mount that is over, and does not end")
 

@@ -18,6 +18,7 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
+from dfs import linux
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
 from dfs.poller import current_poller
 from dfs.wire.connection import Connection, Event
@@ -54,7 +55,7 @@ def _tune(sock: socket.socket, *, bulk: bool) -> None:
     tcp = socket.IPPROTO_TCP
     sock.setsockopt(tcp, socket.TCP_NODELAY, 1)
     lowat = _BULK_LOWAT if bulk else _CONTROL_LOWAT
-    sock.setsockopt(tcp, socket.TCP_NOTSENT_LOWAT, lowat)
+    sock.setsockopt(tcp, linux.TCP_NOTSENT_LOWAT, lowat)
     sock.setsockopt(tcp, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(tcp, socket.TCP_KEEPIDLE, 10)

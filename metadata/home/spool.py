@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from dfs import linux
 from dfs.errors import Corrupt
 
 STEP = 256 << 10  # bytes written without giving others a turn
@@ -21,7 +22,7 @@ _LENGTH = struct.Struct("<I")
 @contextlib.asynccontextmanager
 async def spool(entries: Iterable[bytes]) -> AsyncIterator[str]:
     """Write entries down; the path by which processes of this user read them within the block."""
-    fd = os.memfd_create("dfs-entries", os.MFD_CLOEXEC)
+    fd = linux.memfd_create("dfs-entries")
     try:
         with os.fdopen(fd, "wb", closefd=False) as file:
             written = 0

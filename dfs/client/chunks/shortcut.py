@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from dfs import linux
 from dfs.buffers import PAGE, allocate, allocate_aligned
 from dfs.chunks import format as chunks
 from dfs.clock import Clock
@@ -177,7 +178,7 @@ class Shortcut:
         if not place.base:
             return None
         try:
-            data = _pull(place, offset, length, os.RWF_NOWAIT)
+            data = _pull(place, offset, length, linux.RWF_NOWAIT)
         except BlockingIOError:
             data = None
         except (OSError, DfsError):  # `read` meets it again and sees to it
@@ -384,11 +385,11 @@ def _pull(place: _Place, offset: int, length: int, flags: int) -> Buffer | None:
 
 def _fill(fd: int, into: memoryview, start: int, flags: int) -> bool:
     """Read exactly; False where RWF_NOWAIT finds only a part."""
-    got = os.preadv(fd, [into], start, flags)
+    got = linux.preadv(fd, [into], start, flags)
     while got < len(into):
-        if flags & os.RWF_NOWAIT:
+        if flags & linux.RWF_NOWAIT:
             return False
-        more = os.preadv(fd, [into[got:]], start + got, flags)
+        more = linux.preadv(fd, [into[got:]], start + got, flags)
         if not more:
             raise Corrupt("a segment ends in the middle of a chunk")
         got += more

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from dfs import mountinfo
+from dfs import linux, mountinfo
 from dfs.admin import local
 from dfs.admin.local import (
     ClusterDir,
@@ -239,7 +239,7 @@ def test_a_process_of_somebody_else_is_named(tmp_path, monkeypatch):
         raise PermissionError(1, "Operation not permitted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(signal, "pidfd_send_signal", refuse)
+        patch.setattr(linux, "pidfd_send_signal", refuse)
         with pytest.raises(ConfigError, match=r"root's \(pid \d+\) is another user's"):
             stop([process])
     assert stop([process]) == []
