@@ -13,7 +13,7 @@ from dfs.cli.client import found, naming
 from dfs.cli.context import warn
 from dfs.cli.outlet import PIECE, Outlet
 from dfs.cli.place import Place
-from dfs.cli.preserve import keep_here
+from dfs.cli.preserve import SET_ID, keep_here
 from dfs.cli.problems import Problems
 from dfs.cli.progress import Meter
 from dfs.client.filesystem import FileSystem
@@ -50,7 +50,7 @@ class Download:
         self._force = force
         self._preserve = preserve
         self._meter = Meter("get")
-        self._directories: list[tuple[bytes, Attr]] = []
+        self._directories: list[tuple[bytes, Attr, int]] = []  # with their final modes
 
     @property
     def files(self) -> int:
@@ -83,19 +83,30 @@ class Download:
                 raise InvalidArgument(f"{_shown(above)} is no directory: make it first")
             if self._force and os.path.isfile(target):
                 target = os.path.realpath(target)  # what a link leads to is written, not the link
-            send, receive = trio.open_memory_channel[tuple[Attr, Place, bytes]](WORKERS)
-            async with trio.open_nursery() as nursery:
-                for _ in range(WORKERS):
-                    nursery.start_soon(self._work, receive.clone())
-                receive.close()
-                async with send:
-                    for source in sources:
-                        to = os.path.join(target, source.name) if into and source.name else target
-                        with self._problems.told():
-                            await self._plan(source, to, send)
-            for local, attr in reversed(self._directories):  # writing into one changes its time
-                with self._problems.told():
-                    keep_here(local, attr, preserve=self._preserve)
+            try:
+                await self._copy_all(sources, target, into=into)
+            finally:
+                self._finish_directories()
+
+    async def _copy_all(self, sources: list[Place], target: bytes, *, into: bool) -> None:
+        send, receive = trio.open_memory_channel[tuple[Attr, Place, bytes]](WORKERS)
+        async with trio.open_nursery() as nursery:
+            for _ in range(WORKERS):
+                nursery.start_soon(self._work, receive.clone())
+            receive.close()
+            async with send:
+                for source in sources:
+                    to = os.path.join(target, source.name) if into and source.name else target
+                    with self._problems.told():
+                        await self._plan(source, to, send)
+
+    def _finish_directories(self) -> None:
+        """Set the modes and times that writing into the directories changed, deepest first."""
+        for local, attr, mode in reversed(self._directories):
+            with self._problems.told():
+                if stat.S_IMODE(os.stat(local).st_mode) != mode:
+                    os.chmod(local, mode)
+                keep_here(local, attr, preserve=self._preserve)
 
     async def _plan(
         self,
@@ -124,8 +135,7 @@ class Download:
                 elif entry.is_dir:
                     left_out.add(local)
                     with self._problems.told():
-                        _make_directory(local, entry)
-                        self._directories.append((local, entry))
+                        self._directories.append((local, entry, _make_directory(local, entry)))
                         left_out.remove(local)
                 elif entry.is_file or entry.is_symlink:
                     self._meter.expect(entry.size if entry.is_file else 0)
@@ -179,7 +189,7 @@ class Download:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
                 with open(os.open(part, flags, 0o600), "wb", buffering=0) as out:
                     await self._copy(attr.ino, out)
-                    os.fchmod(out.fileno(), attr.mode & 0o777)
+                    os.fchmod(out.fileno(), attr.mode & ~SET_ID)
             keep_here(part, attr, preserve=self._preserve)
             os.rename(part, local)
         except BaseException:
@@ -205,14 +215,25 @@ class Download:
             await self._fs.release(handle)
 
 
-def _make_directory(path: bytes, attr: Attr) -> None:
-    """Make a directory, or use the one that is there, so that we can write into it ourselves."""
+def _make_directory(path: bytes, attr: Attr) -> int:
+    """Make a directory, or use an existing one, and make it writable; returns its final mode.
+
+    As with `cp -r`, an existing directory keeps its mode, and a new one keeps the set-group-ID bit
+    that it inherits.
+    """
     try:
-        os.mkdir(path)
+        os.mkdir(path, stat.S_IRWXU)
     except FileExistsError:
         if not os.path.isdir(path):
             raise
-    os.chmod(path, attr.mode & 0o777 | stat.S_IRWXU)
+        found = os.stat(path)
+        mode = stat.S_IMODE(found.st_mode)
+    else:
+        found = os.stat(path)
+        mode = attr.mode & ~SET_ID | found.st_mode & stat.S_ISGID
+    if found.st_uid == os.geteuid() and found.st_mode & stat.S_IRWXU != stat.S_IRWXU:
+        os.chmod(path, stat.S_IMODE(found.st_mode) | stat.S_IRWXU)
+    return mode
 
 
 def _shown(path: bytes) -> str:

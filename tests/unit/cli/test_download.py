@@ -8,7 +8,7 @@ import trio
 from dfs.cli.download import Download
 from dfs.cli.place import Place
 from dfs.cli.problems import Problems
-from dfs.client.paths import resolve, write_path
+from dfs.client.paths import make_directories, resolve, write_path
 from dfs.client.session.homes import VolumeSilent
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError, NoQuorum
@@ -141,3 +141,18 @@ async def test_a_link_as_target_is_followed(tmp_path):
         assert await download(fs, b"/a/f", tmp_path / "link", force=True) == (1, 0)
     assert (tmp_path / "link").is_symlink()
     assert (tmp_path / "real").read_text() == "af"
+
+
+async def test_new_directories_get_their_modes_and_existing_ones_keep_theirs(tmp_path):
+    modes = {"locked": 0o500, "locked/read-only": 0o555, "shared": 0o1777, "existing": 0o777}
+    async with filesystem(new_home()) as fs:
+        for path, mode in modes.items():
+            await make_directories(fs, path.encode(), mode)
+            await write_path(fs, f"{path}/file".encode(), b"data")
+        (tmp_path / "existing").mkdir()
+        (tmp_path / "existing").chmod(0o550)
+        tmp_path.chmod(0o1770)
+        for _ in range(2):  # the second copy writes into the read-only directories of the first
+            assert await download(fs, b"/", tmp_path, force=True) == (4, 0)
+            found = {path: (tmp_path / path).stat().st_mode & 0o7777 for path in (*modes, ".")}
+            assert found == {**modes, "existing": 0o550, ".": 0o1770}
