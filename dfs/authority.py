@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dfs.errors import ConfigError, InvalidArgument
+from dfs.usertext import read_pem
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -122,7 +123,7 @@ def new_key() -> tuple[bytes, bytes]:
 def read(path: Path) -> Authority:
     """The authority in a file; raises `ConfigError`, `FileNotFoundError`."""
     try:
-        return Authority(path.read_bytes())
+        return Authority(read_pem(path))
     except FileNotFoundError:
         raise
     except OSError as e:

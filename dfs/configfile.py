@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from dfs.errors import ConfigError
+from dfs.usertext import read_text
 
 FILE = "dfs.toml"
 VARIABLE = "DFS_CONFIG"
@@ -104,11 +105,9 @@ class ConfigFile:
 def read(path: Path) -> ConfigFile:
     """A file that must be there; raises `ConfigError`."""
     try:
-        return ConfigFile(path, path.read_text())
+        return ConfigFile(path, read_text(path))
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
-    except UnicodeDecodeError as e:
-        raise ConfigError(f"{path} is no text in UTF-8 (byte {e.start})") from e
 
 
 def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:

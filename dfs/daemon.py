@@ -47,6 +47,7 @@ from dfs.rpc.identity import EVERYBODY, VARIABLE, Trust
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.processes import WorkerProcesses
 from dfs.rpc.users import Users
+from dfs.usertext import trim_environment
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +83,7 @@ class Moved(DfsError):
 def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoReturn:
     """Run the daemon of `role`; never returns."""
     faulthandler.enable()
+    trim_environment()
     # The daemon adds to its environment for its worker processes.  A restart must decide anew.
     environment = dict(os.environ)
     program = f"dfs {PROGRAMS[role]}"

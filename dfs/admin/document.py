@@ -1,8 +1,7 @@
 """Files that people write, in YAML or JSON, read as what is written there.
 
 YAML takes `no` for a truth value and `010` for eight: here every scalar is its text, and whoever
-knows what a field means makes a number of it.  The encoding is the one that a byte-order mark or
-the zeros of UTF-16 give away, else UTF-8; a code page is never guessed.
+knows what a field means makes a number of it.  `dfs.usertext` finds the encoding.
 """
 
 import json
@@ -13,6 +12,7 @@ from typing import Any
 import yaml
 
 from dfs.errors import ConfigError
+from dfs.usertext import read_text
 
 _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 
@@ -20,10 +20,9 @@ _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 def read_document(path: Path) -> Any:
     """Dicts, lists, texts, None, and the truth values of JSON; raises `ConfigError`."""
     try:
-        data = path.read_bytes()
+        text = read_text(path)
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
-    text = _decode(path, data)
     try:
         if path.suffix.lower() == ".json":
             return json.loads(
@@ -39,18 +38,6 @@ def read_document(path: Path) -> Any:
         raise ConfigError(f"{path} is nested too deeply") from None
     except ValueError as e:
         raise ConfigError(f"{path} is no JSON: {e}") from e
-
-
-def _decode(path: Path, data: bytes) -> str:
-    encoding = json.detect_encoding(data)
-    try:
-        return data.decode(encoding)
-    except UnicodeDecodeError as e:
-        line = data.count(b"\n", 0, e.start) + 1
-        raise ConfigError(
-            f"{path}, line {line}: {data[e.start : e.end]!r} is no {encoding.upper()}: "
-            "save the file as UTF-8"
-        ) from e
 
 
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from dfs.errors import ConfigError, DfsError, Forbidden, UnknownMethod, Unreacha
 from dfs.hashing import digest
 from dfs.rpc.credentials import Credential, Guest
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.usertext import trim
 
 VALID = 3600.0  # seconds
 TIMEOUT = 10.0
@@ -46,6 +47,7 @@ class Invitation(NamedTuple):
     @classmethod
     def read(cls, text: str) -> "Invitation | None":
         """None if the text is no invitation, but an address perhaps; raises `ConfigError`."""
+        text = trim(text).strip("\"'`<>“”‘’")  # noqa: RUF001 - as mail and chat programs quote it
         address, slash, code = text.removeprefix("tcp://").rpartition("/")
         if not slash or "://" in text.removeprefix("tcp://"):
             return None

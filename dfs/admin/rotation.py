@@ -21,10 +21,10 @@ from dfs.admin.users import certified, for_anywhere
 from dfs.client.connect import ClusterRef
 from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
 from dfs.rpc.credentials import OPERATOR
+from dfs.usertext import read_pem, split_pem
 
 NOTE = "another credential for the operator"
 PATIENCE = 30.0  # seconds in which nodes learn of the new one
-_BEGIN = b"-----BEGIN"
 _POLL = 0.5
 
 
@@ -60,8 +60,8 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
         replace_file(output, for_anywhere(known, made), secret=True)
         written.append(output)
     if own is not None:
-        before, _, _ = own.read_bytes().partition(_BEGIN)
-        replace_file(own, before + made, secret=True)
+        before, _ = split_pem(own.read_bytes(), own)
+        replace_file(own, (before and before + b"\n") + made, secret=True)
         written.append(own)
     await _finish(output or file, new, timeout)
     return written
@@ -72,7 +72,7 @@ def _own(file: Path) -> Path | None:
     credential = ClusterRef.load(file).credential
     if credential is None or credential.path is None:
         return None
-    his = holder(Papers(credential.path.read_bytes(), b"")).kind == OPERATOR
+    his = holder(Papers(read_pem(credential.path), b"")).kind == OPERATOR
     return credential.path if his else None
 
 

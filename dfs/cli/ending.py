@@ -7,6 +7,7 @@ import click
 
 from dfs.cli.commands import cli
 from dfs.cli.context import STANDARD_OUTPUT, Interrupted, explain, writing_stdout
+from dfs.usertext import trim_environment
 from dfs.words import printable
 
 
@@ -15,6 +16,7 @@ def run(argv: list[str] | None = None) -> int:
 
     Raises `KeyboardInterrupt`, and what is a defect of ours.
     """
+    trim_environment()
     if "_DFS_COMPLETE" in os.environ:
         import dfs.cli.bashcompletion  # noqa: F401 - registers itself
 

@@ -29,6 +29,7 @@ from dfs.rpc.identity import Trust
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.silence import Silence, silence_of
 from dfs.rpc.users import UNKNOWN
+from dfs.usertext import split_pem
 
 FILE_FORMAT = 1
 CLUSTER_ID_SIZE = 16
@@ -54,8 +55,8 @@ class ClusterRef:
         path = Path(path)
         try:
             with path.open("rb") as file:
-                text, pem, _ = file.read().partition(b"-----BEGIN")
-                if not text.strip():
+                text, pem = split_pem(file.read(), f"cluster file {path}")
+                if not text:
                     raise ConfigError(
                         f"cluster file {path} "
                         + ("lacks its first line, which has the addresses" if pem else "is empty")

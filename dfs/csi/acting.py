@@ -15,6 +15,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.opening import registry
 from dfs.client.registry import Registry
+from dfs.usertext import trim, with_cluster
 
 CREDENTIAL, KEY = "credential", "key"  # in a call's secrets; the latter of an encrypted volume
 NAME = "csi"  # what nodes know us by
@@ -23,13 +24,12 @@ NAME = "csi"  # what nodes know us by
 @contextlib.asynccontextmanager
 async def acting(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluster]:
     """The cluster of a cluster file, for the length of a call."""
-    secret = secrets.get(CREDENTIAL, "").encode()
+    secret = trim(secrets.get(CREDENTIAL, "")).encode()
     if not secret:
         async with reached(file, name=NAME) as cluster:
             yield cluster
         return
-    if secret.lstrip().startswith(b"-----BEGIN"):  # it does not say which cluster
-        secret = (await trio.Path(file).read_bytes()).partition(b"-----BEGIN")[0] + b"\n" + secret
+    secret = await trio.to_thread.run_sync(with_cluster, secret, file)
     memory = os.memfd_create("credential")
     try:
         os.write(memory, secret)

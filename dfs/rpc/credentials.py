@@ -18,6 +18,7 @@ from urllib.parse import quote, unquote
 
 from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
+from dfs.usertext import read_pem, variable
 from dfs.wire.arguments import Sender
 
 log = logging.getLogger(__name__)
@@ -114,8 +115,8 @@ class Credential:
         # made to who does not encrypt yet.
         self.lenient = (path.parent / LENIENT).exists()
         try:
-            blocks = _CERTIFICATE.findall(path.read_text())
-        except (OSError, UnicodeDecodeError) as e:
+            blocks = _CERTIFICATE.findall(read_pem(path).decode())
+        except OSError as e:
             raise ConfigError(f"credential {path} cannot be read: {e}") from e
         if len(blocks) != 2:
             raise ConfigError(
@@ -140,7 +141,7 @@ class Credential:
     @classmethod
     def of_environment(cls) -> "Credential | None":
         """That which the variable `DFS_CREDENTIAL` names, if it is set."""
-        path = os.environ.get(VARIABLE)
+        path = variable(VARIABLE)
         return cls(Path(path)) if path else None
 
     @classmethod
@@ -184,7 +185,7 @@ class Credential:
         context.verify_flags |= _IGNORE_DATES
         try:
             if self.path is not None:
-                context.load_cert_chain(self.path)
+                _load_key(context, self.path)
             if self._authority:
                 context.load_verify_locations(cadata=self._authority)
         except (OSError, ValueError) as e:
@@ -192,6 +193,18 @@ class Credential:
                 f"credential {self.path} is damaged ({e}): copy it from where it works"
             ) from e
         return context
+
+
+def _load_key(context: ssl.SSLContext, path: Path) -> None:
+    """Load a credential file, also one that an editor or a form has changed."""
+    pem = read_pem(path)
+    if b"\n" + pem in b"\n" + path.read_bytes():
+        context.load_cert_chain(path)
+        return
+    # OpenSSL takes keys only from files, and a private key must not be left on a disk.
+    with os.fdopen(os.memfd_create("credential"), "wb", buffering=0) as memory:
+        memory.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{memory.fileno()}")
 
 
 def _stamp(path: Path) -> tuple[int, int] | None:
