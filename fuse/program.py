@@ -30,6 +30,7 @@ from dfs.memory import give_back_often, tune_allocator
 from dfs.metrics import parse_listen
 from dfs.notify import READY, notify, status
 from dfs.poller import current_poller
+from dfs.usertext import trim_environment
 
 log = logging.getLogger("fuse")
 
@@ -71,6 +72,9 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         "--relatime",
         action="store_true",
         help="keep access times, as seldom as relatime does; without: noatime",
+    )
+    parser.add_argument(
+        "--require-encryption", action="store_true", help="refuse a volume that is not encrypted"
     )
     parser.add_argument("--noexec", action="store_true", help="let nobody run programs from it")
     parser.add_argument("--source", default="", help="what /proc/mounts calls it (dfs:VOLUME)")
@@ -205,6 +209,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
                 user=f"mount {where}",
                 succession=succession if held is None else held.succession(succession),
                 watch=True,
+                require_encryption=arguments.require_encryption,
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
@@ -244,6 +249,7 @@ def _detach() -> Ready:
 
 def main(argv: list[str] | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line."""
+    trim_environment()
     arguments = parse(argv)
     # A daemon has another working directory.  The holder has seen to the mount point: a look at it
     # would wait for our own answer.

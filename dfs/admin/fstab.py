@@ -17,7 +17,7 @@ OTHERS = re.compile(
 )
 FLAGS = frozenset(
     ("read-only", "exclusive", "xattrs", "acls", "relatime", "noexec", "root-squash", "survive")
-)
+) | {"require-encryption"}
 VALUES = frozenset(("anon", "gid", "map-uid", "map-gid", "transport"))
 
 

@@ -11,7 +11,7 @@ from typing import cast
 
 import click
 
-from dfs.cli.context import interruptible, patience
+from dfs.cli.context import interruptible, patience, warn
 from dfs.cli.place import Place
 from dfs.client import opening
 from dfs.client.chunks.dedup import DedupChunks
@@ -68,7 +68,21 @@ async def volume(
         chunks=DedupChunks,
     ) as opened:
         with interruptible():
+            if "DFS_KEY_COMMAND" in os.environ:
+                await _warn_of_literal_key(opened.fs, name)
             yield opened.fs, cast("DedupChunks", opened.chunks)
+
+
+async def _warn_of_literal_key(fs: FileSystem, name: str) -> None:
+    """Warn if a volume was opened by a key command that was probably meant for a shell."""
+    from dfs.client.keysource import command_problem
+    from dfs.client.settings import read_settings
+
+    if (problem := command_problem()) and (await read_settings(fs.session)).secret:
+        warn(
+            f"the key of volume {name} may not be the one you intended, and `dfs volume rekey`"
+            f" replaces it: {problem}"
+        )
 
 
 async def found(fs: FileSystem, place: Place, *, follow: bool = True) -> Attr:

@@ -21,6 +21,7 @@ from dfs.errors import ConfigError
 ENVIRONMENT = {"key-file": "DFS_KEY_FILE", "key-command": "DFS_KEY_COMMAND"}
 # They are about one call of the command.
 OF_A_CALL = frozenset(("cluster", "foreground", "upgrade", "source", "pid-file", "at"))
+_KEYED = f"{__name__}.keyed"  # in `click.Context.meta`
 EXCLUDED = {  # option, if it is set -> what then is not taken from further away
     "exclusive": ("read_only", "root_squash"),
     "read_only": ("exclusive",),
@@ -48,6 +49,11 @@ class ConfiguredCommand(click.Command):
                 volume = PLACE.convert(volume, None, None)[0]
             _fill(ctx, file, volume)
         return super().invoke(ctx)
+
+
+def implies_encryption() -> bool:
+    """Whether the file has a key for this very volume, and no option says what that means."""
+    return bool(click.get_current_context().meta.get(_KEYED))
 
 
 def _cluster_file(ctx: click.Context) -> Path | None:
@@ -92,6 +98,8 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
             if problem:
                 raise ConfigError(problem)
             found[name] = value
+        if table == VOLUME and found.keys() & ENVIRONMENT.values():
+            ctx.meta[_KEYED] = "require_encryption" not in given | found.keys()
         excluded = {other for name in given if ctx.params[name] for other in EXCLUDED.get(name, ())}
         if "root_squash" in given and not ctx.params["root_squash"]:
             excluded.add("anon")

@@ -10,7 +10,7 @@ import click
 
 from dfs.cli.at import at_option
 from dfs.cli.completion import directories, volumes_and_places
-from dfs.cli.configured import ConfiguredCommand
+from dfs.cli.configured import ConfiguredCommand, implies_encryption
 from dfs.cli.context import cluster_file, cluster_option, patience
 from dfs.cli.context import run as run_async
 from dfs.cli.place import PLACE, is_place
@@ -78,6 +78,7 @@ def _switch(
     variable="DFS_SURVIVE",
 )
 @_switch("noexec", "Let nobody run programs that are in it.", off="exec")
+@_switch("require-encryption", "Refuse the volume unless it is encrypted.")
 @click.option(
     "--upgrade",
     is_flag=True,
@@ -128,6 +129,7 @@ def mount(
     relatime: bool,
     survive: bool,
     noexec: bool,
+    require_encryption: bool,
     upgrade: bool,
     root_squash: bool,
     anon: str | None,
@@ -194,6 +196,7 @@ def mount(
         "--relatime": relatime,
         "--survive": survive,
         "--noexec": noexec,
+        "--require-encryption": require_encryption or implies_encryption(),
         "--root-squash": root_squash,
     }
     options = [name for name, given in flags.items() if given]

@@ -353,14 +353,15 @@ def set_(
 def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
     """Give the encrypted volume NAME another key, without writing its data anew.
 
-    DFS_KEY_FILE or DFS_KEY_COMMAND gives the present one. Past states of the volume, snapshots and
-    clones still open with that.
+    DFS_KEY_FILE or DFS_KEY_COMMAND gives the present one, so a lost key cannot be replaced.
+    Snapshots and history open only with the new key. Existing clones and backup files keep the old.
     """
     from dfs.cli.client import volume as open_volume
     from dfs.client.encryption import change_secret
+    from dfs.client.keysource import canonical, read_file
 
-    new = new_key_file.read_bytes().strip()
-    if not new:
+    new = read_file(new_key_file)
+    if not canonical(new):
         raise click.UsageError(f"there is nothing in {new_key_file}")
 
     async def work() -> None:

@@ -16,7 +16,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.lifetime import filesystem_of, open_filesystem
 from dfs.client.past.kept import When, kept
 from dfs.client.pins import reading
-from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name, open_registry
+from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
 from dfs.client.session.succession import Succession
@@ -26,9 +26,11 @@ from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
 from dfs.ids import SYSTEM_VOLUME
 from dfs.rpc.asking import first_answer
+from dfs.usertext import switched_on
 from dfs.volume import items
 
 TIMEOUT = 20.0  # seconds; a client that was killed holds others up for 15
+REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
 
 
 @contextlib.asynccontextmanager
@@ -128,6 +130,7 @@ async def open_volume(
     watch: bool | None = None,
     chunks: type[ChunkClient] = ChunkClient,
     succession: Succession | None = None,
+    require_encryption: bool = False,
     **options: Any,
 ) -> AsyncIterator[Volume]:
     """A volume for the length of the block; at its end everything written is committed.
@@ -137,11 +140,13 @@ async def open_volume(
     a snapshot (`dfs.client.past.kept`): the volume as it was then, read-only whatever `mode` says.
     `user`: what the volume is told to be used by.  `watch`: follow how full the cluster is, and
     refuse in time what it could not keep (default: unless "ro").  `succession`: whose sessions this
-    one replaces.  `options` go to `open_filesystem`.
+    one replaces.  `require_encryption`: raise `Forbidden` unless the volume is encrypted, as
+    `DFS_REQUIRE_ENCRYPTION=1` does for all volumes.  `options` go to `open_filesystem`.
 
     Raises `ConfigError`, `Unreachable`, `VolumeNotFound`, `InUse`, and `NoQuorum` that names who is
     silent; `InvalidArgument` and `NotFound` for what `at` does not find.
     """
+    required = require_encryption or switched_on(REQUIRE_ENCRYPTION)
     async with contextlib.AsyncExitStack() as stack:
         if not isinstance(cluster, Cluster):
             cluster = await stack.enter_async_context(reached(Path(cluster)))
@@ -177,7 +182,7 @@ async def open_volume(
                 deadline=timeout,
             )
             fs = await stack.enter_async_context(filesystem_of(fixed, client, **options))
-            await _unlock(fs, made[0], volume)
+            await _unlock(fs, made[0], info, required=required)
             yield Volume(fs, made[0])
             return
         opening = open_filesystem(
@@ -192,7 +197,7 @@ async def open_volume(
         fs = await stack.enter_async_context(
             answered(cluster, what, info.volume_id, opening, timeout)
         )
-        await _unlock(fs, made[0], volume)
+        await _unlock(fs, made[0], info, required=required)
         for copies in wanted:
             await copies.read()
         if follows is not None:
@@ -202,12 +207,27 @@ async def open_volume(
         yield Volume(fs, made[0])
 
 
-async def _unlock(fs: FileSystem, chunks: ChunkClient, volume: str) -> None:
-    """Have an encrypted volume read and written with its key; raises `ConfigError`, `Forbidden`."""
+async def _unlock(fs: FileSystem, chunks: ChunkClient, info: VolumeInfo, *, required: bool) -> None:
+    """Have an encrypted volume read and written with its key; raises `ConfigError`, `Forbidden`.
+
+    Everything that says whether a volume is encrypted comes from the servers, so only `required`
+    protects against servers that lie.  The parameters reveal a key that was lost by accident.
+    """
     if await fs.session.read(lambda txn: txn.get(items.SECRET_KEY)) is None:
+        if SEALED_KEY in info.params or SEALED_KEY in fs.session.params:
+            raise Forbidden(
+                f"volume {info.name} was created encrypted, but the servers return no key for it,"
+                " so it is not opened: roll it back to a snapshot, or receive a backup"
+            )
+        if required:
+            raise Forbidden(
+                f"the servers say that volume {info.name} is not encrypted, so it is not opened:"
+                f" encryption is required by {REQUIRE_ENCRYPTION}, by the option"
+                " require-encryption, or by a key for this volume in dfs.toml"
+            )
         return
     from dfs.client.encryption import unlock  # what few need takes time to import
 
-    if (sealer := await unlock(fs.session, volume)) is not None:
+    if (sealer := await unlock(fs.session, info.name)) is not None:
         chunks.encrypt(sealer)
         fs.files.commits.inline = False
