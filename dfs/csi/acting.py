@@ -11,6 +11,7 @@ from pathlib import Path
 
 import trio
 
+from dfs import linux
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.opening import registry
@@ -30,7 +31,7 @@ async def acting(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluste
             yield cluster
         return
     secret = await trio.to_thread.run_sync(with_cluster, secret, file)
-    memory = os.memfd_create("credential")
+    memory = linux.memfd_create("credential")
     try:
         os.write(memory, secret)
         async with reached(Path(f"/proc/self/fd/{memory}"), name=NAME) as cluster:

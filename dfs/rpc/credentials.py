@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
+from dfs import linux
 from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
 from dfs.usertext import read_pem, variable
@@ -202,7 +203,7 @@ def _load_key(context: ssl.SSLContext, path: Path) -> None:
         context.load_cert_chain(path)
         return
     # OpenSSL takes keys only from files, and a private key must not be left on a disk.
-    with os.fdopen(os.memfd_create("credential"), "wb", buffering=0) as memory:
+    with os.fdopen(linux.memfd_create("credential"), "wb", buffering=0) as memory:
         memory.write(pem)
         context.load_cert_chain(f"/proc/self/fd/{memory.fileno()}")
 
