@@ -9,6 +9,7 @@ from pathlib import Path
 
 import trio
 
+from dfs import linux
 from dfs.admin.local import ClusterDir, Process, stop
 from dfs.admin.nodes import (
     bootstrap,
@@ -104,7 +105,7 @@ async def _wait_for_all(
         """Notice at once that a process ended instead of waiting for it to answer."""
         if child is None:
             return
-        ended = os.pidfd_open(child.pid)
+        ended = linux.pidfd_open(child.pid)
         try:
             await trio.lowlevel.wait_readable(ended)
         finally:
