@@ -14,7 +14,9 @@ times, symbolic links and extended attributes are such items.
 
 import contextlib
 import hashlib
+import os
 import secrets
+import threading
 
 import trio
 from cryptography.exceptions import InvalidTag
@@ -35,6 +37,17 @@ FILE, COMMAND, COMMAND_TIMEOUT = keysource.FILE, keysource.COMMAND, keysource.CO
 STATUS = "seals"  # field of `node.status` of a chunkserver that takes sealed blocks
 _COST = 15  # log2 of scrypt's n: 32 MiB and a tenth of a second
 _SALT, _NONCE = 16, 12
+DERIVATIONS = 2  # scrypt runs at once in a process, however many volumes it creates or opens
+_derivations = threading.BoundedSemaphore(DERIVATIONS)
+
+
+def _reset_derivations() -> None:
+    """A forked child lacks the threads that would release the semaphore."""
+    global _derivations
+    _derivations = threading.BoundedSemaphore(DERIVATIONS)
+
+
+os.register_at_fork(after_in_child=_reset_derivations)
 
 
 def find_secret() -> bytes:
@@ -63,7 +76,8 @@ def _stretch(secret: bytes, salt: bytes, cost: int) -> bytes:
     if not 0 < cost <= 20:
         raise Forbidden(f"the volume's key asks for the impossible cost {cost}")
     n = 1 << cost
-    return hashlib.scrypt(secret, salt=salt, n=n, r=8, p=1, maxmem=1100 * n, dklen=KEY_SIZE)
+    with _derivations:
+        return hashlib.scrypt(secret, salt=salt, n=n, r=8, p=1, maxmem=1100 * n, dklen=KEY_SIZE)
 
 
 def new_key(secret: bytes | None = None) -> bytes:

@@ -26,7 +26,7 @@ from dfs.admin.local import ClusterDir
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import unmount
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, DeadlineExceeded, DfsError
 from dfs.mountinfo import KIND, canonical, mounts_at
 from dfs.mountinfo import Mount as MountedThere
 from dfs.mountservice.containers import Containers
@@ -42,6 +42,7 @@ SURVEY = 3.0  # seconds between looks at what containers have mounted inside our
 ANSWER = 5.0  # seconds in which a mount is to say how full it is
 END = 60.0  # seconds in which a mount is to commit what it has
 THREADS = 64  # mounts that start or end at once
+KEYED = 8  # mounts with a key that start at once: each process needs 32 MiB more for scrypt
 GONE = "nothing is mounted there"
 DEAD = "its process has ended"
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
@@ -121,6 +122,7 @@ class Machine:
         self._dead: dict[str, list[MountedThere]] = {}  # what containers may have instead
         self._containers = Containers(state / "nested.json")
         self._limiter = trio.CapacityLimiter(THREADS)
+        self._keyed = trio.Semaphore(KEYED)
 
     async def watch_containers(self) -> None:
         """Keep the record of nested mounts current, until cancelled."""
@@ -172,7 +174,18 @@ class Machine:
             self._show_containers(target)
             return MountProcess(pid)
 
-        return await self._run(run)
+        if not self._secret(target, KEY).exists():
+            return await self._run(run)
+        with trio.move_on_after(timeout) as waiting:
+            await self._keyed.acquire()
+        if waiting.cancelled_caught:
+            raise DeadlineExceeded(
+                f"{mount.volume} waits for {KEYED} other encrypted volumes to be mounted: try again"
+            )
+        try:
+            return await self._run(run)
+        finally:
+            self._keyed.release()
 
     def _show_containers(self, target: str) -> None:
         """Put a new mount where containers have those that were there before.
