@@ -68,16 +68,22 @@ def attach(mount: int, place: int, flags: int = 0) -> None:
 def exchange(old: int, point: str, new: int) -> None:
     """Put the copy `new` in place of the mount `old` at `point`.
 
-    The directory under the mount is never visible, so no program can write to it by mistake.
+    From Linux 6.5 on, the directory under the mount is never visible.  Mounting on top of the old
+    mount would not do: that propagates to its copies in containers, and hides their nested mounts.
     """
     try:
         attach(new, old, _MOVE_BENEATH)
     except OSError as e:
         if e.errno != errno.EINVAL:
             raise
-        attach(new, old)  # before Linux 6.5 the old mount stays, hidden under the new one
+        _detach(point)
+        attach(new, find(point))
     else:
-        _checked(_libc.umount2(os.fsencode(point), _MNT_DETACH | _UMOUNT_NOFOLLOW), point)
+        _detach(point)
+
+
+def _detach(point: str) -> None:
+    _checked(_libc.umount2(os.fsencode(point), _MNT_DETACH | _UMOUNT_NOFOLLOW), point)
 
 
 def enter(namespace: int) -> None:
