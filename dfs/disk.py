@@ -28,6 +28,7 @@ from dfs.env import Buffer, Disk
 from dfs.errors import Busy, ConfigError, DfsError, DiskFull, NotFound, StoreFailed
 from dfs.threads import ThreadPool
 
+_FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
 T = TypeVar("T")
 IOV_MAX = 1024  # buffers per pwritev, a limit of the kernel
 KEEP_SIZE, PUNCH_HOLE = 1, 2  # <linux/falloc.h>
@@ -322,6 +323,17 @@ class RealDisk:
     def exists(self, name: str) -> bool:
         """See `Disk.exists`."""
         return os.path.lexists(self.path(name))
+
+    def identity(self, name: str) -> bytes:
+        """See `Disk.identity`: the inode number, and its generation, as numbers are reused."""
+        file = self.open(name)
+        try:
+            generation = bytearray(8)
+            with contextlib.suppress(OSError):  # this file system has no generations
+                fcntl.ioctl(file.fileno(), _FS_IOC_GETVERSION, generation)
+            return os.fstat(file.fileno()).st_ino.to_bytes(8, "little") + generation
+        finally:
+            file.close()
 
     def listdir(self, name: str = "") -> list[str]:
         """See `Disk.listdir`."""

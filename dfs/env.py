@@ -107,6 +107,10 @@ class Disk(Protocol):
         """Whether a file or directory has this name."""
         ...
 
+    def identity(self, name: str) -> bytes:
+        """What tells a file from a copy of it; it survives writes, renames and restarts."""
+        ...
+
     def listdir(self, name: str = "") -> list[str]:
         """Sorted names in a directory; empty if the directory is absent."""
         ...

@@ -54,6 +54,7 @@ _TOLD = frozenset(
         "number",
         "name",
         "map_epoch",
+        "forks",
         "version",
         "used",
         "reclaimable",

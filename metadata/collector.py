@@ -54,9 +54,11 @@ class Collector(Worker):
         collect: Collect,
         *,
         interval: float = QUIET,
+        holds: Callable[[], list[str]] = list,
     ) -> None:
-        """The first round comes after one interval."""
+        """The first round comes after one interval.  `holds`: reasons to delete nothing."""
         super().__init__(env, interval)
+        self._holds = holds
         self._get_map = get_map
         self._usual = interval
         self._homes = homes
@@ -99,7 +101,9 @@ class Collector(Worker):
         urgent = self._hurried > 0
         dry, self._dry = self._dry, False
         self._begun += 1
-        self.report = report = await self._collect(urgent, dry)
+        holds = self._holds()
+        report = await self._collect(urgent, dry or bool(holds))
+        self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
         self._in_vain = 0 if _finds_room(report) else self._begun
         self._ended = self._env.clock.monotonic()
         self._hurried = max(0, self._hurried - 1)

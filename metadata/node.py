@@ -53,7 +53,8 @@ from dfs.workers import handlers as worker_handlers
 
 # Answered before a majority knows of the node: the others may be yet to come, with an invitation.
 EARLY = (
-    "ping", "map.get", "node.status", "node.boot", "auth.authority", "auth.invite", "auth.join",
+    "ping", "map.get", "node.status", "node.boot", "node.lineage",
+    "auth.authority", "auth.invite", "auth.join",
 )  # fmt: skip
 LEAST_RESERVE = 8 << 20  # bytes
 MOST_RESERVE = 5 * (32 << 20)  # one table of each input of a merge, and of its output
@@ -157,7 +158,9 @@ class MetadataNode:
         )
         scrub = StoreScrub(env, store)
         collect = self._collect or in_process(env, self._get_map)
-        self.collector = collector = Collector(env, homes, self._get_map, collect)
+        self.collector = collector = Collector(
+            env, homes, self._get_map, collect, holds=journals.forks.descriptions
+        )
         self.workers = (*loops(env.clock, store, journals, homes), scrub, collector)
         self._watch_health()
         handlers: dict[str, Handler] = {
@@ -214,6 +217,8 @@ class MetadataNode:
         discard = Discard(env, sync)
         self.workers += (*life_loops(env.clock, life), *synchronising, discard)
         boot.begin()
+        await self.journals.open()
+        boot.trace(self.journals)
         entropy, hints, _, _, repair = synchronising
 
         def returned(node: int) -> None:
@@ -236,7 +241,7 @@ class MetadataNode:
         early = {name: real[name] for name in EARLY}
         serving = boot.gate(real) | early
         nursery.start_soon(partial(env.rpc.serve, address, serving, started=task_status.started))
-        self.health.starting = "starting: a majority of the metadata nodes has to know of it"
+        self.health.starting = f"starting. {boot.waits_for()}"
         await boot.check()
         await nursery.start(self.journals.run)
         await nursery.start(self.homes.run)
@@ -369,6 +374,7 @@ class MetadataNode:
             "workers": lines(self.workers),
             "metrics": self.metrics_address,
             "disk_level": self._room.level().label,
+            "forks": tuple(map(tuple, self.journals.forks.open())),
             "journals_full": self._journals_full(),
             "gives_back": self.collector.gives_back,
             "searched": self.collector.searched,
@@ -383,4 +389,6 @@ class MetadataNode:
             "life": self.life.status() if self.life is not None else {},
             "redundancy": self._redundancy(),
         }
+        if self.boot is not None and not self.boot.admitted.is_set():
+            status["needs_nodes"] = self.boot.needed(node_map)
         return (status_for(ctx.grants, status),), b""

@@ -152,6 +152,20 @@ async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Node]) 
     )
 
 
+async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: Node) -> str:
+    """Why a starting metadata daemon needs more daemons than run now; "" if it does not say so."""
+    try:
+        (status,), _ = await rpc.call(node.metadata_addr, "node.status", timeout=JOURNAL_TIMEOUT)
+    except DfsError:
+        return ""  # the caller goes on to wait for the daemon, and reports its silence
+    others = {x.metadata_addr for x in cluster.nodes if x.metadata_addr and x != node}
+    needed = status.get("needs_nodes", 0)
+    if 2 * (needed - 1) <= len(others) + 1:  # a plain majority, which the caller has seen running
+        return ""
+    running = 1 + len(others) - len(await ping_all(rpc, others))
+    return str(status["unhealthy"]) if running < needed else ""
+
+
 async def statuses(
     rpc: Rpc, cluster: ClusterMap, *, timeout: float = PING_TIMEOUT
 ) -> dict[tuple[int, str], dict[str, Any] | DfsError]:

@@ -18,6 +18,7 @@ from dfs.admin.nodes import (
     reach,
     wait_for_ping,
     wait_until_serving,
+    waits_for_others,
 )
 from dfs.admin.unmount import unmount_all
 from dfs.client.diagnosis import reason
@@ -60,9 +61,14 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
         )
         metadata = [entry for entry in started if entry[1] == METADATA]
         if not failures and await majority_runs(rpc, cluster, (node for node, *_ in metadata)):
-            failures += await _wait_for_all(
-                metadata, "serve", lambda node, _: wait_until_serving(rpc, node, timeout=timeout)
-            )
+
+            async def serving(node: Node, _role: str) -> None:
+                if why := await waits_for_others(rpc, cluster, node):
+                    log.warning(f"{node.name} does not serve yet: {why}")
+                else:
+                    await wait_until_serving(rpc, node, timeout=timeout)
+
+            failures += await _wait_for_all(metadata, "serve", serving)
         if not failures and not names:
             await bootstrap(rpc, cluster, timeout=timeout)
     if failures:

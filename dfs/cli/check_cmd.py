@@ -205,7 +205,7 @@ def fsck(
       8  the check could not be done; a line on stderr says why
     """
     from dfs.cli.client import registry
-    from dfs.client.diagnosis import reached
+    from dfs.client.diagnosis import known_forks, reached
 
     if lost:
         if repair or all_copies:
@@ -221,9 +221,14 @@ def fsck(
 
     async def check() -> Any:
         async with reached(cluster_file(cluster_path)) as cluster:
-            async with registry(cluster, mode="ro") as volumes:
-                await volumes.find(volume)
-            return await module.fsck(cluster, volume, all_copies=all_copies, repair=repair)
+            try:
+                async with registry(cluster, mode="ro") as volumes:
+                    await volumes.find(volume)
+                return await module.fsck(cluster, volume, all_copies=all_copies, repair=repair)
+            except DfsError:  # a fork may be the cause: its sides form no quorum together
+                for fork in await known_forks(cluster):
+                    click.echo(f"dfs: {fork.describe(cluster.get_map())}", err=True)
+                raise
 
     try:
         report = run_async(check)

@@ -16,6 +16,7 @@ import trio
 
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.clock import SystemClock
+from dfs.cluster.forks import Fork
 from dfs.cluster.map import METADATA
 from dfs.env import Priority, Rpc
 from dfs.errors import (
@@ -111,6 +112,22 @@ async def ping_all(rpc: Rpc, addresses: Iterable[str]) -> dict[str, DfsError]:
         for address in addresses:
             nursery.start_soon(ping, address)
     return failures
+
+
+async def known_forks(cluster: Cluster) -> list[Fork]:
+    """The open journal forks that any answering metadata node reports."""
+    found: set[Fork] = set()
+
+    async def ask(address: str) -> None:
+        with contextlib.suppress(DfsError):  # nodes share what they know, so another one reports it
+            (status,), _ = await cluster.rpc.call(address, "node.status", timeout=PING_TIMEOUT)
+            found.update(Fork(*fork) for fork in status.get("forks", ()))
+
+    async with trio.open_nursery() as nursery:
+        for node in cluster.get_map().nodes:
+            if node.metadata_addr:
+                nursery.start_soon(ask, node.metadata_addr)
+    return sorted(found)
 
 
 async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:

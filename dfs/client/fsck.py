@@ -5,6 +5,7 @@
    that the tree and the journal's tail give together at one sequence number.
 3. C1: every chunk that the volume refers to has at least W good copies on its homes
    (`dfs.client.chunks.copies`).
+4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
 A check only reads, beside mounts that write.  A repair has the volume for itself, by an exclusive
 session: what it decides from the whole volume must not change meanwhile, and files that were
@@ -27,12 +28,15 @@ from typing import Any
 
 from dfs.client.chunks.copies import Copies, Progress, count, wait_repaired
 from dfs.client.connect import Cluster
+from dfs.client.diagnosis import known_forks
 from dfs.client.past.salvage import Salvaged, lost_nodes, salvage
 from dfs.client.registry import VolumeInfo, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
 from dfs.cluster.chunkhomes import quorum
+from dfs.cluster.forks import ANY_JOURNAL
 from dfs.errors import Corrupt, FsError
+from dfs.ids import SYSTEM_VOLUME
 from dfs.volume import tree
 from dfs.volume.check import Findings, Range, check
 from dfs.volume.effects import PUT, Effect
@@ -184,6 +188,23 @@ async def fsck(
     a volume to be repaired, and `DfsError` when the volume cannot be read at all.
     """
     info = await open_volume_by_name(cluster, name)
+    journals = (info.volume_id, SYSTEM_VOLUME, ANY_JOURNAL)
+    forks = [fork for fork in await known_forks(cluster) if fork.volume in journals]
+    # A repair would change one side of a fork before the operator has chosen.
+    report = await _check(cluster, info, all_copies, repair and not forks, deadline, progress)
+    report.problems[:0] = [("J1", fork.describe(cluster.get_map())) for fork in forks]
+    return report
+
+
+async def _check(
+    cluster: Cluster,
+    info: VolumeInfo,
+    all_copies: bool,
+    repair: bool,
+    deadline: float,
+    progress: Progress | None,
+) -> Report:
+    """`_fsck`, after a salvage if tree nodes are lost."""
     try:
         return await _fsck(cluster, info, all_copies, repair, deadline, progress)
     except FsError as e:
@@ -191,7 +212,7 @@ async def fsck(
             raise
     saved = await salvage(cluster, info, repair=repair, deadline=deadline, progress=progress)
     if saved is not None and not repair:
-        report = Report(name, saved.seq)
+        report = Report(info.name, saved.seq)
         _take(report, saved.outcome.findings)
         report.planned = saved.outcome.done
         _tell(report, saved, repair=False)

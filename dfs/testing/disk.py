@@ -282,6 +282,7 @@ class SimDisk:
         self.sync_delay = sync_delay
         self.full = False
         self.generation = 0
+        self.inodes = 0  # change it to make the files copies of those that were there
         self.syncs = 0  # tried so far, of files and directories
         self.fail_sync = 0  # which of them is to fail (EIO), counted from 1
         self._names: dict[str, _Inode] = {}
@@ -387,6 +388,10 @@ class SimDisk:
     def exists(self, name: str) -> bool:
         """See `Disk.exists`."""
         return name in self._names or name in self._dirs
+
+    def identity(self, name: str) -> bytes:
+        """See `Disk.identity`; a deep copy of the disk is an image, and keeps it."""
+        return f"{self.inodes} {name}".encode()
 
     def listdir(self, name: str = "") -> list[str]:
         """See `Disk.listdir`."""

@@ -27,6 +27,7 @@ from dfs.errors import ConfigError, DfsError, ForkedMap
 from dfs.hashing import partition_of
 from dfs.metadata.maps.boot import Boot
 from dfs.metadata.maps.driver import MapDriver
+from dfs.metadata.maps.lineage import Lineage
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
@@ -79,6 +80,8 @@ def _changed(mutant: str | None) -> Iterator[None]:
             patch(Boot, "rule_repeated", lambda _self: False)
         elif mutant == "fork_accepted":
             patch(MapKeeper, "rule_one_chain", lambda _self, _new: True)
+        if mutant in ("no_boot_check", "climbing"):  # the lineage would refuse the copy as well
+            patch(Lineage, "rule_reverted_at", lambda _self, _seen: None)
         yield
 
 

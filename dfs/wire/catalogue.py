@@ -34,6 +34,11 @@ HASH, ID = blob(32), blob(16)
 PAIR = Kind(
     "a volume id and text", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, str]
 )
+POINT = Kind(
+    "(run, nonce, position)",
+    lambda v: v.__class__ is tuple and [*map(type, v)] == [int, bytes, int],
+)
+FORK = Kind("a fork", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, int, int])
 COUNT, INT = number(), number(-(1 << 63))
 NONCES = Kind(
     "a tuple of up to 16 nonces",
@@ -87,7 +92,7 @@ METHODS: dict[str, dict[str, Method]] = {
             'Always there: role "metadata" or "chunkserver", number, name, map_epoch. Then uptime (s), version; disk_total, '
             'disk_free, disk_room, used (bytes), disk_path, disk_level "ok", "near", "backfill" or "full" (`dfs.limits`); '
             "errors: ((text, count), ...) that an operator should see; unhealthy: why it cannot do its work; workers: "
-            "((name, state, progress, last error), ...); volumes: ((volume, seq, owner), ...); chunks, chunk_bytes, "
+            "((name, state, progress, last error), ...); volumes: ((volume, seq, owner), ...); forks: ((volume, node, node), ...); needs_nodes: how many metadata nodes must run before this one starts to serve; chunks, chunk_bytes, "
             "quarantined, lost (no server has a good copy), to_move (chunks that are not where they belong), single "
             "(those of them that ask for one copy and would be lost if the server were removed now), incomplete "
             "(partitions that move here and lack some); metrics (HOST:PORT); redundancy: out_after, away ((number, role, seconds), "
@@ -125,6 +130,14 @@ METHODS: dict[str, dict[str, Method]] = {
             "(boot, nonce)",
             "The highest ever seen; durable. Errors: ConfigError (the id was removed).",
             needed=4,
+        ),
+        "node.lineage": Method(
+            NODE,
+            (_FROM, ("to_node", COUNT), ("point", POINT), ("checked", POINT), ("yours", POINT),
+             ("forks", many("forks (volume, node, node)", FORK))),
+            "(point, forks)",
+            "Reports the end of the sender's journal log, and answers the one that is stored. A stored point of another "
+            "run is replaced only if it is `checked`. `yours` is what the sender has stored about the receiver.",
         ),
         "node.lsm": Method(ANYBODY, (), "({name: value},)", "Levels of the store, see `dfs kv lsm`."),
     },

@@ -11,7 +11,6 @@ from dfs.metadata.journal.held import Held
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACK,
-    ALARM,
     CONFIRMED,
     NACK,
     PERSIST,
@@ -86,8 +85,8 @@ class Acceptor:
             out.append((PERSIST, (PROMISED, ballot)))
         if seq > held.chosen + 1:
             self.learner.want(sender, seq - 1)
-        elif seq == held.chosen + 1:
-            out.append((ALARM, f"node {sender} has another history below seq {seq}"))
+        elif self.learner.forked(sender, seq - 1, prev_hash):
+            return
         elif seq == held.chosen and chain(prev_hash, seq, payload) == held.head:
             out.append((REPLY, sender, (ACK, ballot, seq)))
         else:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVarTuple
 import outcome
 import trio
 
+from dfs.cluster.forks import Fork
 from dfs.errors import DfsError, NotHome
 from dfs.metadata.journal.messages import (
     CHOSEN,
@@ -290,6 +291,7 @@ class Journal:
                                 on_reset(effect[1])
                     else:
                         host.report(f"volume {self.volume.hex()}: {effect[1]}")
+                        host.forks.add([Fork(self.volume, *sorted((host.number, effect[2])))])
                 effects, self._queue = self._queue, []
         finally:
             self._busy = False

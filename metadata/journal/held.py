@@ -68,6 +68,12 @@ class Held:
         position = seq - (self.chosen - len(self.tail) + 1)
         return self.tail[position] if position >= 0 else self.fetch(seq)
 
+    def contradicts(self, seq: int, chain_hash: bytes) -> bool:
+        """Whether entry `seq` is chosen here with another chain hash; False if it is trimmed."""
+        if seq == self.chosen:
+            return chain_hash != self.head
+        return self.base.seq <= seq < self.chosen and chain_hash != self.read(seq + 1)[0]
+
     def choose(self, payload: bytes, here: bytes) -> None:
         """The entry after the last chosen one is chosen; `here` is its chain hash."""
         seq = self.chosen + 1

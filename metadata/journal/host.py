@@ -29,6 +29,7 @@ from dfs.errors import (
     VolumeDeleted,
 )
 from dfs.ids import MAP_JOURNAL, SYSTEM_VOLUME
+from dfs.metadata.journal.forks import KnownForks
 from dfs.metadata.journal.handle import Journal, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
@@ -70,12 +71,14 @@ class JournalHost:
         self._timers_parked: trio.Event | None = None
         self._resting = False  # the timers' task waits, and nobody has to be told of any time
         self.errors: dict[str, int] = {}
+        self.forks = KnownForks(env.disk, get_map)
         self.failed: StoreFailed | None = None
         self.ended: Collection[bytes] = ()  # volumes whose journal is forgotten, as they have ended
         self.on_end: Callable[[bytes], None] = lambda _volume: None  # another is about to be
         self._get_map = get_map
         self._map: ClusterMap | None = None
         self._addresses: dict[int, str] = {}
+        self._states: dict[bytes, State] | None = None  # between `open` and `run`
         self._journals: dict[bytes, Journal] = {}
         self._later: dict[Journal, float] = {}
         self._segment_bytes = segment_bytes
@@ -189,14 +192,22 @@ class JournalHost:
 
     # ------------------------------------------------------------------------------------- run
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Recover the log under `journals/`, then serve until cancelled.
+    async def open(self) -> dict[bytes, State]:
+        """Recover the log under `journals/`, unless that is done; the state of each journal.
 
-        Raises `StoreFailed` when the log is damaged or the disk fails: such a node must not vote.
+        Raises `StoreFailed` when the log is damaged: such a node must not vote.
         """
-        self.log, states = await JournalLog.open(
-            self.env.disk, "journals", segment_bytes=self._segment_bytes
-        )
+        if self._states is None:
+            self.forks.load()
+            self.log, self._states = await JournalLog.open(
+                self.env.disk, "journals", segment_bytes=self._segment_bytes
+            )
+        return self._states
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """`open`, then serve until cancelled; raises `StoreFailed` also when the disk fails."""
+        states = await self.open()
+        self._states = None
         self.log.later = self.env.rpc.later
         for text in self.log.cut:
             self.report(text)
@@ -331,6 +342,8 @@ class JournalHost:
 
     def _on_message(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, sender, message = args
+        if self.rule_excluded(sender) or (self.forks.all and self.rule_forked(*args)):
+            return (), b""
         journal = self._journals.get(volume)
         if journal is None:
             if volume in self.ended:
@@ -344,6 +357,25 @@ class JournalHost:
         if self._running and (self.log.full is None or message[0] not in (PREPARE, ACCEPT, FILL)):
             journal.receive(sender, message)
         return (), b""
+
+    def rule_excluded(self, sender: int) -> bool:
+        """Whether the sender is no metadata node of the map here, so that it has no say.
+
+        A removed node may hold another history.  A new node repeats its message.
+        """
+        return not self.address(sender)
+
+    def rule_forked(self, volume: bytes, sender: int, message: Message) -> bool:
+        """Whether a message could overwrite this side of a fork.
+
+        That is any message from the other side, and any snapshot: a snapshot replaces the entries
+        here, and its history cannot be compared with them.
+        """
+        sides = [fork[1:] for fork in self.forks.open() if fork.volume == volume]
+        if any({self.number, sender} == set(pair) for pair in sides):
+            return True
+        snapshot = message[0] == FILL and message[1] is not None
+        return snapshot and any(self.number in pair for pair in sides)
 
     def _expects(self, volume: bytes) -> bool:
         """Whether the map makes this node a member of a journal that it holds nothing of."""

@@ -44,6 +44,13 @@ class Learner:
 
     # -------------------------------------------------------------------------------- learning
 
+    def forked(self, sender: int, seq: int, chain_hash: bytes) -> bool:
+        """Raise the alarm if the sender's chosen entry `seq` is not ours; whether that is so."""
+        if not self.held.contradicts(seq, chain_hash):
+            return False
+        self.turn.out.append((ALARM, f"node {sender} has another history at seq {seq}", sender))
+        return True
+
     def hear(self, sender: int, seq: int, head: bytes) -> bool:
         """Entry `seq`, with this chain hash, is chosen; whether that was learned by it."""
         held = self.held
@@ -96,6 +103,8 @@ class Learner:
         """Take the entries that are new here; whether there were any."""
         held = self.held
         before = held.chosen
+        if prev_hash and self.forked(sender, first - 1, prev_hash):
+            return False
         if base is not None and base[0] > before:
             held.install(Base(*base))
         if first > held.chosen + 1:
@@ -103,15 +112,11 @@ class Learner:
             return False
         here = prev_hash
         for seq, payload in enumerate(payloads, first):
+            here = chain(here, seq, payload)
             if seq == held.chosen + 1:
-                if here != held.head:
-                    text = f"node {sender} has another history below seq {seq}"
-                    self.turn.out.append((ALARM, text))
-                    return False
-                here = chain(here, seq, payload)
                 held.choose(payload, here)
-            else:
-                here = chain(here, seq, payload)
+            elif seq in (held.chosen, first + len(payloads) - 1) and self.forked(sender, seq, here):
+                return False
         if held.chosen >= chosen:
             self.behind = None
         elif held.chosen > before:

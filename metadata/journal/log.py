@@ -47,6 +47,7 @@ from dfs.metadata.journal.state import ENDED, ENTRY, PROMISED, Record, State, re
 SEGMENT_BYTES = 64 << 20
 AHEAD = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
 STEPS = 4  # in which they are written: small ones, since a sync meanwhile has to wait for one
+OFFSET_BITS = 32  # of a position, below the number of the segment
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk
 IDLE_MARK = 0.2  # seconds of idleness before the last sync is marked
 CARRY_SHARE = 4  # a sealed segment with less than 1/4 live bytes is emptied
@@ -82,6 +83,7 @@ class JournalLog:
         self._idle_since = 0.0
         self.batch = 1  # the batch that gathers now
         self.durable = 0  # the last batch that is durable
+        self.position = 0  # where the durable records end; it never decreases, restarts included
         self.full: DiskFull | None = None
         self.cut: list[str] = []  # torn tails found by recovery, for people
 
@@ -165,6 +167,7 @@ class JournalLog:
         if not disk.exists(made):
             disk.write_atomic(made, MAGIC)
         self._synced = self._active.end
+        self.position = self._active.number << OFFSET_BITS | self._synced
         return states
 
     def _usable(self, name: str) -> bool:
@@ -241,6 +244,17 @@ class JournalLog:
             done = trio.Event()
             self.when_durable(batch, done.set)
             await done.wait()
+
+    async def wait_beyond(self, position: int) -> None:
+        """Return once records beyond `position` are durable."""
+        while self.position <= position:
+            done = trio.Event()
+            self.when_durable(self.durable + 1, done.set)
+            await done.wait()
+
+    def landmarks(self) -> tuple[str, str]:
+        """Names of two files of the log: one that is never replaced, and the one being written."""
+        return f"{self._prefix}.made", self._active.name
 
     def _fits(self) -> bool:
         """Whether what has gathered may be written now.
@@ -338,6 +352,7 @@ class JournalLog:
     def _tell(self, batch: int, end: int) -> None:
         """A batch is durable, and with it the active segment up to `end`."""
         self._synced = end
+        self.position = self._active.number << OFFSET_BITS | end
         self.durable = batch
         for fn, args in self._waiting.pop(batch, ()):
             fn(*args)

@@ -134,11 +134,15 @@ class Replica:
         self.acceptor.on_accept(sender, ballot, seq, prev_hash, payload)
 
     def _on_confirm(self, sender: int, ballot: Ballot, number: int, seq: int, head: bytes) -> None:
+        if self.learner.forked(sender, seq, head):
+            return
         self.acceptor.on_confirm(sender, ballot, number)
         if self.learner.hear(sender, seq, head):
             self.proposer.learned()
 
     def _on_announce(self, sender: int, seq: int, head: bytes) -> None:
+        if self.learner.forked(sender, seq, head):
+            return
         if self.learner.hear(sender, seq, head):
             self.proposer.learned()
         self.learner.answer(sender, seq)

@@ -12,8 +12,8 @@ majority has heard that.  So a directory that was refused stays at its number an
 however often a supervisor starts it.  If each attempt took a number, a copy would soon have a
 higher one than the node itself, and speak for it.
 
-While it runs, a node takes a new number every ten minutes: a copy is younger than that or it is
-noticed.  What remains is a copy made in the last minutes of the node's life.
+While it runs, a node takes a new number every ten minutes.  A copy that is younger than that is
+detected by `lineage.py`, whose exchange precedes each report of the number.
 
 Chunkservers have their numbers remembered here too, with other consequences: see
 `chunkserver.boot`.
@@ -22,15 +22,19 @@ On disk: the file `life`, (format, number, nonce) as a `dfs.codec` tuple; at oth
 `n` `boot/` node id, the same; for a chunkserver `n` `boot/` node id `/chunk`.
 """
 
+import contextlib
 import logging
 from typing import Any
 
 import trio
 
+from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
 from dfs.codec import pack, unpack
 from dfs.env import Context, Env, Handler, Priority, Reply
-from dfs.errors import Busy, ConfigError, Corrupt, DfsError
+from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
+from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.maps.lineage import ORIGIN, Lineage
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper, awaited, stale
 
@@ -59,7 +63,8 @@ class Boot:
     """The boot number of this node, and those it has seen of others."""
 
     def __init__(self, env: Env, number: int, node: Node, keeper: MapKeeper, store: Store) -> None:
-        """`node` is this node's entry of the map.  Nothing is written before `begin`."""
+        """`node` is this node's entry of the map.  Nothing is written before `check`."""
+        self.lineage: Lineage
         self._env = env
         self._number = number
         self._node = node
@@ -91,6 +96,16 @@ class Boot:
         self.nonce = self._env.random.randbytes(NONCE)
         self.boot = self._last[0] + 1
 
+    def trace(self, journals: JournalHost) -> None:
+        """Load the lineage of the directory, whose `journals` are open.
+
+        Raises `ConfigError` if the directory was refused before, and `Corrupt`.
+        """
+        self.lineage = Lineage(
+            self._env, self._number, self._keeper, self._store, journals, self.on_usurped
+        )
+        self.lineage.check()
+
     def _take(self, boot: int) -> None:
         self._env.disk.write_atomic(FILE, pack((FORMAT, boot, self.nonce)))
         self.boot = boot
@@ -100,6 +115,10 @@ class Boot:
     def rule_needed(self, metadata_nodes: int) -> int:
         """How many metadata nodes, this one included, must have noted the number."""
         return metadata_nodes // 2 + 1
+
+    def rule_doubted(self) -> bool:
+        """Whether the directory does not count towards that majority: a copy may be old."""
+        return self.lineage.copied
 
     def rule_repeated(self) -> bool:
         """Whether the last number has to be repeated before the next one is taken."""
@@ -122,6 +141,7 @@ class Boot:
             await self._majority(self._heard)
         self._take(self.boot)
         await self._majority(self.noted)
+        self.lineage.begin_run()
 
     async def _majority(self, known: set[int]) -> None:
         """Tell the others until enough of them are in `known`."""
@@ -129,7 +149,7 @@ class Boot:
         while True:
             current = self._keeper()
             others = self._others(current)
-            needed = self.rule_needed(len(others) + 1)
+            needed = self.needed(current)
             failures = {} if needed == 1 else await self._tell_all(current, others)
             if self._keeper() is not current:
                 continue  # an old majority may be of nodes that know nothing
@@ -142,13 +162,33 @@ class Boot:
                 why = "; ".join(f"{current.node(n).name}: {e}" for n, e in failures.items())
                 log.warning(
                     "not serving yet: %d of %d metadata nodes must know that this node starts "
-                    "(so that a restored copy of it cannot), %d do. %s",
+                    "(so that a restored copy of it cannot), %d do. %s. %s",
                     needed,
                     len(others) + 1,
                     len(noted) + 1,
                     why,
+                    self.waits_for(),
                 )
             await trio.sleep(AGAIN * self._env.random.uniform(0.5, 1.5))
+
+    def needed(self, current: ClusterMap) -> int:
+        """How many metadata nodes, this one included, must run before this one is admitted."""
+        nodes = len(self._others(current)) + 1
+        return min(self.rule_needed(nodes) + self.rule_doubted(), nodes)
+
+    def waits_for(self) -> str:
+        """What a node that is not admitted yet waits for, and what the operator can do."""
+        if not self.rule_doubted():
+            return (
+                "The node waits for a majority of the metadata nodes: start them, or see"
+                f" `dfs cluster recover` if they are lost ({GUIDE})"
+            )
+        return (
+            "The data directory is a copy and may be out of date, so the node waits for a majority"
+            " of the metadata nodes that does not count itself: start the others. If the copy was"
+            " made after the daemon last ran, you may instead remove"
+            f" {self._env.disk.path(ORIGIN)} and restart the daemon ({GUIDE})"
+        )
 
     def _others(self, current: ClusterMap) -> list[int]:
         return [
@@ -164,13 +204,20 @@ class Boot:
 
         async def tell(number: int) -> None:
             try:
+                if not await self.lineage.exchange(number):
+                    return
                 if self.rule_repeated() and number not in self._heard:
                     await self._tell(current, number, self._last)
                     self._heard.add(number)
                 if self._taken and await self._tell(current, number, (self.boot, self.nonce)):
                     self.noted.add(number)
-            except ConfigError as e:
-                refusals.append(e)
+            except (ConfigError, Forbidden) as e:
+                # If this node was removed, the map says so, and it is kept across restarts.
+                with contextlib.suppress(DfsError):
+                    await self._keeper.fetch(current.address(METADATA, number))
+                if isinstance(e, ConfigError):
+                    refusals.append(e)
+                failures[number] = e
             except DfsError as e:
                 self._keeper.learn(e)
                 failures[number] = e
@@ -181,6 +228,8 @@ class Boot:
                     nursery.start_soon(tell, number)
         if refusals:
             raise refusals[0]
+        if banned(self._keeper(), self._node.node_id):
+            raise _removed(self._number, self._node.node_id)
         return failures
 
     async def _tell(self, current: ClusterMap, number: int, life: Seen) -> bool:
@@ -206,7 +255,8 @@ class Boot:
             f"its boot number {boot}, and here it is only {here}. Either this directory is "
             "an older copy, which has forgotten what the node promised since, or another process "
             "runs as the same node. Stop the copy; if the newer directory is lost, replace the "
-            "node: `dfs cluster node replace`"
+            "node with `dfs cluster node replace`. That needs a majority of the nodes: if most are "
+            f"lost, run `dfs cluster recover` on {witness} ({GUIDE})"
         )
 
     def on_usurped(self, why: str) -> None:
@@ -219,6 +269,7 @@ class Boot:
         """Keep the number fresh and known, until cancelled.  Raises `ConfigError` to stop."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch)
+            nursery.start_soon(self.lineage.run)
             taken = self._env.clock.monotonic()
             while True:
                 with trio.move_on_after(TELL):  # new members are told at once
@@ -239,17 +290,14 @@ class Boot:
     # ---------------------------------------------------------------------------------- others
 
     def handlers(self) -> dict[str, Handler]:
-        """`node.boot`; see `dfs.wire.catalogue`."""
-        return {"node.boot": self._on_boot}
+        """`node.boot` and `node.lineage`; see `dfs.wire.catalogue`."""
+        return {"node.boot": self._on_boot, **self.lineage.handlers()}
 
     async def _on_boot(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         number, node_id, boot, nonce, role = (*args, METADATA)[:5]
         current = self._keeper()
         if banned(current, node_id):
-            raise ConfigError(
-                f"node {number} (id {node_id.hex()}) was removed from the cluster: its data "
-                "directory cannot come back. Format an empty one and add it as a new node"
-            )
+            raise _removed(number, node_id)
         if role == METADATA and self.rule_outdated(ctx.epoch, current.epoch):
             raise stale(current, ctx.epoch, current.epoch)
         if node_id == self._node.node_id and role == METADATA:
@@ -281,13 +329,17 @@ class Boot:
             with trio.move_on_after(patience):
                 await self.admitted.wait()
             if not self.admitted.is_set():
-                raise Busy(
-                    f"node {self._node.name} is starting and waits for a majority of the "
-                    "metadata nodes; are they up?"
-                )
+                raise Busy(f"node {self._node.name} is starting. {self.waits_for()}")
             return await awaited(self._real[name](ctx, args, data))
 
         return wait
+
+
+def _removed(number: int, node_id: bytes) -> ConfigError:
+    return ConfigError(
+        f"node {number} (id {node_id.hex()}) was removed from the cluster: its data "
+        "directory cannot come back. Format an empty one and add it as a new node"
+    )
 
 
 def _decode(data: bytes, what: str) -> Seen:

@@ -10,8 +10,15 @@ from dfs.clock import SystemClock
 from dfs.errors import ConfigError, DfsError
 from dfs.metadata.maps import boot as module
 from dfs.metadata.maps.boot import Boot
+from dfs.metadata.maps.lineage import Lineage
 from dfs.testing.mapcluster import MapCluster, member
 from dfs.testing.network import SimNetwork
+
+
+@pytest.fixture(autouse=True)
+def _without_lineage(monkeypatch):
+    """Boot numbers must hold by themselves, as they do beside nodes of older releases."""
+    monkeypatch.setattr(Lineage, "rule_reverted_at", lambda _self, _seen: None)
 
 
 async def run_cluster(body, nodes=3):
