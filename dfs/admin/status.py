@@ -16,6 +16,7 @@ from dfs.client.registry import CREATED
 from dfs.client.usage import usages
 from dfs.cluster.address import is_local
 from dfs.cluster.domains import avoidable_sharing
+from dfs.cluster.forks import Fork
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.datadir import PROGRAMS
 from dfs.errors import DfsError
@@ -140,9 +141,23 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
             {"id": key, "system": key == SYSTEM_VOLUME.hex(), **value}
             for key, value in sorted(volumes.items())
         ],
+        "forks": _forks(cluster, answers),
         "quarantined": quarantined,
         "errors": errors,
     }
+
+
+def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
+    """The journal forks that any node reports."""
+    reported = (x.get("forks", ()) for x in answers.values() if isinstance(x, dict))
+    return [
+        {
+            "volume": fork.volume.hex() or None,
+            "nodes": [cluster.name_of(fork.first), cluster.name_of(fork.second)],
+            "text": fork.describe(cluster),
+        }
+        for fork in sorted({Fork(*fork) for forks in reported for fork in forks})
+    ]
 
 
 def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:

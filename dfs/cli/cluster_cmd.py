@@ -299,7 +299,8 @@ def status(
 ) -> None:
     """Show nodes, disks, volumes, and what is wrong.
 
-    Exit status 1 if some partition cannot be written. dfs/cli/README.md describes --json.
+    Exit status 1 if some partition cannot be written, or a journal has forked. dfs/cli/README.md
+    describes --json.
     """
     from dfs.cli.status import show
 

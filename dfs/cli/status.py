@@ -20,17 +20,19 @@ WAITS = 5  # reasons shown
 
 
 def show(file: Path, *, as_json: bool) -> bool:
-    """Print the status of the cluster of `file`; False if it is unavailable."""
+    """Print the status of the cluster of `file`; False if it is unavailable or has forked."""
     report = run_async(collect, file)
     if as_json:
         echo_json(report)
     else:
         _print(report)
-    return bool(report["available"])
+    return bool(report["available"]) and not report["forks"]
 
 
 def _print(report: dict[str, Any]) -> None:
     state = "available" if report["available"] else _red("UNAVAILABLE")
+    if report["forks"]:
+        state = _red("FORKED") if report["available"] else f"{state}, {_red('FORKED')}"
     click.echo(
         f"cluster {report['cluster_id'][:8]}: {state}, {count(len(report['nodes']), 'node')}, "
         f"{report['copies']} copies, map epoch {report['map_epoch']}\n"
@@ -137,7 +139,7 @@ def _full_disk(name: str, role: dict[str, Any]) -> str:
 
 def _problems(report: dict[str, Any]) -> list[str]:
     """What is wrong, and what to do about it, one line each."""
-    lines = []
+    lines = [f"fork: {fork['text']}" for fork in report["forks"]]
     for role, lost in report["partitions_without_quorum"].items():
         if lost:
             lines.append(f"no quorum: {lost} of {PARTITIONS} partitions of role {role}")
