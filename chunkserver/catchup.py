@@ -148,10 +148,10 @@ class CatchUp(Worker):
         change, sources = self._sources.get(partition, (0, set()))
         if change != m.last_change(CHUNK, partition):
             sources = set()
-        stays = self._peers.number in m.old_homes(CHUNK, partition)
-        if not stays and len(sources) < self.enough(m):
+        old = m.old_homes(CHUNK, partition)
+        if self._peers.number not in old and len(sources) < min(self.enough(m), len(old) or m.n):
             return False
-        return not any(x in awaited and x not in sources for x in m.old_homes(CHUNK, partition))
+        return not any(x in awaited and x not in sources for x in old)
 
     def _awaited(self, m: ClusterMap) -> frozenset[int]:
         """Who is being emptied and `_is_waited_for`; asked once for all partitions."""
@@ -161,7 +161,8 @@ class CatchUp(Worker):
     def _is_waited_for(self, m: ClusterMap, number: int) -> bool:
         """Whether a server that is being emptied will say what it has (`dfs.cluster.givenup`)."""
         if self.seen(number) == "dead":
-            single = m.n == 1 or 1 in self._numbers.union(self._store.index.numbers_of_copies())
+            asked = self._numbers.union(self._store.index.numbers_of_copies())
+            single = m.copies(CHUNK) == 1 or 1 in asked
             if not single or self._present.get(number) != _began(m):
                 return False
         if m.transition is None or number not in m.transition.leaving:

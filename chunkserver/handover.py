@@ -79,7 +79,7 @@ class HandOver(Worker):
 
         If this server were removed now, no change of homes would save them.
         """
-        index, numbers = self._store.index, {1} if self._peers.map().n > 1 else {0, 1}
+        index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         return sum(
             index.count(p, copies)
             for copies in numbers.intersection(index.numbers_of_copies())

@@ -25,9 +25,10 @@ from dfs import timeslice
 from dfs.arguments import parse_arguments
 from dfs.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
-from dfs.cluster.map import ClusterMap
+from dfs.cluster.eras import era_of
+from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cycles import spare_what_is_there
-from dfs.datadir import MARKER, PROGRAMS, Marker, read_map, read_marker
+from dfs.datadir import MARKER, PROGRAMS, RECOVERED_MAP, Marker, read_map, read_marker
 from dfs.disk import RealDisk
 from dfs.env import Disk, Env
 from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
@@ -209,18 +210,23 @@ class _Service:
     async def _follow(self, keeper: MapKeeper) -> None:
         """Raise `ConfigError` once the map says that this node is no member any more; `Moved`."""
         node_id = keeper().node(self.number).node_id
+        era = era_of(keeper().epoch)
         while True:
             check_not_removed(keeper.current, node_id)
+            if self.role == METADATA and era_of(keeper.current.epoch) > era:
+                raise Moved("the cluster went through a forced recovery: restarting to take part")
             self._check_address(keeper.current)
             await keeper.wait_for(keeper.current.epoch + 1)
 
-    async def _follow_credential(self, data: Path) -> None:
-        """Raise `Moved` once there is another credential, or it is to be used otherwise."""
+    async def _follow_files(self, data: Path) -> None:
+        """Raise `Moved` once the credential or its use changes, or a recovery is ordered."""
         before = _signature(data)
         while True:
             await trio.sleep(1)
             if _signature(data) != before:
                 raise Moved("there is another credential: starting again with it")
+            if await trio.Path(data / RECOVERED_MAP).exists():
+                raise Moved("a forced recovery was ordered: restarting to carry it out")
 
     def _check_address(self, cluster: ClusterMap) -> None:
         address = cluster.node(self.number).address(self.role)
@@ -259,7 +265,7 @@ class _Service:
             nursery.start_soon(keeper.poll)
             nursery.start_soon(give_back_often)
             nursery.start_soon(self._follow, keeper)
-            nursery.start_soon(self._follow_credential, Path(disk.path()))
+            nursery.start_soon(self._follow_files, Path(disk.path()))
             try:
                 bound = await nursery.start(service.run, self.address)
             except BaseException as e:
@@ -320,12 +326,14 @@ async def _cancel_on_signal(
 def load_map(disk: RealDisk, seed: Path | None, marker: Marker) -> ClusterMap:
     """The newest map of the daemon's own copy (`map` in its directory) and the file it was given.
 
+    A map left by `dfs cluster recover` counts as well.
     Keeps the result as its own copy.  Raises `ConfigError` when there is none, when it is another
     cluster's, when the two contradict each other, or when this node is not in it.
     """
     data = Path(disk.path())
     own = data / "map"
-    paths = [path for path in (own, seed) if path is not None and path.exists()]
+    places = (own, seed, data / RECOVERED_MAP)
+    paths = [path for path in places if path is not None and path.exists()]
     found = [read_map(path) for path in paths]
     if not found:
         raise ConfigError(f"no cluster map: neither {own} nor {seed or 'a file given by --map'}")
@@ -352,6 +360,9 @@ def load_map(disk: RealDisk, seed: Path | None, marker: Marker) -> ClusterMap:
         raise ConfigError(f"node {node.name} has no role {marker.role} in the map")
     if not own.exists() or own.read_bytes() != newest.encode():
         disk.write_atomic("map", newest.encode())
+    if disk.exists(RECOVERED_MAP):
+        disk.unlink(FORK)  # the operator has chosen this side
+        disk.unlink(RECOVERED_MAP)
     return newest
 
 

@@ -9,15 +9,18 @@ import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
 from dfs.disk import RealDisk
 from dfs.errors import ConfigError, DfsError
 
 MARKER = "MARKER"
+RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
 AMNESIA = (
     "A node that has served never starts blank, since it would vote without remembering its "
-    "promises: bring its data back, or leave it down while the others go on; only a node that "
-    "never served may be made with `dfs node format`"
+    "promises: mount its disk, or replace it with `dfs cluster node replace` while a majority of "
+    f"the nodes runs. If most nodes are lost, run `dfs cluster recover` on a survivor ({GUIDE}). "
+    "Only a node that never served may be made with `dfs node format`"
 )
 FORMAT = 1
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory

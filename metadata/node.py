@@ -29,6 +29,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import Boot
 from dfs.metadata.maps.nodelife import NodeLife
+from dfs.metadata.maps.recovery import Recovery
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.metadata.metrics import measure
 from dfs.metadata.presence import Presence
@@ -217,6 +218,8 @@ class MetadataNode:
         discard = Discard(env, sync)
         self.workers += (*life_loops(env.clock, life), *synchronising, discard)
         boot.begin()
+        recovery = Recovery(env, number, keeper)
+        recovery.forget_forks()
         await self.journals.open()
         boot.trace(self.journals)
         entropy, hints, _, _, repair = synchronising
@@ -239,11 +242,13 @@ class MetadataNode:
         handlers |= life.handlers() | presence.gossip.handlers()
         real = life.guarded(handlers) | boot.handlers()
         early = {name: real[name] for name in EARLY}
+        real = recovery.fenced(real) | early
         serving = boot.gate(real) | early
         nursery.start_soon(partial(env.rpc.serve, address, serving, started=task_status.started))
         self.health.starting = f"starting. {boot.waits_for()}"
         await boot.check()
         await nursery.start(self.journals.run)
+        await recovery.take_journals(self.journals)
         await nursery.start(self.homes.run)
         await nursery.start(self.witness.run)
         await nursery.start(self.kv.run)

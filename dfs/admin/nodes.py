@@ -194,7 +194,8 @@ def partitions_without_quorum(cluster: ClusterMap, up: Iterable[tuple[int, str]]
     lost = {}
     for role, rows in zip(ROLES, cluster.tables, strict=True):
         lost[role] = sum(
-            sum((number, role) in answering for number in row) < needed[role] for row in rows
+            sum((number, role) in answering for number in row) < min(needed[role], len(row))
+            for row in rows
         )
     return lost
 

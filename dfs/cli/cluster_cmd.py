@@ -11,6 +11,7 @@ from dfs.cli.completion import node_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience
 from dfs.cli.context import run as run_async
 from dfs.cli.member_cmd import node
+from dfs.cli.recover_cmd import recover
 from dfs.cli.times import duration, spell
 from dfs.errors import ConfigError
 from dfs.words import count
@@ -442,6 +443,7 @@ def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> No
 
 
 cluster.add_command(node)
+cluster.add_command(recover)
 
 
 def _directory(directory: Path | None, cluster_path: str | None) -> Path:

@@ -92,6 +92,7 @@ def format_(
     from dfs.admin.papers import issue, store, store_role
     from dfs.authority import read
     from dfs.cli.context import run
+    from dfs.cluster.forks import GUIDE
     from dfs.cluster.map import METADATA
     from dfs.datadir import DIRECTORIES, MARKER, read_map
 
@@ -119,7 +120,8 @@ def format_(
             raise ConfigError(
                 f"{directory} is empty, but {holder} says that the cluster is in use: if {name} has"
                 " served before and lost its disk, it must not return empty under this name"
-                " (restore its directory); if it never served, say --new"
+                ". Replace it with `dfs cluster node replace`; if most nodes are lost, run"
+                f" `dfs cluster recover` on a survivor ({GUIDE}). If it never served, say --new"
             )
     around = next(path for path in (data, *data.absolute().parents) if path.exists())
     owner = around.stat().st_uid

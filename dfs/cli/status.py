@@ -11,6 +11,8 @@ from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.client.diagnosis import grouped
 from dfs.cluster.domains import sharing_warning
+from dfs.cluster.forks import GUIDE
+from dfs.cluster.map import METADATA
 from dfs.datadir import PROGRAMS
 from dfs.hashing import PARTITIONS
 from dfs.limits import Level
@@ -33,9 +35,10 @@ def _print(report: dict[str, Any]) -> None:
     state = "available" if report["available"] else _red("UNAVAILABLE")
     if report["forks"]:
         state = _red("FORKED") if report["available"] else f"{state}, {_red('FORKED')}"
+    copies = "1 copy" if report["copies"] == 1 else f"{report['copies']} copies"
     click.echo(
         f"cluster {report['cluster_id'][:8]}: {state}, {count(len(report['nodes']), 'node')}, "
-        f"{report['copies']} copies, map epoch {report['map_epoch']}\n"
+        f"{copies}, map epoch {report['map_epoch']}\n"
     )
     if report["transition"]:
         click.echo(f"change under way: {report['transition']}")
@@ -143,6 +146,13 @@ def _problems(report: dict[str, Any]) -> list[str]:
     for role, lost in report["partitions_without_quorum"].items():
         if lost:
             lines.append(f"no quorum: {lost} of {PARTITIONS} partitions of role {role}")
+    if report["partitions_without_quorum"][METADATA]:
+        lines.append(f"if those nodes are lost for good, see `dfs cluster recover` ({GUIDE})")
+    if report["copies"] < report["copies_wanted"]:
+        lines.append(
+            f"warning: since a forced recovery the cluster keeps {report['copies']} of"
+            f" {report['copies_wanted']} copies: add nodes with `dfs cluster node add`"
+        )
     down = [
         (f"{node['name']} {program}", role["error"])
         for node in report["nodes"]

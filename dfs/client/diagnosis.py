@@ -16,7 +16,7 @@ import trio
 
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.clock import SystemClock
-from dfs.cluster.forks import Fork
+from dfs.cluster.forks import GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.env import Priority, Rpc
 from dfs.errors import (
@@ -169,7 +169,10 @@ async def explain_silence(
     failures = await ping_all(cluster.rpc, names)
     if failures:
         told = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
-        step = "start them with `dfs cluster up`; `dfs cluster status` shows what is down"
+        step = (
+            "start them with `dfs cluster up`; `dfs cluster status` shows what is down. If they are"
+            f" lost for good, see `dfs cluster recover` ({GUIDE})"
+        )
     else:
         told = f"{', '.join(names.values())} are up, but did not agree in time"
         step = "try again, or wait longer with `dfs --timeout SECONDS`"

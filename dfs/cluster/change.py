@@ -135,11 +135,11 @@ def plan(
                         found.deviation[index[number]] if number in index else 0.0,
                     )
                 )
-        targets = achievable(seen, m.n)
+        targets = achievable(seen, after.copies(role))
         least = sum(
             max(0.0, targets[i] * PARTITIONS - had[node.number]) for i, node in enumerate(members)
         )
-        copies = PARTITIONS * m.n
+        copies = PARTITIONS * after.copies(role)
         spreads.append(
             Spread(
                 role,
@@ -188,7 +188,7 @@ def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str
     if after.transition is not None:
         staying -= set(after.transition.leaving)
     gone = [node.name for node in m.nodes if node.number not in staying]
-    needed = max(m.params.w, m.params.r, m.n // 2 + 1)
+    needed = min(max(m.params.w, m.params.r, m.n // 2 + 1), m.copies(role))
     rows = m.tables[ROLES.index(role)]
     weak = sum(sum(x in staying for x in row) < needed for row in rows)
     none = sum(not any(x in staying for x in row) for row in rows)

@@ -57,7 +57,9 @@ def able(m: ClusterMap) -> int:
 
 def quorum(m: ClusterMap, chunk_id: bytes) -> int:
     """How many servers must have a chunk before it counts as written: W, or most of its homes."""
-    return len(homes_of(m, chunk_id)) // 2 + 1 if copies_of(chunk_id) else m.w
+    if copies_of(chunk_id):
+        return len(homes_of(m, chunk_id)) // 2 + 1
+    return min(m.w, m.copies(CHUNK))
 
 
 def host_quorum(m: ClusterMap, homes: Row, servers: int) -> int:

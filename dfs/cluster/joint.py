@@ -27,6 +27,8 @@ and drop it then.  So nothing that anybody was promised depends on it, and the n
 others take over from who is away, need not wait for what is less urgent.  What is being emptied
 goes to a home that stays, if the new one is away.
 
+After a forced recovery a set may have fewer than N members; every threshold is capped at its size.
+
 None of it needs more than quorums: one dead member of A blocks nothing, unless W = 1 or R = 1 asks
 for all N.  The W copies are those on homes: a write that counted hints on other nodes (PW < W) is
 promised no more during a transition than at any other time, until its hints have arrived.
@@ -260,16 +262,18 @@ def _reads_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) ->
         for a in fenced:
             pushed = reports[a].pushed
             gap = [b for b in new if b != a and not (b in pushed and has(pushed[b], p))]
-            if len(new) - len(gap) >= rules.pushed(m):
+            if len(new) - len(gap) >= min(rules.pushed(m), len(new)):
                 ready += 1
             else:
                 gaps += [(a, b) for b in gap]
         told = sum(reports[a].complete for a in fenced)
-        if ready < rules.fenced(m) or told < rules.witnesses(m):
+        unpushed = ready < min(rules.fenced(m), len(old))
+        unlisted = told < min(rules.witnesses(m), len(old))
+        if unpushed or unlisted:
             waits.fence(p, [a for a in old if a not in fenced], reports)
-            if ready < rules.fenced(m):
+            if unpushed:
                 waits.push(p, gaps)
-            if told < rules.witnesses(m):
+            if unlisted:
                 waits.listing(p, [a for a in fenced if not reports[a].complete])
     return waits.result(*_journals(m, reports, rules))
 
@@ -279,7 +283,7 @@ def _readers_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) 
     for p in m.changed(METADATA):
         old = m.old_homes(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
-        if len(fenced) < rules.read_fenced(m):
+        if len(fenced) < min(rules.read_fenced(m), len(old)):
             waits.fence(p, [a for a in old if a not in fenced], reports)
     # looked at again: whatever would still live at A only is about to become unreachable
     return waits.result(*_journals(m, reports, rules))
@@ -344,11 +348,12 @@ def _journals(
             and set(known[b][0]) == set(homes)
             and rules.newest(known[b][1], versions)
         ]
-        if len(holders) < rules.journal_majority(m):
+        needed = min(rules.journal_majority(m), len(homes))
+        if len(holders) < needed:
             volumes.append(volume)
             reasons.append(
                 f"the journal of volume {volume.hex()} (partition {partition}) has "
-                f"{len(holders)} of {rules.journal_majority(m)} new homes: waiting for "
+                f"{len(holders)} of {needed} new homes: waiting for "
                 f"{_names(m, [b for b in homes if b not in holders])}"
             )
     return volumes, reasons

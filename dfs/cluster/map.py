@@ -211,7 +211,8 @@ class ClusterMap:
         if out is None:
             out = self.out(METADATA), self.out(CHUNK)
         kept = kept_weights(self.nodes, self.calibrated, members)
-        tables, calibrated = place(members, self.params, kept, out, bend=bend)
+        widths = self.copies(METADATA), self.copies(CHUNK)
+        tables, calibrated = place(members, self.params, kept, out, bend=bend, narrowest=widths)
         old = [
             None if all(map(same_homes, before, after)) else before
             for before, after in zip(self.tables, tables, strict=True)
@@ -450,6 +451,10 @@ class ClusterMap:
     def homes(self, role: str, partition: int) -> Row:
         """Numbers of the N nodes that hold the partition; during a transition those of B."""
         return self.tables[role == CHUNK][partition]
+
+    def copies(self, role: str) -> int:
+        """Homes of each partition: N, or fewer from a forced recovery until nodes are added."""
+        return len(self.tables[role == CHUNK][0])
 
     def out(self, role: str) -> Row:
         """Members that are *out*: they have a weight and are home of nothing, see README.md."""

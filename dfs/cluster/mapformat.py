@@ -13,6 +13,9 @@ Format 2 adds two items: the transition, None or (phase, rows of the old metadat
 rows of the old chunk table or None, leaving), and the calibrated weights, one tuple of (number,
 weight) per role.  It is written only if there is a transition or a calibrated weight: a map that
 has neither has one encoding, and the chain of a cluster that never changed its members goes on.
+
+Format 3 is format 2 with rows of fewer than N nodes, which are padded with 0xFFFF.  It is written
+only from a forced recovery (`dfs.cluster.recovery`) until the cluster has N copies again.
 """
 
 from collections.abc import Sequence
@@ -22,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from dfs import codec
 from dfs.cluster.address import is_address
+from dfs.cluster.eras import era_of
 from dfs.cluster.node import ROLES, Node, Params, Row, Table, Transition, same_homes
 from dfs.errors import ConfigError, Corrupt, RemoteProtocolError, WrongVersion
 from dfs.hashing import DIGEST_SIZE, PARTITIONS, digest
@@ -30,16 +34,17 @@ from dfs.ids import NODE_BITS
 if TYPE_CHECKING:
     from dfs.cluster.map import ClusterMap
 
-FORMATS = (1, 2)
+FORMATS = (1, 2, 3)
 MAX_VOTERS = 7
 _MAGIC = b"dfsmap"
+_PADDING = 0xFFFF
 _HEADER = len(_MAGIC) + 2
 
 
 def encode(m: "ClusterMap") -> bytes:
     """The canonical bytes of a valid map; the last 32 are its digest."""
     tables = tuple(
-        (_pack_rows(rows), _pack_changes(changes))
+        (_pack_rows(rows, m.params.n), _pack_changes(changes))
         for rows, changes in zip(m.tables, m.changes, strict=True)
     )
     body: tuple[Any, ...] = (
@@ -53,9 +58,10 @@ def encode(m: "ClusterMap") -> bytes:
         tables,
     )
     version = 1
-    if m.transition is not None or any(m.calibrated):
-        version = 2
-        body = (*body, _pack_transition(m.transition), m.calibrated)
+    narrow = _has_narrow_rows(m)
+    if narrow or m.transition is not None or any(m.calibrated):
+        version = 3 if narrow else 2
+        body = (*body, _pack_transition(m.transition, m.params.n), m.calibrated)
     head = _MAGIC + pack(">H", version) + codec.pack(body)
     return head + digest(head)
 
@@ -102,10 +108,17 @@ def decode(data: bytes) -> dict[str, Any]:
     }
 
 
-def _pack_transition(transition: Transition | None) -> tuple[Any, ...] | None:
+def _has_narrow_rows(m: "ClusterMap") -> bool:
+    if not era_of(m.epoch):
+        return False
+    old = map(m.transition.old, ROLES) if m.transition else ()
+    return any(len(row) < m.params.n for rows in (*m.tables, *old) for row in rows or ())
+
+
+def _pack_transition(transition: Transition | None, width: int) -> tuple[Any, ...] | None:
     if transition is None:
         return None
-    old = [None if rows is None else _pack_rows(rows) for rows in map(transition.old, ROLES)]
+    old = [None if rows is None else _pack_rows(rows, width) for rows in map(transition.old, ROLES)]
     return (transition.phase, *old, transition.leaving)
 
 
@@ -121,15 +134,20 @@ def _unpack_transition(fields: tuple[Any, ...] | None, width: int) -> Transition
     )
 
 
-def _pack_rows(rows: Sequence[Row]) -> bytes:
+def _pack_rows(rows: Sequence[Row], width: int) -> bytes:
     flat = [number for row in rows for number in row]
+    if len(flat) < len(rows) * width:
+        flat = [number for row in rows for number in row + (_PADDING,) * (width - len(row))]
     return pack(f">{len(flat)}H", *flat)
 
 
 def _unpack_rows(data: bytes, width: int) -> Table:
     if not 0 < width < 256 or len(data) != PARTITIONS * width * 2:
         raise ValueError(f"a placement table of {len(data)} bytes for {width} copies")
-    return tuple(iter_unpack(f">{width}H", data))
+    rows = tuple(iter_unpack(f">{width}H", data))
+    if pack(">H", _PADDING) in data:
+        return tuple(tuple(number for number in row if number != _PADDING) for row in rows)
+    return rows
 
 
 def _pack_changes(changes: Sequence[int]) -> bytes:
@@ -161,6 +179,7 @@ def validate(m: "ClusterMap") -> None:
     _require(len(m.tables) == len(ROLES) == len(m.changes), "there must be one table per role")
     for role, rows, changes in zip(ROLES, m.tables, m.changes, strict=True):
         _validate_table(m, f"{role} table", role, rows)
+        _require(len(set(map(len, rows))) == 1, f"the rows of the {role} table differ in length")
         _require(len(changes) == PARTITIONS, f"the {role} changes have the wrong length")
         _require(
             min(changes) > 0 and max(changes) <= m.epoch, f"the {role} changes are out of range"
@@ -197,9 +216,10 @@ def validate_members(nodes: Sequence[Node], params: Params) -> None:
 def _validate_table(m: "ClusterMap", what: str, role: str, rows: Table) -> None:
     usable = {node.number for node in m.nodes if node.address(role)}
     _require(len(rows) == PARTITIONS, f"the {what} has the wrong length")
+    least = 1 if era_of(m.epoch) else m.params.n
     for row in set(rows):
         _require(
-            len(set(row)) == len(row) == m.params.n and usable.issuperset(row),
+            least <= len(set(row)) == len(row) <= m.params.n and usable.issuperset(row),
             f"the {what} names nodes it must not: {row}",
         )
 

@@ -29,22 +29,26 @@ def place(
     out: tuple[Container[int], Container[int]] = ((), ()),
     *,
     bend: bool = True,
+    narrowest: tuple[int, int] | None = None,
 ) -> tuple[tuple[Table, Table], tuple[Calibrated, Calibrated]]:
     """The tables of both roles and the weights they were made with, starting from `calibrated`.
 
     Nodes that are `out` (per role) get nothing and keep their weights.  Without `bend` weights stay
-    as they are given, so that who is in again gets what it had.  Raises `ConfigError` if a role has
-    fewer nodes than copies.
+    as they are given, so that who is in again gets what it had.  Rows have N nodes; where there
+    are fewer, `narrowest` (per role) says how few will do.  Raises `ConfigError` if a role has too
+    few nodes.
     """
     tables: list[Table] = []
     found: list[Calibrated] = []
-    for role, start, away in zip(ROLES, calibrated, out, strict=True):
+    least = narrowest or (params.n, params.n)
+    for role, start, away, needed in zip(ROLES, calibrated, out, least, strict=True):
         able = [node for node in members if node.weight(role) > 0]
         usable = [node for node in able if node.number not in away]
-        if len(usable) < params.n:
+        width = min(params.n, len(usable))
+        if width < needed:
             names = ", ".join(node.name for node in able if node.number in away)
             raise ConfigError(
-                f"{params.n} copies need {params.n} {role} nodes of weight > 0, but there are "
+                f"{needed} copies need {needed} {role} nodes of weight > 0, but there are "
                 f"{len(usable)}{names and f' besides {names}, which is away'}: "
                 "add nodes or ask for fewer copies"
             )
@@ -52,10 +56,10 @@ def place(
         seen = candidates(usable, role, tuple(weights.items()))
         if bend:
             given = tuple(candidate.weight for candidate in seen)
-            rows, used = _calibrated(tuple(candidates(usable, role)), params.n, given)
+            rows, used = _calibrated(tuple(candidates(usable, role)), width, given)
             weights.update((x.number, w) for x, w in zip(usable, used, strict=True))
         else:
-            rows = Placer(seen).table(params.n)
+            rows = Placer(seen).table(width)
         tables.append(tuple(tuple(usable[i].number for i in row) for row in rows))
         found.append(
             ()

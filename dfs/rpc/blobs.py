@@ -284,7 +284,8 @@ class _Put(_Batch):
             for name in names:
                 held = self.holders[name]
                 held.add(node)
-                if all(len(held.intersection(row)) >= enough for row in self.sets(name)):
+                sets = self.sets(name)
+                if all(len(held.intersection(row)) >= min(enough, len(row)) for row in sets):
                     self.todo.pop(name, None)
 
         args = (tuple((name, len(blob)) for name, blob in zip(names, blobs, strict=True)),)
@@ -295,7 +296,8 @@ class _Put(_Batch):
         """Whether too many homes refused for good."""
         enough, held = self.client.get_map().w, self.holders[name]
         return any(
-            sum(node in held or self.retry_at.get(node, 0) < inf for node in row) < enough
+            sum(node in held or self.retry_at.get(node, 0) < inf for node in row)
+            < min(enough, len(row))
             for row in self.sets(name)
         )
 

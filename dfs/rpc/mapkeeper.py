@@ -26,6 +26,7 @@ from typing import Any
 import trio
 
 from dfs.clock import Clock
+from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Context, Deferred, Handler, Priority, Reply, Rpc
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
@@ -84,6 +85,7 @@ class MapKeeper:
         self._subscribers: list[Subscriber] = []
         self._switched = trio.Event()
         self._asked_at = float("-inf")
+        self._left_behind = False
         self._working: dict[int, int] = {}  # map epoch -> requests admitted under it, still running
 
     def __call__(self) -> ClusterMap:
@@ -114,6 +116,9 @@ class MapKeeper:
             return False
         if self._save is not None:
             self._save(new.encode())
+        elif era_of(new.epoch) > era_of(old.epoch):
+            self._stay_behind()
+            return False
         self.current = new
         self._digests[new.epoch] = new.digest
         self._digests.setdefault(new.epoch - 1, new.prev_hash)
@@ -125,6 +130,18 @@ class MapKeeper:
         for subscriber in tuple(self._subscribers):
             subscriber(old, new)
         return True
+
+    def _stay_behind(self) -> None:
+        """A client keeps its map across a forced recovery, so that the nodes keep refusing it.
+
+        Its caches and sessions may rest on changes that the recovered cluster does not have.
+        """
+        if not self._left_behind:
+            self._left_behind = True
+            log.error(
+                "the cluster went through a forced recovery and refuses this program from now on:"
+                " mount the volume again, or restart the program"
+            )
 
     def heard(self, epoch: int, map_digest: bytes, source: str = "") -> bool:
         """Somebody says which map it has; whether that one is newer than the one here.

@@ -15,7 +15,7 @@ import copy
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any
+from typing import Any, Protocol
 from unittest import mock
 
 import trio
@@ -85,12 +85,20 @@ def _changed(mutant: str | None) -> Iterator[None]:
         yield
 
 
+class Stage(Protocol):
+    """What a client needs of a run."""
+
+    random: Random
+    network: SimNetwork
+    cluster: MapCluster
+
+
 class Client:
     """Commits numbered entries and puts blobs; remembers what was acknowledged."""
 
     pace = 0.3  # seconds between commits at most
 
-    def __init__(self, run: "Run", number: int) -> None:
+    def __init__(self, run: Stage, number: int) -> None:
         """One session on one volume, opened when `run` begins."""
         self.cluster = run.cluster
         self.volume = VOLUMES[number % len(VOLUMES)]

@@ -25,7 +25,7 @@ from dfs.metadata.journal.messages import (
     Message,
     Ticket,
 )
-from dfs.metadata.journal.state import State
+from dfs.metadata.journal.state import Base, State
 
 if TYPE_CHECKING:
     from dfs.metadata.journal.host import JournalHost
@@ -262,6 +262,10 @@ class Journal:
     def genesis_entry(self, payload: bytes) -> None:
         """Start a blank replica."""
         self._run(self.replica.genesis(payload, self._host.now()))
+
+    def decree(self, payload: bytes, base: Base | None = None) -> None:
+        """See `Replica.decree`."""
+        self._run(self.replica.decree(payload, self._host.now(), base))
 
     def _run(self, effects: list[Effect]) -> None:
         """Carry out effects in order; see the module's docstring for why it does not nest."""

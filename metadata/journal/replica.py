@@ -39,7 +39,7 @@ from dfs.metadata.journal.messages import (
 )
 from dfs.metadata.journal.proposer import Proposer
 from dfs.metadata.journal.quorum import Quorum
-from dfs.metadata.journal.state import Ballot, State, chain, config_of
+from dfs.metadata.journal.state import Ballot, Base, State, chain, config_of
 from dfs.volume.entries import CONFIG
 
 
@@ -164,6 +164,19 @@ class Replica:
         if not self.held.blank or found is None or found[0] == CONFIG:
             raise InvalidArgument("genesis of a journal that exists, or not a genesis entry")
         self.held.choose(payload, chain(self.held.head, 1, payload))
+        return self._turn.end()
+
+    def decree(self, payload: bytes, now: float, base: Base | None = None) -> list[Effect]:
+        """Choose the next entry without a vote; with `base`, as the first after that snapshot.
+
+        This breaks the protocol on purpose: it is for a forced recovery, whose other replicas never
+        take part again.
+        """
+        self._turn.now = now
+        held = self.held
+        if base is not None:
+            held.install(base)
+        held.choose(payload, chain(held.head, held.chosen + 1, payload))
         return self._turn.end()
 
     def acquire(self, ticket: Ticket, deadline: float, now: float) -> list[Effect]:

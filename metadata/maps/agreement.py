@@ -20,6 +20,7 @@ from typing import Any
 
 import trio
 
+from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.codec import pack, unpack
 from dfs.env import Context, Env, Handler, Priority, Reply
@@ -198,6 +199,8 @@ class MapService:
             and set(journal.members) != set(current.voters)
         ):
             journal.catch_up(current.voters)  # they changed without us: those we know may be gone
+        if era_of(current.epoch) > era_of(newest.epoch):
+            journal.catch_up(current.voters)  # a forced recovery has replaced this journal
         if self._number not in journal.members:
             journal.hand_over()
             return

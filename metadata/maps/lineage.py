@@ -27,7 +27,7 @@ import trio
 from dfs.cluster.forks import ANY_JOURNAL, GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.codec import pack, unpack
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Context, Disk, Env, Handler, Priority, Reply
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
@@ -236,6 +236,12 @@ class Lineage:
                 await self._store.batch([(self._row(peer), pack(tuple(theirs)))])
                 stored = theirs
         return (tuple(stored), self._open_forks()), b""
+
+
+def forget_refusal(disk: Disk) -> None:
+    """Let a directory run although it was refused."""
+    if (found := read_state(disk, FILE, _parse)) is not None:
+        write_state(disk, FILE, (tuple(map(tuple, found[0])), ""))
 
 
 def _parse(value: Any) -> tuple[list[Point], str]:

@@ -68,6 +68,7 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     moving = []
     for at, role in enumerate(ROLES):
         before, after = old.tables[at], new.tables[at]
+        _require(len(after[0]) >= len(before[0]), f"the number of {role} copies cannot shrink")
         differ = [not same_homes(a, b) for a, b in zip(before, after, strict=True)]
         moves = any(differ)
         moving.append(moves)

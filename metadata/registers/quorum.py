@@ -92,13 +92,15 @@ class Plan:
         if not options.eventual and options.level != "one" and _by_numbers(options):
             _check_overlap(copies, read[0], write[0])
         zones = {node.number: node.zone for node in cluster_map.nodes}
-        self.reads: tuple[Quota, ...] = tuple(
-            _quotas(read_set, options.level, *read, zones, zones.get(me))
-        )
+
+        def quotas(row: Row, total: int, homes: int) -> list[Quota]:
+            if not _by_numbers(options):  # a row has fewer than N homes after a forced recovery
+                total, homes = min(total, len(row)), min(homes, len(row))
+            return _quotas(row, options.level, total, homes, zones, zones.get(me))
+
+        self.reads: tuple[Quota, ...] = tuple(quotas(read_set, *read))
         self.writes: tuple[Quota, ...] = tuple(
-            quota
-            for row in write_sets
-            for quota in _quotas(row, options.level, *write, zones, zones.get(me))
+            quota for row in write_sets for quota in quotas(row, *write)
         )
         self.readers: Row = read_set
         self.writers: Row = tuple(dict.fromkeys(number for row in write_sets for number in row))

@@ -200,7 +200,7 @@ def test_every_flipped_byte_is_noticed():
 
 def test_a_newer_format_is_refused():
     data = bytearray(MAP.encode())
-    data[7] = 3
+    data[7] = 4
     with pytest.raises(WrongVersion, match="upgrade"):
         ClusterMap.decode(data)
 

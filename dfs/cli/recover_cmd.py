@@ -1,0 +1,134 @@
+"""`dfs cluster recover`: go on with the surviving nodes after a majority is lost."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dfs.cli.completion import node_names
+from dfs.cli.context import cluster_file, cluster_option
+from dfs.cli.context import run as run_async
+from dfs.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dfs.admin.recovery import RecoveryPlan
+
+RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
+
+
+@click.command()
+@cluster_option
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="The metadata directory of a survivor on this machine. "
+    "[default: NODE/metadata of the first NODE, in the cluster's directory]",
+)
+@click.option(
+    "--chunks-of",
+    multiple=True,
+    metavar="NODE",
+    shell_complete=node_names,
+    help="Keep only the chunkserver of this node; may be repeated.",
+)
+@click.option("--dry-run", is_flag=True, help="Show what may be lost, and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=node_names)
+def recover(
+    cluster_path: str | None,
+    data: Path | None,
+    chunks_of: tuple[str, ...],
+    dry_run: bool,
+    yes: bool,
+    nodes: tuple[str, ...],
+) -> None:
+    """Go on with the surviving NODEs after most nodes are lost for good.
+
+    All other nodes are excluded for ever, and changes that only they had are lost. The command
+    shows what that means and asks before it changes anything. It refuses while a majority is alive.
+    Run it once, on the machine of a surviving metadata node. It is safe to interrupt and to repeat.
+    docs/disaster-recovery.md has the whole procedure.
+
+    \b
+    Examples:
+      dfs cluster recover node1
+      dfs cluster recover --data /var/lib/dfs/node1/metadata node1
+      dfs cluster recover --data /data/metadata metadata-0 chunkserver-0
+    """
+    from dfs.admin import recovery
+    from dfs.admin.local import ClusterDir
+    from dfs.cluster.map import METADATA
+    from dfs.datadir import DIRECTORIES
+
+    directory = None
+    if data is None:
+        directory = ClusterDir.of_file(cluster_file(cluster_path))
+        data = directory.path / nodes[0] / DIRECTORIES[METADATA]
+        if not data.is_dir():
+            raise ConfigError(
+                f"{data} does not exist: name a survivor of this machine first, or give its"
+                " metadata directory with --data"
+            )
+    plan = run_async(recovery.plan, data, nodes, chunks_of)
+    if plan.after == plan.before:
+        click.echo("the cluster was recovered with these nodes already")
+    else:
+        _report(plan)
+    if dry_run:
+        return
+    if plan.after != plan.before and not yes and not _confirmed():
+        raise ConfigError("nothing was changed; --yes recovers without asking")
+    run_async(recovery.order, plan, RESTART_TIMEOUT)
+    if directory is not None:
+        directory.adopt(plan.after)
+    click.echo(f"recovered, map epoch {plan.after.epoch}. Next:")
+    click.echo("  1. start the survivors' daemons if they do not run")
+    click.echo("  2. restart all mounts and programs that use the cluster")
+    click.echo("  3. check each volume: dfs fsck VOLUME")
+    click.echo("  4. add nodes to get all copies back: dfs cluster node add NAME...")
+
+
+def _report(plan: "RecoveryPlan") -> None:
+    from dfs.cli.status import print_table
+    from dfs.cluster.map import CHUNK, METADATA
+    from dfs.hashing import PARTITIONS
+    from dfs.ids import SYSTEM_VOLUME
+    from dfs.words import local_time, printable
+
+    name = plan.node.name
+    click.echo(f"survivors: {', '.join(node.name for node in plan.after.nodes)}")
+    click.echo(f"excluded for ever: {', '.join(plan.excluded())}\n")
+    rows = [
+        [
+            "(list of volumes)" if volume == SYSTEM_VOLUME else printable(end.name or volume.hex()),
+            str(end.seq),
+            local_time(end.time_ns),
+        ]
+        for volume, end in plan.journals.items()
+    ]
+    print_table([["volume", f"last commit on {name}", "made at"], *sorted(rows)])
+    click.echo(
+        "\nWhat may be lost, although it was acknowledged:\n"
+        "  - changes that no survivor received: those of the last second before the failure,\n"
+        "    and all that were made while the survivors were down or cut off\n"
+        "  - that includes keys, users and revocations of access, so check `dfs user list`\n"
+        "  - file data of volumes with fewer copies (--copies) that was only on excluded nodes"
+    )
+    for role, consequence in (
+        (METADATA, "some volumes and keys are gone, and the other volumes will be damaged"),
+        (CHUNK, "that share of all file data is gone"),
+    ):
+        if lost := plan.partitions_lost(role):
+            click.echo(
+                f"WARNING: no survivor holds {lost} of {PARTITIONS} {role} partitions"
+                f" ({lost / PARTITIONS:.0%}): {consequence}"
+            )
+
+
+def _confirmed() -> bool:
+    try:
+        return click.confirm("Exclude these daemons for ever, and recover?", err=True)
+    except click.Abort:  # there is no terminal to answer
+        click.echo(err=True)
+        return False

@@ -1,0 +1,56 @@
+"""A read-only look at a node's journal log, for the report that precedes a forced recovery."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from dfs.errors import Corrupt
+from dfs.ids import MAP_JOURNAL
+from dfs.metadata.journal.format import HEADER, parse
+from dfs.metadata.journal.state import BASE, ENDED, ENTRY
+from dfs.volume import entries
+
+
+class JournalEnd(NamedTuple):
+    """The newest entry that a node has of one volume."""
+
+    name: str  # that the volume was created with
+    seq: int
+    time_ns: int
+
+
+def survey(directory: Path) -> dict[bytes, JournalEnd]:
+    """The journals in a metadata directory, by volume id; its daemon may be running.
+
+    Raises `Corrupt` if the log is damaged, and `OSError`.
+    """
+    names: dict[bytes, str] = {}
+    newest: dict[bytes, tuple[int, bytes]] = {}
+    ended: set[bytes] = {MAP_JOURNAL}
+    paths = sorted((directory / "journals").glob("*.log"))
+    for path in paths:
+        data = path.read_bytes()
+        if path == paths[-1] and len(data) <= HEADER.size:
+            continue  # created just before a crash
+        try:
+            records, _ = parse(data, int(path.stem), last=path == paths[-1])
+        except Corrupt as e:
+            raise Corrupt(f"journal log {path} {e}: recover from another node") from e
+        for volume, record, _, _ in records:
+            if record == ENDED or volume in ended:
+                ended.add(volume)
+            elif record[0] == BASE:
+                names[volume] = _name(record[5])
+            elif record[0] == ENTRY:
+                if record[1] == 1:
+                    names[volume] = _name(record[4])
+                if record[1] >= newest.get(volume, (0,))[0]:
+                    newest[volume] = record[1], record[4]
+    return {
+        volume: JournalEnd(names.get(volume, ""), seq, entries.decode(payload).stamp)
+        for volume, (seq, payload) in newest.items()
+        if volume not in ended
+    }
+
+
+def _name(genesis: bytes) -> str:
+    return str(entries.decode(genesis).body[0].get("name", ""))

@@ -1,0 +1,123 @@
+"""A metadata node's part in a forced recovery (`dfs.cluster.recovery`).
+
+The operator gives one node the first map of a new era, and the other survivors learn it like any
+map.  Each restarts, and before it serves it makes itself the only member of the journals of which
+it is the only survivor.  Every step depends on the state that it finds, so a node that is
+interrupted simply repeats them.  From then on the node refuses requests of earlier eras.
+
+On disk (`dfs.statefile`): the file `era` holds the last era whose recovery is complete here.
+"""
+
+import logging
+from typing import Any
+
+from dfs.cluster.eras import ERA, era_of
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Context, Env, Handler
+from dfs.errors import StaleEpoch
+from dfs.hashing import digest, partition_of
+from dfs.ids import MAP_JOURNAL
+from dfs.metadata.journal import forks
+from dfs.metadata.journal.host import Journal, JournalHost
+from dfs.metadata.journal.state import Base
+from dfs.metadata.maps import lineage
+from dfs.metadata.maps.agreement import encode_entry
+from dfs.rpc.mapkeeper import MapKeeper
+from dfs.statefile import read_state, write_state
+from dfs.volume import entries
+
+log = logging.getLogger(__name__)
+
+FILE = "era"
+
+
+class Recovery:
+    """The steps, in the order of a node's start; they do nothing unless a recovery is due."""
+
+    def __init__(self, env: Env, number: int, keeper: MapKeeper) -> None:
+        """Raises `Corrupt`."""
+        self._env = env
+        self._number = number
+        self._keeper = keeper
+        self._era = era_of(keeper().epoch)
+        self._due = self._era > (read_state(env.disk, FILE, int) or 0)
+
+    def forget_forks(self) -> None:
+        """Drop what would keep this directory from running: the operator has chosen its history."""
+        if self._due:
+            self._env.disk.unlink(forks.FILE)
+            lineage.forget_refusal(self._env.disk)
+
+    async def take_journals(self, journals: JournalHost) -> None:
+        """Become the only member of each journal that has no other survivor."""
+        if not self._due:
+            return
+        current = self._keeper()
+        for volume in journals.volumes():
+            journal = journals.get(volume)
+            if journal is not None and self.rule_stranded(current, journal):
+                self._take(current, journal)
+        if current.epoch % ERA == 0 and current.voters == (self._number,):
+            self._restart_map_journal(current, journals)
+        await journals.sync()
+        write_state(self._env.disk, FILE, self._era)
+
+    def rule_stranded(self, current: ClusterMap, journal: Journal) -> bool:
+        """Whether this replica is the last one of a journal that has lost its majority."""
+        me, members = self._number, journal.members
+        surviving = {x.number for x in current.nodes if x.metadata_addr}.intersection(members)
+        if me in members:
+            return surviving == {me} and len(members) > 1
+        homes = current.read_homes(METADATA, partition_of(digest(journal.volume)))
+        return not surviving and homes[0] == me
+
+    def rule_keeps_undecided(self) -> bool:
+        """The last accepted entry may have been acknowledged, so it is kept."""
+        return True
+
+    def _take(self, current: ClusterMap, journal: Journal) -> None:
+        pending = journal.replica.held.pending
+        if pending is not None and self.rule_keeps_undecided():
+            journal.decree(pending.payload)
+        if self.rule_stranded(current, journal):  # that entry may have changed the members
+            stamp, version = self._env.clock.time_ns(), journal.config_version + 1
+            journal.decree(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
+            log.warning(
+                "recovery: volume %s goes on from entry %d", journal.volume.hex(), journal.chosen
+            )
+
+    def _restart_map_journal(self, current: ClusterMap, journals: JournalHost) -> None:
+        """Replace the map journal by one that starts with this map.
+
+        Its base lies beyond every entry of the old journal, so a survivor that has the old one
+        takes the new one as a snapshot.
+        """
+        genesis = entries.encode(entries.GENESIS, 0, {}, 1, current.voters)
+        journal = journals.begin(MAP_JOURNAL, genesis)
+        if journal.chosen <= current.epoch:
+            base = Base(current.epoch, current.digest, current.epoch, current.voters, genesis)
+            entry = encode_entry(self._env.clock.time_ns(), "forced recovery", current.encode())
+            journal.decree(entry, base)
+
+    def fenced(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
+        """The handlers, refusing senders that do not know of the last recovery.
+
+        Those are excluded nodes, and clients whose caches may hold changes that were lost.
+        """
+        if not self._era:
+            return handlers
+        return {name: self._fence(handler) for name, handler in handlers.items()}
+
+    def _fence(self, handler: Handler) -> Handler:
+        first = self._era * ERA
+
+        def fenced(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Any:
+            if 0 < ctx.epoch < first:
+                raise StaleEpoch(
+                    "the cluster went through a forced recovery after this program connected:"
+                    " mount the volume again, or restart the program",
+                    self._keeper().encode(),
+                )
+            return handler(ctx, args, data)
+
+        return fenced
