@@ -371,6 +371,7 @@ class MetadataNode:
             "map_epoch": node_map.epoch,
             "version": VERSION,
             "uptime": self._env.clock.monotonic() - self._started,
+            "time_ns": self._env.clock.time_ns(),
             "disk_total": total,
             "disk_free": free,
             "used": used,

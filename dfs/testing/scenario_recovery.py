@@ -93,6 +93,9 @@ class Run:
                 await self.write(b"recovered", survivors[0])
                 await self.let_return(lost)
                 old_load.cancel_scope.cancel()
+            await self.until(lambda: cluster.newest.transition is None, "the end of the recovery")
+            await trio.sleep(1)  # for the replicas beyond a majority
+            self.check_journals()
             await self.grow()
             self.check_journals()
             survivors[0].crash()
@@ -224,7 +227,6 @@ class Run:
     async def grow(self) -> None:
         """Add two nodes, and wait until they have their share."""
         cluster = self.cluster
-        await self.until(lambda: cluster.newest.transition is None, "the end of the recovery")
         old = cluster.newest
         await cluster.propose(self.operator, old.begin([*old.nodes, member(11), member(12)]))
         await self.until(lambda: cluster.newest != old, "the map with the new nodes")

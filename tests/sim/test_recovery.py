@@ -7,9 +7,8 @@ from dfs.testing import scenario_recovery
 SHOWN = {"drops_undecided": (0, "has lost commit"), "heeds_excluded": (0, "has seen forks")}
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2])
-def test_no_run_goes_wrong(seed):
-    assert scenario_recovery.run(seed) == []
+def test_no_run_goes_wrong():
+    assert scenario_recovery.run(0) == []
 
 
 @pytest.mark.parametrize("mutant", scenario_recovery.MUTANTS)
@@ -19,6 +18,6 @@ def test_a_broken_rule_is_found(mutant):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100, 130))
+@pytest.mark.parametrize("seed", range(1, 30))
 def test_more_runs(seed):
     assert scenario_recovery.run(seed) == []

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -40,6 +41,12 @@ def test_one_survivor_holds_everything_and_the_others_are_banned():
     assert chunkhomes.quorum(m, bytes(32)) == 1
     assert ClusterMap.decode(m.encode()).tables == m.tables
     assert recovered(m, 2).epoch == 2 * ERA
+
+
+def test_a_stored_map_of_format_3_stays_readable():
+    stored = (Path(__file__).parents[2] / "data" / "cluster-map-3.bin").read_bytes()
+    m = ClusterMap.decode(stored)
+    assert (stored[7], m.n, m.homes(METADATA, 0), m.homes(CHUNK, 0)) == (3, 3, (2,), (2,))
 
 
 def test_copies_grow_with_the_nodes_and_older_releases_can_read_the_result():

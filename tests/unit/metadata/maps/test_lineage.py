@@ -162,6 +162,29 @@ async def test_different_entries_are_a_fork_and_neither_side_is_overwritten(writ
         assert stamps(two) == {1, 3, 4}
 
 
+async def test_a_machine_that_resumes_from_a_snapshot_of_its_memory_stops():
+    async with reverted() as (one, two, _):
+        two.disk = two.newest_disk
+        await start(one, two)
+        position = two.node.journals.log.position
+        await write(one, 3)
+        await trio.sleep(2 * lineage.INTERVAL)
+        two.node.journals.log.position = position
+        await trio.sleep(15)
+        assert "has forgotten votes" in refusal(two)
+
+
+async def test_state_files_of_format_1_stay_readable():
+    async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
+        machine = MapCluster(1, network, n).machines[1]
+        machine.disk.write_atomic(lineage.FILE, pack((1, (((1, b"n" * 16, 22),), ""))))
+        machine.disk.write_atomic(lineage.ORIGIN, pack((1, (("journals.made", b"inode"),))))
+        machine.disk.write_atomic("forks", pack((1, ((b"", 2, 1),))))
+        machine.disk.write_atomic("era", pack((1, 0)))
+        await machine.start()
+        assert "may exist only on node1" in refusal(machine)
+
+
 @pytest.mark.parametrize("name", [lineage.FILE, lineage.ORIGIN, "forks"])
 @pytest.mark.parametrize("data", [b"", pack((1, 7)), pack((2, ()))])
 async def test_an_unreadable_state_file_stops_the_node(name, data):
