@@ -112,6 +112,7 @@ class Operations(Parts, binding.Operations):
             *(fs, self.inodes, self._blank(), self._fill, atimes),
             forms=forms,
             validity=self.validity,
+            uncached=lambda: self._sizes.careful,
         )
         self._removed = Removed()
         self._replaced = Replaced(fs, self.inodes, self._removed)
@@ -184,7 +185,10 @@ class Operations(Parts, binding.Operations):
         """Attributes of an entry; the kernel will hold the inode."""
         key = items.entry_key(parent, self._fs.namespace.cookie(name))
         self.inodes.looked_up(attr.ino, key, name)
-        return self._told(parent, name, attr)
+        entry = self._told(parent, name, attr)
+        if self._sizes.careful and attr.is_file:
+            entry.entry_timeout = 0.0
+        return entry
 
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """To the kernel inode 0 means ENOENT."""
@@ -235,8 +239,12 @@ class Operations(Parts, binding.Operations):
         # Who was sent back is told ESTALE if what he finds now is gone before he opens it.
         held = self.contention.active or (self._sizes and self._sizes.expects(ctx.pid))
         find = self.contention.look_up if held else self._fs.find
+        change = self._sizes.last_change if held else 0
         try:
             attr = await self._inside(find(parent, name), parent)
+            if held and attr is not None and attr.is_file and self._sizes.careful and not ctx.pid:
+                await self._fs.session.refresh()  # its open will not be sent back
+                attr = await self._inside(find(parent, name), parent)
         except FsError as e:
             self._note_refusal(e, ctx)
             raise
@@ -247,7 +255,7 @@ class Operations(Parts, binding.Operations):
         if self.directories.listings:
             self.directories.listings.looked_up(parent, name)
         if self._sizes:
-            self._sizes.looked_up(ctx.pid, attr.ino)
+            self._sizes.looked_up(ctx.pid, attr.ino, change)
         entry = self._entry(parent, name, attr)
         session = self._fs.session
         if self._fs.files.is_open(attr.ino) and session.locks and not session.alone:
@@ -261,7 +269,7 @@ class Operations(Parts, binding.Operations):
         for ino, count in forgotten:
             if self.inodes.forget(ino, count):
                 self._removed.forget(ino)
-                self._sizes.forget(ino)
+                self._sizes.evicted(ino)
                 self.push.forget(ino)
                 self._invalidator.forget(ino)
 
@@ -507,12 +515,13 @@ class Operations(Parts, binding.Operations):
             if flags & os.O_TRUNC:
                 self._sizes.forget(ino)  # to the kernel it is empty from now on
             elif not back:
-                self._sizes.send_back(ctx.pid, ino)
-                self._sizes.led_astray(ctx.pid)  # the name may lead to another one by now
                 await self._fs.release(handle)
-                raise FUSEError(errno.ESTALE)
-            else:
-                self._sizes.behind.add(ino)  # changed again since the caller was sent back
+                raise self._send_back(ctx, ino)
+            else:  # it was changed again, or the caller came without a lookup
+                self._sizes.behind.add(ino)
+                with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
+                    if size := (await self._fs.getattr(ino)).size:
+                        await self._invalidator.extend(ino, size)
         self._opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of pages that the kernel has do not arrive here, so this counts as one.
@@ -527,6 +536,12 @@ class Operations(Parts, binding.Operations):
         if mode == os.O_RDONLY and current and not direct:
             self.push.opened(ino, handle, self.contention.holds(ino))
         return FileInfo(fh=handle, keep_cache=current, direct_io=direct)
+
+    def _send_back(self, ctx: Any, ino: int) -> FUSEError:
+        """The answer that makes the kernel look up a file again that another client has changed."""
+        self._sizes.led_astray(ctx.pid)  # the name may lead to another one by now
+        self._sizes.send_back(ctx.pid, ino)
+        return FUSEError(errno.ESTALE)
 
     def _opened(self, handle: int, ino: int, flags: int) -> None:
         self.open_inodes.opened(handle, ino, flags)
@@ -567,20 +582,27 @@ class Operations(Parts, binding.Operations):
             if not back or (found is not None and not self._may_open(found, flags, ctx)):
                 raise FUSEError(errno.ESTALE)
             if found is not None:
+                if not ctx.pid:
+                    self._sizes.looked_up(0, found.ino)
                 info = await Operations.open(self, found.ino, flags, ctx)
                 found = await self._replaced.attributes(found.ino)
                 return info, self._entry(parent, name, found)
 
     def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
-        """Whether a caller may certainly open something; where lists decide nobody knows."""
+        """Whether a caller may certainly open something; where lists decide nobody knows.
+
+        Nor are all groups of a caller known here, so the bits must allow it with and without the
+        file's.
+        """
         if not attr.is_file or self.enable_acl:
             return False
         wanted = {os.O_RDONLY: 4, os.O_WRONLY: 2}.get(flags & os.O_ACCMODE, 6)
         if flags & os.O_TRUNC:
             wanted |= 2
         owner = attr.uid, attr.gid
-        group = attr.gid if attr.gid in self._groups_of(ctx) else ctx.gid
-        return not ctx.uid or grants(of_bits(attr.mode), owner, (ctx.uid, group), wanted)
+        groups = {attr.gid} if attr.gid in self._groups_of(ctx) else {attr.gid, ctx.gid}
+        bits = of_bits(attr.mode)
+        return not ctx.uid or all(grants(bits, owner, (ctx.uid, gid), wanted) for gid in groups)
 
     async def read(self, fh: int, offset: int, size: int) -> Any:
         """READ."""
@@ -666,7 +688,7 @@ class Operations(Parts, binding.Operations):
         """Another process has sent these threads back; `gone`: told of those that we send back."""
         self._sizes.gone = gone
         for thread in threads:
-            self._sizes.led_astray(thread)
+            self._sizes.trust(thread)
 
     async def made_before(self, parent: int, name: bytes, ino: int) -> EntryAttributes:
         """The entry that another process made, and told nobody of; the name may be another's."""
@@ -676,7 +698,7 @@ class Operations(Parts, binding.Operations):
 
     def has_looked(self, ctx: Any) -> None:
         """Whoever opens something next is not to be sent back to look again."""
-        self._sizes.led_astray(ctx.pid)
+        self._sizes.trust(ctx.pid)
 
     def _doubt(self, ino: int) -> None:
         """Others may have changed what the kernel has of a file, while no process served it."""

@@ -22,6 +22,7 @@ from typing import Any
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import privileges
 from dfs.errors import FsError
+from dfs.fuse.callers import read_proc, status_field
 from dfs.fuse.invalidate import Invalidator
 from dfs.ids import PAST_INO
 
@@ -33,12 +34,10 @@ def has_capability(ctx: Any, capability: int) -> bool:
 
     A caller in a PID namespace that is not visible from here has it if it is root.
     """
-    try:
-        status = Path(f"/proc/{ctx.pid}/status").read_bytes()
-        users = Path(f"/proc/{ctx.pid}/uid_map").read_bytes()
-    except OSError:
+    status, users = read_proc(ctx.pid, "status"), read_proc(ctx.pid, "uid_map")
+    if status is None or users is None:
         return not ctx.uid
-    effective = int(status.partition(b"\nCapEff:")[2].split()[0], 16)
+    effective = int(status_field(status, b"CapEff")[0], 16)
     return bool(effective >> capability & 1) and users == Path("/proc/self/uid_map").read_bytes()
 
 

@@ -35,10 +35,12 @@ class Directories:
         *,
         forms: Forms = FORMS,
         validity: Validity,
+        uncached: Callable[[], bool] = lambda: False,
     ) -> None:
         """`fill(blank, attr)` puts attributes into an entry: one for all, since a reply copies it.
 
-        `atimes` keeps access times; `forms` are those of the transport.
+        `atimes` keeps access times; `forms` are those of the transport.  While `uncached()`, the
+        kernel must look each listed name up before it uses it.
         """
         self._fs = fs
         self._inodes = inodes
@@ -47,6 +49,7 @@ class Directories:
         self._fill = fill
         self._atimes = atimes
         self._validity = validity
+        self._uncached = uncached
         self._reply = forms.listed
         self._bare = None if forms.bare is None else forms.bare()
         self._page = PAGE_FIRST  # entries that fit in the kernel's buffer, as seen last
@@ -85,6 +88,8 @@ class Directories:
             taken = len(entries)
             valid = self._validity.of_all(ino, entries)
             blank.entry_timeout = blank.attr_timeout = valid
+            if self._uncached():
+                blank.entry_timeout = 0.0
             if start == 2:
                 self._validity.listing(ino, valid)
             for n, (name, cookie, attr) in enumerate(entries):

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dfs.fuse.pidless import Pidless
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -40,11 +42,10 @@ class _Sent:
 class Sizes:
     """Inodes of whose size the kernel is not sure; call from the loop.
 
-    Threads of another PID namespace, as those of a container may be, all have the number 0.  If one
-    of them is taken for another it may get in too early; it is never sent back twice for that.
+    Threads outside our PID namespace all have the number 0: `dfs.fuse.pidless` has their rules.
     """
 
-    __slots__ = ("_astray", "_changes", "_last", "_sent", "_told", "behind", "gone")
+    __slots__ = ("_astray", "_changes", "_last", "_pidless", "_sent", "_told", "behind", "gone")
 
     def __init__(self) -> None:
         """The kernel is right about everything."""
@@ -54,6 +55,7 @@ class Sizes:
         self._sent: dict[tuple[int, int], _Sent] = {}  # by thread and inode
         self._astray: dict[int, float] = {}  # thread -> until when it is expected to find another
         self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
+        self._pidless = Pidless()
         # Told of threads: with True when one is sent back, with False when it has come.
         self.gone: Callable[[int, bool], None] = lambda _thread, _gone: None
 
@@ -73,7 +75,19 @@ class Sizes:
 
     def __bool__(self) -> bool:
         """Whether somebody was sent back and is expected."""
-        return bool(self._sent or self._astray)
+        return bool(self._sent or self._astray) or self.careful
+
+    @property
+    def careful(self) -> bool:
+        """Whether the kernel must not cache names of files now; see `dfs.fuse.pidless`."""
+        if self._pidless.expire():
+            self.gone(0, False)
+        return bool(self._pidless)
+
+    @property
+    def last_change(self) -> int:
+        """The number of the last change by others that is known."""
+        return self._last
 
     def changed(self, *inos: int) -> None:
         """Somebody else changed these inodes, which the kernel holds."""
@@ -81,14 +95,22 @@ class Sizes:
         self._changes.update(dict.fromkeys(inos, self._last))
         self.behind.update(inos)
 
+    def evicted(self, ino: int) -> None:
+        """The kernel holds the inode no more."""
+        self.forget(ino)
+        self._pidless.forget(ino)
+
     def forget(self, ino: int) -> None:
-        """The kernel holds the inode no more, or has cut it to nothing itself."""
+        """The kernel has no old size of the inode: it has cut it to nothing itself, for one."""
         self._changes.pop(ino, None)
         self.behind.discard(ino)
         self._told.pop(ino, None)
 
     def send_back(self, thread: int, ino: int) -> None:
         """A thread that opens the inode is told to look again."""
+        if not thread:  # it may come back without a lookup, by a bind mount or /proc/self/fd
+            self._pidless.admit(ino)
+            return
         sent = self._sent.pop((thread, ino), None) or _Sent()
         sent.change, sent.looked = self._last, False
         sent.expected += 1
@@ -100,16 +122,34 @@ class Sizes:
     def led_astray(self, thread: int) -> None:
         """A thread came by a name that was removed or replaced, and is told to look again."""
         self.gone(thread, True)
+        if not thread:
+            self._pidless.sent_back()
+            return
         if len(self._astray) >= MOST:
             del self._astray[next(iter(self._astray))]
         self._astray[thread] = trio.current_time() + BACK
 
+    def trust(self, thread: int) -> None:
+        """Do not send a thread back from its next open: it has looked its path up again already."""
+        self.led_astray(thread)
+        if not thread:
+            self._pidless.trust()
+
     def expects(self, thread: int) -> bool:
-        """Whether a thread was sent back and has not opened anything since."""
+        """Whether a thread was sent back and has not opened anything since, or may have been."""
+        if not thread:
+            return self.careful
         return trio.current_time() < self._astray.get(thread, 0.0)
 
-    def looked_up(self, thread: int, ino: int) -> None:
-        """A thread is about to get the inode's attributes; 0: it has found nothing."""
+    def looked_up(self, thread: int, ino: int, change: int = 0) -> None:
+        """A thread is about to get the inode's attributes; 0: it has found nothing.
+
+        `change`: `last_change` when its request arrived, for thread 0.
+        """
+        if not thread:
+            if ino and self.careful:
+                self._pidless.admit(ino, change)
+            return
         if self.expects(thread):
             self._astray[thread] = trio.current_time() + (BACK if ino else MOMENT)
         sent = self._sent.get((thread, ino))
@@ -123,6 +163,12 @@ class Sizes:
 
     def is_back(self, thread: int, ino: int) -> bool:
         """Whether a thread that opens the inode was just sent back; to be asked once."""
+        if not thread:
+            if not (ino and self.careful):
+                return self.careful
+            if (change := self._pidless.admitted(ino)) is not None:
+                self._learned(ino, change)
+            return change is not None
         until = self._astray.pop(thread, None)
         astray = until is not None and trio.current_time() < until
         if until is not None:
@@ -133,15 +179,20 @@ class Sizes:
         if trio.current_time() >= sent.until:
             del self._sent[thread, ino]
             return False
+        if sent.looked:
+            self._learned(ino, sent.change)
+        if not sent.expected:
+            return False
+        sent.expected -= 1
+        if not sent.expected:
+            del self._sent[thread, ino]
+        return True
+
+    def _learned(self, ino: int, change: int) -> None:
+        """The kernel has asked for the inode's attributes after the change with that number."""
         # The kernel ignores attributes that were on their way when the inode was invalidated.
-        if sent.looked and self._changes.get(ino, 0) <= sent.change and self._changes.pop(ino, 0):
+        if self._changes.get(ino, 0) <= change and self._changes.pop(ino, 0):
             self._told.pop(ino, None)
             self._told[ino] = trio.current_time()
             if len(self._told) > MOST:
                 del self._told[next(iter(self._told))]
-        if not sent.expected:
-            return False
-        sent.expected -= 1
-        if thread and not sent.expected:
-            del self._sent[thread, ino]
-        return True

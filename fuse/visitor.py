@@ -7,9 +7,10 @@ nobody answers any more, and every program that uses the mount would hang for ev
 
 import os
 import subprocess
-from pathlib import Path
 
 import trio
+
+from dfs.fuse.callers import read_proc
 
 
 async def visit(*command: str) -> str:
@@ -36,8 +37,5 @@ async def visit(*command: str) -> str:
 
 def is_visitor(pid: int) -> bool:
     """Whether a process was started by this one, as those of `visit` are."""
-    try:
-        after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
-    except OSError:  # it has ended, or lives in another PID namespace
-        return False
-    return int(after_name.split()[1]) == os.getpid()
+    stat = read_proc(pid, "stat")
+    return stat is not None and int(stat.rpartition(b")")[2].split()[1]) == os.getpid()

@@ -51,6 +51,9 @@ class Told:
     async def wait_inode(self, ino):
         return True
 
+    async def extend(self, ino, size):
+        pass
+
     async def write_back(self, ino, timeout):
         return True
 

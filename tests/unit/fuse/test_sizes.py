@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dfs.fuse.pidless import CAREFUL
 from dfs.fuse.sizes import BACK, DOUBT, MOMENT, MOST, Sizes
 
 
@@ -10,6 +11,8 @@ def opens(sizes, thread, ino):
     """What `open` does; whether it lets the thread in."""
     back = sizes.is_back(thread, ino)
     if ino in sizes and not back:
+        if not thread:
+            sizes.led_astray(thread)
         sizes.send_back(thread, ino)
         return False
     return True
@@ -66,6 +69,20 @@ async def test_threads_that_are_all_number_0_get_in_the_second_time(inos, order)
             sizes.looked_up(0, inos[who])
         assert opens(sizes, 0, inos[who]) or not tried[who]
         tried[who] += 1
+
+
+async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():
+    sizes = Sizes()
+    sizes.changed(1, 3)
+    assert not opens(sizes, 0, 1)
+    sizes.looked_up(0, 2, sizes.last_change)  # the name stands for another file now
+    assert opens(sizes, 0, 2)  # another thread
+    sizes.changed(2)
+    assert opens(sizes, 0, 2)  # the retry
+    assert not opens(sizes, 0, 3)  # this one was not looked up, so it is no retry
+    await trio.sleep(CAREFUL)
+    assert not sizes.careful
+    assert not opens(sizes, 0, 2)
 
 
 async def test_few_are_remembered():
