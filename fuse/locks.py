@@ -64,10 +64,10 @@ class MountLocks:
     def idle(self, handle: int) -> bool:
         """Most files are never locked, and each is closed."""
         try:
-            opened = self._fs.handles.file(handle)
+            session, opened = self._fs.open_file(handle)
         except FsError:  # whoever does the rest says so
             return False
-        locks = self._fs.session.locks
+        locks = session.locks
         return not (opened.locks or (locks and locks.held(opened.file.ino)))
 
     async def closed(self, _ino: int, handle: int, owner: int) -> None:

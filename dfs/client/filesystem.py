@@ -559,6 +559,10 @@ class FileSystem:
         file = self.files.open(ino)
         return self.handles.add(FileHandle(file, readable=readable, writable=writable))
 
+    def open_file(self, handle: int) -> tuple[Session, FileHandle]:
+        """An open file, and the session that has its locks; raises EBADF."""
+        return self.session, self.handles.file(handle)
+
     async def read(self, handle: int, offset: int, length: int) -> Buffer:
         """Up to `length` bytes; shorter only at the end of the file."""
         h = self.handles.file(handle)

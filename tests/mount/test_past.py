@@ -2,6 +2,7 @@
 
 import errno
 import json
+import fcntl
 import mmap
 import os
 import subprocess
@@ -158,6 +159,9 @@ def test_the_past_is_a_hidden_directory_of_mounts(photos, tmp_path):
         with (past / "release/docs/big").open("rb") as file:
             assert os.fstat(file.fileno()).st_ino >= PAST_INO
             assert mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)[:] == BIG
+            for lock in (fcntl.flock, fcntl.lockf):  # as SQLite does to read a database
+                lock(file, fcntl.LOCK_SH)
+                lock(file, fcntl.LOCK_UN)
         with pytest.raises(OSError, match="Read-only"):
             (past / "release/docs/big").unlink()
         with pytest.raises(FileNotFoundError):

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 from dfs.client.posix.attributes import fs_error
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from dfs.client.data.openfile import File
     from dfs.errors import FsError
 
@@ -84,6 +86,8 @@ class HandleTable:
         """Empty."""
         self._handles: dict[int, FileHandle | DirHandle] = {}
         self._next = 1
+        # Called for each handle that `lose` marks, with its number.
+        self.on_lost: Callable[[int, FileHandle | DirHandle], None] = lambda _number, _handle: None
 
     def __len__(self) -> int:
         """Number of open handles."""
@@ -95,6 +99,11 @@ class HandleTable:
         self._next += 1
         self._handles[number] = handle
         return number
+
+    def reserve(self) -> int:
+        """A number that no handle of this table has or will get, for one that is kept elsewhere."""
+        self._next += 1
+        return self._next - 1
 
     def resume(self, known: dict[int, FileHandle | DirHandle], after: int) -> None:
         """Go on with the handles of another process; new ones have numbers beyond `after`."""
@@ -121,9 +130,10 @@ class HandleTable:
 
     def lose(self, inos: set[int]) -> None:
         """Changes of these inodes are lost, or may be."""
-        for handle in self._handles.values():
-            ino = handle.ino if isinstance(handle, DirHandle) else handle.file.ino
-            handle.untold = handle.untold or ino in inos
+        for number, handle in self._handles.items():
+            if (handle.ino if isinstance(handle, DirHandle) else handle.file.ino) in inos:
+                handle.untold = True
+                self.on_lost(number, handle)
 
     def files(self) -> list[FileHandle]:
         """All open files."""

@@ -9,13 +9,14 @@ which refuses to change what is past.
 """
 
 import errno
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any, TypeVar
 
 import trio
 
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.filelocks import Claim
+from dfs.client.data.handles import DirHandle, FileHandle
 from dfs.client.data.openfile import File
 from dfs.client.filesystem import SCAN, FileSystem
 from dfs.client.past.numbers import Numbers, Place
@@ -55,7 +56,6 @@ class BrowsingFileSystem(FileSystem):
         self.numbers = Numbers(self.namespace.salt, errno.ESTALE)
         self._shelf = Shelf(session, chunks)
         self._past_handles: dict[int, _Handle] = {}
-        self._last_handle = PAST_INO
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """See `FileSystem.run`."""
@@ -187,16 +187,47 @@ class BrowsingFileSystem(FileSystem):
             except BaseException:
                 self._shelf.give_back(opened)
                 raise
-        self._last_handle += 1
-        self._past_handles[self._last_handle] = handle
-        return self._last_handle
+        number = PAST_INO | self.handles.reserve()
+        self._past_handles[number] = handle
+        return number
+
+    async def resume(self, handle: int, place: Place | None, *, directory: bool) -> None:
+        """Take over a handle that an earlier process of the same mount gave out.
+
+        `place` is None for the directory of states.  Nothing is read, so this succeeds even if the
+        state is gone; then using the handle fails.
+        """
+        if place is None:
+            self._past_handles[handle] = _Handle(None)
+            return
+        opened = await self._shelf.take(place.state)
+        fs = opened.fs
+        if directory:
+            inner = fs.handles.add(DirHandle(place.ino))
+        else:
+            file = fs.files.open(place.ino)
+            inner = fs.handles.add(FileHandle(file, readable=True, writable=False))
+        self._past_handles[handle] = _Handle(place, opened, inner)
+
+    def _past(self, handle: int) -> _Handle:
+        held = self._past_handles.get(handle)
+        if held is None:
+            raise fs_error(errno.EBADF, f"handle {handle:x}")
+        return held
 
     def _held(self, handle: int) -> tuple[FileSystem, int, Place]:
         """(file system, handle there, what is open) of an open file or directory of a state."""
-        held = self._past_handles.get(handle)
-        if held is None or held.opened is None or held.place is None:
-            raise fs_error(errno.EBADF)
+        held = self._past(handle)
+        if held.opened is None or held.place is None:
+            raise fs_error(errno.EBADF, f"handle {handle:x}")
         return held.opened.fs, held.inner, held.place
+
+    def open_file(self, handle: int) -> tuple[Session, FileHandle]:
+        """See `FileSystem.open_file`; each past state has a session of its own."""
+        if handle < PAST_INO:
+            return super().open_file(handle)
+        fs, inner, _ = self._held(handle)
+        return fs.open_file(inner)
 
     async def open(
         self,
@@ -248,6 +279,13 @@ class BrowsingFileSystem(FileSystem):
             fs, inner, _ = self._held(handle)
             await fs.lock(inner, claim, shared=shared, wait=wait)
 
+    def unlock_here(self, handle: int, claim: Claim) -> bool:
+        """See `FileSystem.unlock_here`."""
+        if handle < PAST_INO:
+            return super().unlock_here(handle, claim)
+        fs, inner, _ = self._held(handle)
+        return fs.unlock_here(inner, claim)
+
     async def unlock(self, handle: int, claim: Claim) -> None:
         """See `FileSystem.unlock`."""
         if handle < PAST_INO:
@@ -297,8 +335,8 @@ class BrowsingFileSystem(FileSystem):
         if handle < PAST_INO:
             await super().release(handle)
             return
-        held = self._past_handles.pop(handle)
-        if held.opened is not None:
+        held = self._past_handles.pop(handle, None)
+        if held is not None and held.opened is not None:
             try:
                 await held.opened.fs.release(held.inner)
             finally:
@@ -328,7 +366,7 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.readdir`."""
         if handle < PAST_INO:
             return await super().readdir(handle, cookie, limit)
-        if self._past_handles[handle].opened is None:
+        if self._past(handle).opened is None:
             return await self._list_states(cookie, limit)
         fs, inner, place = self._held(handle)
         entries = await fs.readdir(inner, cookie, limit)
@@ -376,6 +414,19 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.returned`."""
         if handle < PAST_INO:
             super().returned(handle, name, cookie)
-        elif self._past_handles[handle].opened is not None:
+        elif self._past(handle).opened is not None:
             fs, inner, _ = self._held(handle)
             fs.returned(inner, name, cookie)
+
+    async def list(
+        self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
+    ) -> list[Entry]:
+        """See `FileSystem.list`."""
+        if ino < PAST_INO:
+            return await super().list(ino, cookie, limit, taken)
+        if ino == TOP:
+            return await self._list_states(cookie, limit)
+        place = self.numbers.place(ino)
+        entries = await self._at(ino, lambda fs, inner: fs.list(inner, cookie, limit, taken))
+        self.numbers.tidy()
+        return [(name, at, self._shown(attr, place)) for name, at, attr in entries]

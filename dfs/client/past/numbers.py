@@ -51,6 +51,10 @@ class Numbers:
         self._places[number] = place
         return number
 
+    def resume(self, number: int, place: Place) -> None:
+        """Take over a number that an earlier process of the same mount gave out."""
+        self._places[number] = place
+
     def tidy(self) -> None:
         """Forget what the kernel does not hold, if it is time for that.
 

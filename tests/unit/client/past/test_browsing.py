@@ -2,11 +2,14 @@
 
 import contextlib
 import errno
+import inspect
 import stat
 
 import pytest
 import trio
 
+from dfs.client.data.filelocks import Claim
+from dfs.client.filesystem import FileSystem
 from dfs.client.past import numbers as numbers_module
 from dfs.client.past import shelf
 from dfs.client.past.browsing import TOP, BrowsingFileSystem
@@ -212,3 +215,28 @@ def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
     assert [numbers.place(number) for number in given[::2]] == places[::2]
     with pytest.raises(FsError):
         numbers.place(given[1])
+
+
+def test_every_operation_on_a_handle_knows_of_the_past():
+    """A new fast path that is not overridden would answer EBADF in `.snapshots`."""
+    on_handles = {
+        name
+        for name, method in inspect.getmembers(FileSystem, inspect.isfunction)
+        if not name.startswith("_") and "handle" in inspect.signature(method).parameters
+    }
+    writing = {"write", "append", "allocate", "clear"}  # for these EBADF is right
+    assert on_handles - vars(BrowsingFileSystem).keys() == writing
+
+
+async def test_a_file_of_the_past_is_locked_and_unlocked():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.write_bytes("file", b"x")
+        await p.keep("then")
+        fs, root = v.fs, (await v.stat(".snapshots/then")).ino
+        ((name, _, attr),) = await fs.list(root)
+        assert (name, attr.ino) == (b"file", (await v.stat(".snapshots/then/file")).ino)
+        first, second = await fs.open(attr.ino), await fs.open(attr.ino)
+        await fs.lock(first, Claim(1, flock=True))
+        assert await fs.find_lock(second, Claim(2, flock=True)) is not None
+        assert fs.unlock_here(first, Claim(1, flock=True))
+        await fs.lock(second, Claim(2, flock=True), wait=False)
