@@ -1,8 +1,9 @@
 """Held: a mount process whose mount outlives it, and what it leaves to the next one.
 
 The holder (`dfs.fuse.holder`) started it and has the device too.  On the slate are the requests
-that were not answered, the open handles, what is not committed (`dfs.fuse.unsaved`), and by which
-names the volume's home knows our sessions.
+that were not answered, the open handles (`dfs.fuse.kepthandles`), inodes that the kernel holds
+(`dfs.fuse.keptinodes`), what is not committed (`dfs.fuse.unsaved`), and by which names the volume's
+home knows our sessions.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -19,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dfs.client.data.handles import DirHandle, FileHandle
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.sent import Sent, arrived
 from dfs.client.session.succession import Outcome, Succession
@@ -30,8 +30,10 @@ from dfs.fuse.again import repeat
 from dfs.fuse.barrier import Barrier
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.guard import guarded
-from dfs.fuse.handles import OpenInodes
 from dfs.fuse.holder import END, MOUNTED, SERVING, TRACE
+from dfs.fuse.inoderecords import InodeRecords
+from dfs.fuse.kepthandles import KeptHandles, mark
+from dfs.fuse.keptinodes import KeptInodes
 from dfs.fuse.keptlocks import KeptLocks
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.desk import Desk
@@ -44,30 +46,27 @@ from dfs.fuse.slate import Full, Slate
 from dfs.fuse.squashed import SquashedOperations
 from dfs.fuse.turns import Turn, end_with
 from dfs.fuse.unsaved import WRITTEN, KeptChanges
+from dfs.ids import PAST_INO
 
 if TYPE_CHECKING:
     from dfs.client.data.openfile import File
 
 log = logging.getLogger(__name__)
 
-# Kinds of records, besides those of `unsaved`.
-REQUEST, MINTED, HANDLE, NONCE, MOUNT, STARTS, AGREED, OWNER, PATH = range(10, 19)
+# Kinds of records, besides those of `unsaved`, `kepthandles`, `keptinodes` and `keptlocks`.
+REQUEST, MINTED = 10, 11
+NONCE, MOUNT, STARTS, AGREED, OWNER, PATH = range(13, 19)
+ROOT = 19  # the inode that is the mount's root, and the ID of its volume
 ASTRAY = 22  # threads that were told to look their path up again, which they do once
-AWAITED = 24  # inodes that are held for who was told to look again, and found them
+AWAITED = 25  # inodes that are held for who was told to look again, and found them
+OLD_AWAITED = 24  # COMPAT(7bc1a43): the same, with the inode as the number of the record
 DID = 23  # requests that changed names, or appended: by which commit, and where in that
 # Instead of a commit: under the delegation; it is in the journal; nobody knows.
 HERE, SURE, DOUBT = 0, (1 << 64) - 1, (1 << 64) - 2
 KEEPING = (1 << 64) - 3  # an append: it is SURE once there is a WRITTEN record of that number
 NAMED = 4  # newest sessions that are named to the home: one may have been about to open
-GENERATION = 40  # bits of a handle's number that count those of one process
-MARK = 32  # bits of the flags of open(2); above them is which request has made the handle
-_HANDLE = Struct("@QQ")  # inode, those flags
+_PAIR = Struct("@QQ")
 _WORD = Struct("@Q")
-
-
-def mark(unique: int) -> int:
-    """A request's number, as far as there is room for it beside the flags of a handle."""
-    return unique >> 1 & (1 << 64 - MARK) - 1
 
 
 class KeptDesk(Desk):
@@ -93,18 +92,20 @@ class KeptDesk(Desk):
         self._doubted: set[int] = set()  # what it may have done
         self._unanswered: dict[int, int] = {}  # handles that requests made, by their marks
         self._back: dict[int, int] = {}  # threads that have come back, by their requests
+        self._awaited = InodeRecords(slate, AWAITED)
+        self.on_answered: Callable[[], None] = lambda: None
         kept = {number for number, _ in slate.records(WRITTEN)}  # before any of them is committed
         for unique, did in list(slate.records(DID)):
-            no, number = _HANDLE.unpack(did)
+            no, number = _PAIR.unpack(did)
             if no == KEEPING and number in kept:
-                slate.put(DID, unique, _HANDLE.pack(SURE, 0))
+                slate.put(DID, unique, _PAIR.pack(SURE, 0))
         for _, agreed in slate.records(AGREED):
-            minor, features = _HANDLE.unpack(agreed)
+            minor, features = _PAIR.unpack(agreed)
             self.agreement = wire.Agreement(minor, wire.Feature(features))
 
     def agreed(self, agreement: wire.Agreement) -> None:
         """The kernel says INIT once."""
-        self._slate.put(AGREED, 0, _HANDLE.pack(*agreement))
+        self._slate.put(AGREED, 0, _PAIR.pack(*agreement))
 
     @property
     def at_hand(self) -> int:
@@ -141,7 +142,7 @@ class KeptDesk(Desk):
         unique = self._naming.get(trio.lowlevel.current_task())
         if unique is not None and unique not in self._sent:
             self._sent.add(unique)
-            self._slate.put(DID, unique, _HANDLE.pack(HERE, 0))
+            self._slate.put(DID, unique, _PAIR.pack(HERE, 0))
 
     def appends(self, no: int, number: int = 0) -> None:
         """Note how far the request at hand has come with an append: it must not be done twice."""
@@ -153,7 +154,7 @@ class KeptDesk(Desk):
     def _did(self, unique: int, no: int, index: int) -> None:
         if no:
             self._sent.add(unique)
-            self._slate.put(DID, unique, _HANDLE.pack(no, index))
+            self._slate.put(DID, unique, _PAIR.pack(no, index))
         else:
             self._sent.discard(unique)
             self._slate.drop(DID, unique)
@@ -164,16 +165,16 @@ class KeptDesk(Desk):
         `outcome`: of its last commit, () if nobody knows; `known`: as of `KeptChanges.restore`;
         `redone`: that did something again.  Then one request may have been done that is not noted.
         """
-        found = {unique: _HANDLE.unpack(did) for unique, did in self._slate.records(DID)}
+        found = {unique: _PAIR.unpack(did) for unique, did in self._slate.records(DID)}
         if redone:
             found = dict.fromkeys(self._minted, (DOUBT, 0)) | found
         for unique, (no, index) in found.items():
             if no == SURE or (known if no == HERE else no != DOUBT and arrived(outcome, no, index)):
                 self._done.add(unique)
-                self._slate.put(DID, unique, _HANDLE.pack(SURE, 0))
+                self._slate.put(DID, unique, _PAIR.pack(SURE, 0))
             elif no in (HERE, DOUBT) or not outcome:
                 self._doubted.add(unique)
-                self._slate.put(DID, unique, _HANDLE.pack(DOUBT, 0))
+                self._slate.put(DID, unique, _PAIR.pack(DOUBT, 0))
             else:
                 self._slate.drop(DID, unique)
 
@@ -199,14 +200,15 @@ class KeptDesk(Desk):
     def awaits(self, ino: int, held: bool) -> None:
         """An inode is held for an open that will come, or is not any more."""
         if held:
-            with contextlib.suppress(Full):
-                self._slate.put(AWAITED, ino)
+            self._awaited.put(ino)
         else:
-            self._slate.drop(AWAITED, ino)
+            self._awaited.drop(ino)
 
     def awaited(self, fs: FileSystem) -> list["File"]:
         """Those that the process before held, opened."""
-        return [fs.files.open(ino) for ino, _ in self._slate.records(AWAITED)]
+        old = [ino for ino, _ in self._slate.records(OLD_AWAITED)]
+        self._slate.drop(OLD_AWAITED, *old)
+        return [fs.files.open(ino) for ino in (*old, *dict(self._awaited.items()))]
 
     async def hold_again(self, files: Iterable["File"], fs: FileSystem) -> None:
         """Hold what is `awaited` for another moment."""
@@ -219,6 +221,7 @@ class KeptDesk(Desk):
 
     def answered(self, unique: int) -> None:
         """Forget it."""
+        self.on_answered()
         if unique in self._noted:
             if (thread := self._back.pop(unique, None)) is not None:
                 self._slate.drop(ASTRAY, thread)
@@ -233,8 +236,8 @@ class KeptDesk(Desk):
                 self._slate.drop(DID, unique)
 
     def made(self, handles: Iterable[tuple[int, int]]) -> None:
-        """The process before had these open: (number, flags with the mark of the request)."""
-        self._unanswered = {flags >> MARK: number for number, flags in handles}
+        """The process before had these open: (`mark` of the request, number)."""
+        self._unanswered = dict(handles)
 
     def left(self) -> Iterable[bytes]:
         """Those that were parked, and the one that was read last."""
@@ -315,27 +318,6 @@ class _Heir(Succession):
         self.own()
 
 
-class _KeptInodes(OpenInodes):
-    """Open handles, on the slate too."""
-
-    __slots__ = ("_after", "_desk", "_slate")
-
-    def __init__(self, slate: Slate, desk: KeptDesk, after: int) -> None:
-        """Handles of this process have numbers beyond `after`; others are there already."""
-        super().__init__()
-        self._slate, self._desk, self._after = slate, desk, after
-
-    def opened(self, handle: int, ino: int, flags: int = 0) -> int:
-        if handle > self._after:
-            marked = flags | mark(self._desk.at_hand) << MARK
-            self._slate.put(HANDLE, handle, _HANDLE.pack(ino, marked))
-        return super().opened(handle, ino)
-
-    def released(self, handle: int) -> None:
-        self._slate.drop(HANDLE, handle)
-        super().released(handle)
-
-
 class _Changes(KeptChanges):
     """Those, and which request makes which inode."""
 
@@ -377,10 +359,10 @@ class Held:
         self.changes.desk = self.desk
         (self._starts,) = [_WORD.unpack(n)[0] for _, n in self.slate.records(STARTS)] or [0]
         self.slate.put(STARTS, 0, _WORD.pack(self._starts + 1))
-        self.inodes = _KeptInodes(self.slate, self.desk, self._starts << GENERATION)
-        handles = [(n, *_HANDLE.unpack(h)) for n, h in self.slate.records(HANDLE)]
-        self.desk.made((n, flags) for n, _, flags in handles)
-        self._handles = [(n, ino, flags & (1 << MARK) - 1) for n, ino, flags in handles]
+        self.inodes = KeptHandles(self.slate, lambda: self.desk.at_hand, self._starts)
+        self.desk.made((left.request, left.number) for left in self.inodes.left)
+        self.desk.on_answered = self.inodes.answered
+        self._references = KeptInodes(self.slate)
         self._awaited: list[File] = []
         self._heir: _Heir
         self._transport: KernelTransport
@@ -401,21 +383,26 @@ class Held:
             fs = make(*args, **options)
             fs.files.dirty.unsaved = self.changes
             fs.session.keep(self.changes)
-            known: dict[int, FileHandle | DirHandle] = {}
-            for number, ino, flags in self._handles:
-                if flags & os.O_DIRECTORY:
-                    known[number] = DirHandle(ino)
-                    continue
-                mode = flags & os.O_ACCMODE
-                readable = mode != os.O_WRONLY or fs.session.exclusive
-                writable = mode != os.O_RDONLY
-                file = fs.files.open(ino)
-                known[number] = FileHandle(file, readable=readable, writable=writable)
+            self.inodes.reopen(fs)
             self._awaited = self.desk.awaited(fs)
-            fs.handles.resume(known, self._starts << GENERATION)
             return fs
 
         return made
+
+    async def root(self, fs: FileSystem, find: Callable[[], Awaitable[int]]) -> int:
+        """The mount's root: what `find` returned to the first process, whatever its path is now.
+
+        Raises `FsError` and ends the mount if the volume's name belongs to another volume now,
+        where the kernel's inode numbers would stand for other files.
+        """
+        for _, kept in self.slate.records(ROOT):
+            if kept[_WORD.size :] != fs.session.volume:
+                self._socket.send(END)
+                raise FsError("the volume was deleted, and another one has its name: mount again")
+            return int(_WORD.unpack_from(kept)[0])
+        root = await find()
+        self.slate.put(ROOT, 0, _WORD.pack(root), fs.session.volume)
+        return root
 
     def transport(self) -> KernelTransport:
         """The way to the kernel."""
@@ -446,18 +433,20 @@ class Held:
         if self.device >= 0 and fs.session.exclusive and not self._heir.outcome:
             self._socket.send(END)
             raise FsError("the exclusive session was lost with its process: mount again")
+        await self.inodes.reopen_past()
+        self._references.restore(fs, operations)
         if self._locks is not None:
-            self._locks.restore()
+            self._locks.restore({left.number: left.ino for left in self.inodes.left})
         await self.changes.restore(fs, self._heir.outcome, self._own)
         self._heir.settle()
         fs.session.locks.stir()
         if self.device >= 0:
             operations.succeed()
-        for number, ino, flags in self._handles:
-            operations.reopened(number, ino, flags)
-            if not flags & os.O_DIRECTORY:
-                await fs.files.unlinked(ino)  # perhaps
-        self._handles.clear()
+        for left in self.inodes.left:
+            operations.reopened(left.number, left.ino, left.flags)
+            if left.number < PAST_INO and not left.flags & os.O_DIRECTORY:
+                await fs.files.unlinked(left.ino)  # perhaps
+        self.inodes.left.clear()
         await self.desk.hold_again(self._awaited, fs)
         self._awaited.clear()
 

@@ -13,7 +13,7 @@ longest ago.  Whoever serves that asks the kernel to forget those of them that n
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from dfs.ids import ROOT_INO
+from dfs.ids import PAST_INO, ROOT_INO
 from dfs.volume.items import GROUP_SIZE
 
 Name = tuple[int, bytes]  # (parent, name)
@@ -33,7 +33,7 @@ class InodeTable:
 
     __slots__ = (
         "_also", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget", "displaced",
-        "partial", "root", "used",
+        "on_past", "partial", "root", "used",
     )  # fmt: skip
 
     def __init__(
@@ -50,6 +50,8 @@ class InodeTable:
         self.used = 0  # bytes, roughly
         # Called with the (parent, name) that an inode had here when it is found under another one.
         self.displaced: Callable[[int, bytes], None] = lambda _parent, _name: None
+        # Called for an inode of `.snapshots`: with True when the kernel gets it, else with False.
+        self.on_past: Callable[[int, bool], None] = lambda _ino, _held: None
         self._prune = prune
         self._prune_at = budget
         self._places: dict[int, bytes] = {}  # inode -> its last known place
@@ -79,6 +81,8 @@ class InodeTable:
                 self.displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
             return
         self._enter(ino, key, place)
+        if ino > PAST_INO:
+            self.on_past(ino, True)
         if self.used > self._prune_at:
             self._crowded()
 
@@ -100,6 +104,8 @@ class InodeTable:
                 del counts[ino]
             return False
         counts.pop(ino, None)
+        if ino > PAST_INO:
+            self.on_past(ino, False)
         place = self._places.pop(ino, None)
         if place is not None:
             self._leave(ino, place)

@@ -4,23 +4,34 @@ The home gives nobody what a dead session had locked before its heir has told wh
 So each file's locks are written down whenever they have changed, before the program learns of it.
 """
 
-from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from dfs.client.filesystem import FileSystem
 from dfs.codec import pack, unpack
-from dfs.errors import FsError
 from dfs.fuse.barrier import Barrier
 from dfs.fuse.kernel.locks import Lock
 from dfs.fuse.locks import MountLocks
 from dfs.fuse.slate import Slate
+from dfs.ids import PAST_INO
 from dfs.volume import locks as table
 from dfs.volume.locks import Place
 
+if TYPE_CHECKING:
+    from dfs.client.session.session import Session
+
 LOCKED, THROUGH = 20, 21  # kinds of records: locks of a file; which were taken through a handle
+# With the number of a LOCKED record: the locks of that file that were lost with a session and are
+# not unlocked yet; the processes of the owners.
+LOST, PROCESSES = 45, 46
+Kept = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
 
 
 class KeptLocks(MountLocks):
-    """`MountLocks` that leave a trace; `restore` follows that of the process before."""
+    """`MountLocks` that leave a trace; `restore` follows that of the process before.
+
+    Files are known by the kernel's inode numbers. In `.snapshots` those are not the numbers of the
+    session that has the locks.
+    """
 
     def __init__(self, fs: FileSystem, barrier: Barrier, slate: Slate) -> None:
         """With what is on the slate, which is not in force yet."""
@@ -28,62 +39,103 @@ class KeptLocks(MountLocks):
         self._slate = slate
         self._numbers = {unpack(data)[0]: number for number, data in slate.records(LOCKED)}
         self._last = max(self._numbers.values(), default=0)
+        self._files: dict[int, tuple[Session, int]] = {}  # inode -> its session, its number there
+        fs.session.on_fenced(self._fenced)
 
-    def restore(self) -> None:
-        """Tell the home what programs have locked."""
-        claims = set()
-        for number, through in self._slate.records(THROUGH):
-            try:
-                handle = self._fs.handles.file(number)
-            except FsError:  # it was being closed, which ends its locks
-                self._slate.drop(THROUGH, number)
-            else:
-                handle.locks = frozenset(unpack(through))
-                claims |= {(handle.file.ino, *claim) for claim in handle.locks}
-        left = [(p, lock) for p, lock in self._left() if (*p, lock.owner[1]) in claims]
-        self._fs.session.locks.resume(left)
+    def restore(self, inodes: dict[int, int]) -> None:
+        """Tell the home what programs have locked; `inodes`: those of the open handles."""
+        slate, claims = self._slate, set()
+        lost = {number: unpack(data) for number, data in slate.records(LOST)}
+        handles = {handle & ~PAST_INO: handle for handle in inodes}
+        for number, through in slate.records(THROUGH):
+            if number not in handles:  # it was being closed, which ends its locks
+                slate.drop(THROUGH, number)
+                continue
+            ino = inodes[handles[number]]
+            session, handle = self._fs.open_file(handles[number])
+            handle.locks = frozenset(unpack(through))
+            handle.lost = self._numbers.get(ino) in lost  # each use checks that again
+            claims |= {(ino, *claim) for claim in handle.locks}
+            self._files[ino] = session, handle.file.ino
+        held: dict[Session, list[tuple[Place, table.Lock]]] = {self._fs.session: []}
 
-    def _left(self) -> Iterator[tuple[Place, table.Lock]]:
-        for _, data in self._slate.records(LOCKED):
-            ino, held = unpack(data)
-            for flock, start, end, kind, owner in held:
-                yield Place(ino, flock), table.Lock(start, end, kind, (0, owner))
+        def claimed(ino: int, kept: tuple[Kept, ...]) -> list[tuple[Place, table.Lock]]:
+            return [
+                (Place(self._files[ino][1], flock), table.Lock(start, end, kind, (0, owner)))
+                for flock, start, end, kind, owner in kept
+                if (ino, flock, owner) in claims
+            ]
+
+        for number, data in slate.records(LOCKED):
+            ino, kept = unpack(data)
+            if ino in self._files:
+                held.setdefault(self._files[ino][0], []).extend(claimed(ino, kept))
+                for place, lock in claimed(ino, lost.get(number, ())):
+                    self._fs.session.locks.lost.put(place, lock)
+        for session, locks in held.items():
+            session.locks.resume(locks)
+        for _, data in slate.records(PROCESSES):
+            self._pids.update(unpack(data))
+
+    def _fenced(self, _held: bool, _inos: set[int]) -> None:
+        for ino in list(self._files):
+            self._note(ino)
 
     def _note(self, ino: int) -> None:
         """Write down what is locked of a file."""
-        held = tuple(
-            (place.flock, lock.start, lock.end, lock.kind, lock.owner[1])
-            for place, lock in self._fs.session.locks.held(ino)
-        )
-        number = self._numbers.get(ino)
-        if not held:
+        held: tuple[Kept, ...] = ()
+        lost: tuple[Kept, ...] = ()
+        if ino in self._files:
+            session, inner = self._files[ino]
+            held = tuple(_kept(place, lock) for place, lock in session.locks.held(inner))
+            if gone := session.locks.lost:
+                places = Place(inner, flock=False), Place(inner, flock=True)
+                lost = tuple(_kept(place, lock) for place in places for lock in gone.at(place))
+        slate, number = self._slate, self._numbers.get(ino)
+        if not (held or lost):
+            self._files.pop(ino, None)
             if number is not None:
-                self._slate.drop(LOCKED, self._numbers.pop(ino))
+                del self._numbers[ino]
+                for kind in (LOST, PROCESSES, LOCKED):
+                    slate.drop(kind, number)
             return
         if number is None:
             self._last += 1
             number = self._numbers[ino] = self._last
-        self._slate.put(LOCKED, number, pack((ino, held)))
+        if lost:
+            slate.put(LOST, number, pack(lost))
+        slate.put(LOCKED, number, pack((ino, held)))
+        if not lost:
+            slate.drop(LOST, number)
+        owners = {lock[-1] for lock in held}
+        slate.put(PROCESSES, number, pack(tuple((o, self._pids.get(o, 0)) for o in owners)))
 
     async def set(
         self, ino: int, handle: int, owner: int, lock: Lock, *, flock: bool, wait: bool
     ) -> None:
         """Write it down, too."""
+        session, opened = self._fs.open_file(handle)
         try:
             await super().set(ino, handle, owner, lock, flock=flock, wait=wait)
         finally:
-            through = self._fs.handles.file(handle).locks
-            if through:
-                self._slate.put(THROUGH, handle, pack(tuple(through)))
+            if opened.locks:
+                self._slate.put(THROUGH, handle & ~PAST_INO, pack(tuple(opened.locks)))
+            self._files[ino] = session, opened.file.ino
             self._note(ino)
 
     async def closed(self, ino: int, handle: int, owner: int) -> None:
         """Write it down, too."""
-        await super().closed(ino, handle, owner)
-        self._note(ino)
+        try:
+            await super().closed(ino, handle, owner)
+        finally:
+            self._note(ino)
 
     async def released(self, ino: int, handle: int, owner: int) -> None:
         """Write it down, too."""
         await super().released(ino, handle, owner)
-        self._slate.drop(THROUGH, handle)
+        self._slate.drop(THROUGH, handle & ~PAST_INO)
         self._note(ino)
+
+
+def _kept(place: Place, lock: table.Lock) -> Kept:
+    return place.flock, lock.start, lock.end, lock.kind, lock.owner[1]

@@ -154,6 +154,13 @@ def _operations(options: MountOptions, root: int, *args: Any, **more: Any) -> Op
     return operations
 
 
+async def _find_root(fs: FileSystem, options: MountOptions) -> int:
+    if options.folder == b"/":
+        return ROOT_INO
+    what = f"{options.volume}:{printable(os.fsdecode(options.folder))}"
+    return await find_folder(fs, options.folder, what)
+
+
 @contextlib.asynccontextmanager
 async def mounted(
     fs: FileSystem, options: MountOptions, held: Held | None = None
@@ -162,10 +169,8 @@ async def mounted(
 
     `held`: the mount outlives this process, and may have outlived others.
     """
-    root = ROOT_INO
-    if options.folder != b"/":
-        what = f"{options.volume}:{printable(os.fsdecode(options.folder))}"
-        root = await find_folder(fs, options.folder, what)
+    find = partial(_find_root, fs, options)
+    root = await (find() if held is None else held.root(fs, find))
     transport = make(options.transport) if held is None else held.transport()
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None

@@ -114,8 +114,8 @@ class Operations(Parts, binding.Operations):
             validity=self.validity,
             uncached=lambda: self._sizes.careful,
         )
-        self._removed = Removed()
-        self._replaced = Replaced(fs, self.inodes, self._removed)
+        self.removed = Removed()
+        self._replaced = Replaced(fs, self.inodes, self.removed)
         self._inside = self._replaced.inside
         self._sizes = Sizes()
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
@@ -268,7 +268,7 @@ class Operations(Parts, binding.Operations):
         """FORGET and BATCH_FORGET; must not fail."""
         for ino, count in forgotten:
             if self.inodes.forget(ino, count):
-                self._removed.forget(ino)
+                self.removed.forget(ino)
                 self._sizes.evicted(ino)
                 self.push.forget(ino)
                 self._invalidator.forget(ino)
@@ -331,7 +331,7 @@ class Operations(Parts, binding.Operations):
     def _remember(self, removed: Attr | None) -> None:
         """Keep the attributes of what was removed, as long as the kernel holds the inode."""
         if removed is not None and removed.ino in self.inodes:
-            self._removed.add(removed, self._time_ns())
+            self.removed.add(removed, self._time_ns())
 
     async def rename(
         self,
@@ -419,8 +419,8 @@ class Operations(Parts, binding.Operations):
                 await self._privileges.nothing_set(ino, ctx, owner)
             changed = await self._fs.setattr(ino, **changes, through=fh)
         except FsError as e:
-            changed = self._removed.instead_of(e, ino)
-            self._removed.change(changed, changes, self._time_ns())
+            changed = self.removed.instead_of(e, ino)
+            self.removed.change(changed, changes, self._time_ns())
         if fields.update_mode:
             self._privileges.plain.discard(ino)
         return self._attributes(changed)
@@ -662,7 +662,7 @@ class Operations(Parts, binding.Operations):
         try:
             handle = await self._inside(self._fs.opendir(ino), ino)
         except FsError as e:
-            if e.errno != errno.ENOENT or ino not in self._removed:
+            if e.errno != errno.ENOENT or ino not in self.removed:
                 raise
             return REMOVED  # a working directory, say; the kernel itself lists it as empty
         return self.open_inodes.opened(handle, ino, os.O_DIRECTORY)

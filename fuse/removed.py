@@ -6,19 +6,25 @@ O_PATH: they go on to be asked for their attributes when the inode has no name a
 """
 
 import errno
+from typing import TYPE_CHECKING
 
 from dfs.client.filesystem import Attr
 from dfs.errors import FsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class Removed:
     """Attributes of inodes that are gone, by inode."""
 
-    __slots__ = ("_attributes",)
+    __slots__ = ("_attributes", "noted")
 
     def __init__(self) -> None:
         """Nothing removed."""
         self._attributes: dict[int, Attr] = {}
+        # Called when an inode's attributes are remembered or change, and with None when they go.
+        self.noted: Callable[[int, Attr | None], None] = lambda _ino, _attr: None
 
     def __len__(self) -> int:
         """Number of inodes remembered."""
@@ -34,10 +40,12 @@ class Removed:
             attr.nlink = 0
             attr.ctime = max(now, attr.ctime)
             self._attributes[attr.ino] = attr
+            self.noted(attr.ino, attr)
 
     def forget(self, ino: int) -> None:
         """The kernel holds the inode no more."""
-        self._attributes.pop(ino, None)
+        if self._attributes.pop(ino, None) is not None:
+            self.noted(ino, None)
 
     def instead_of(self, error: FsError, ino: int) -> Attr:
         """The attributes, if the error says that the inode is gone; else raises the error."""
@@ -46,11 +54,11 @@ class Removed:
             raise error
         return attr
 
-    @staticmethod
-    def change(attr: Attr, changes: dict[str, int | None], now: int) -> Attr:
+    def change(self, attr: Attr, changes: dict[str, int | None], now: int) -> Attr:
         """Change the attributes, as `FileSystem.setattr` does."""
         attr.ctime = now
         for field, value in changes.items():
             if value is not None:
                 setattr(attr, field, value)
+        self.noted(attr.ino, attr)
         return attr

@@ -17,6 +17,16 @@ class Mount:
         self.log = sides.cluster.dir / "log" / f"mount-{volume}.log"
         self.holder = int((run / f"mount-{volume}.pid").read_text())
 
+    @classmethod
+    def at(cls, sides, source, directory):
+        """A mount of a volume or folder that exists, inside `directory`; the caller unmounts it."""
+        self = cls.__new__(cls)
+        self.where, pid_file = directory / "mount", directory / "mount.pid"
+        self.where.mkdir()
+        sides.cluster.dfs("mount", source, self.where, "--survive", "--pid-file", pid_file)
+        self.holder = int(pid_file.read_text())
+        return self
+
     def server(self):
         """The process that serves, once one does."""
         os.statvfs(self.where)

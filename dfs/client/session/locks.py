@@ -115,7 +115,8 @@ class Locks:
         """The programs of the session before are ours, and this is what they have locked."""
         for place, lock in held:
             self._here.table.put(place, lock)
-        self._known, self._wanted = False, bool(held)
+        if self._apart < float("inf"):  # else no home is ever asked
+            self._known, self._wanted = False, bool(held)
 
     def stir(self) -> None:
         """The home may hear of us from now on."""

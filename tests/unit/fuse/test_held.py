@@ -11,6 +11,7 @@ import trio
 from dfs.client.session.succession import Succession
 from dfs.fuse import held
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.kepthandles import KeptHandles
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.protocol import Opcode
 from dfs.fuse.operations import Operations
@@ -34,7 +35,7 @@ def arrive(desk, unique, opcode=Opcode.OPEN):
 async def test_a_handle_that_nobody_was_told_of_is_closed(file):
     slate = Slate(file)
     desk = held.KeptDesk(slate)
-    inodes = held._KeptInodes(slate, desk, 0)
+    inodes = KeptHandles(slate, lambda: desk.at_hand, 0)
     arrive(desk, 4)
     inodes.opened(1, 77, os.O_RDWR)
     desk.answered(4)
@@ -49,8 +50,7 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
         closed.append(number)
 
     desk.operations = SimpleNamespace(release=release)
-    handles = [(n, *held._HANDLE.unpack(data)) for n, data in slate.records(held.HANDLE)]
-    desk.made((n, flags) for n, _, flags in handles)
+    desk.made((left.request, left.number) for left in KeptHandles(slate, int, 1).left)
     (left,) = desk.left()
 
     async def handler(_head, _body):

@@ -1,0 +1,58 @@
+"""Inodes that the kernel holds and the volume cannot explain: on the slate, for the next process.
+
+Working directories, O_PATH descriptors and bind mounts have no handle. The kernel names them by
+inode number, which is enough for everything that the volume contains. It is not enough for an
+inode of `.snapshots`, whose number is the mount's own, nor for one that was removed.
+"""
+
+from dfs.client.filesystem import Attr, FileSystem
+from dfs.client.past.browsing import BrowsingFileSystem
+from dfs.codec import pack, unpack
+from dfs.fuse.inoderecords import InodeRecords
+from dfs.fuse.kepthandles import decode_place, encode_place
+from dfs.fuse.operations import Operations
+from dfs.fuse.slate import Slate
+from dfs.volume.items import Inode
+
+PAST, REMOVED = 42, 43  # kinds of records
+# Inodes of `.snapshots` that are kept, in about 110 bytes each. After a kill the others answer
+# ESTALE, upon which the kernel looks their paths up again.
+MOST = 200_000
+_FIELDS = (
+    "kind", "mode", "uid", "gid", "rdev", "size", "nlink", "atime", "mtime", "ctime", "btime",
+)  # fmt: skip
+
+
+class KeptInodes:
+    """Writes those inodes down while the kernel holds them."""
+
+    def __init__(self, slate: Slate) -> None:
+        """Nothing is in force before `restore`."""
+        self._past = InodeRecords(slate, PAST)
+        self._removed = InodeRecords(slate, REMOVED)
+
+    def restore(self, fs: FileSystem, operations: Operations) -> None:
+        """Take over what the previous process has left, and keep what comes."""
+        for ino, data in self._removed.items():
+            operations.removed.add(Attr(ino, Inode(*unpack(data))), 0)
+        operations.removed.noted = self._note_removed
+        if not isinstance(fs, BrowsingFileSystem):
+            return
+        numbers, inodes, past = fs.numbers, operations.inodes, self._past
+        for ino, data in past.items():
+            numbers.resume(ino, decode_place(data))
+
+        def note(ino: int, held: bool) -> None:
+            if not held:
+                past.drop(ino)
+            elif ino not in past and len(past) < MOST:
+                past.put(ino, encode_place(numbers.place(ino)))
+
+        inodes.on_past = note
+        numbers.held = lambda ino: ino in past or inodes.place(ino) is not None
+
+    def _note_removed(self, ino: int, attr: Attr | None) -> None:
+        if attr is None:
+            self._removed.drop(ino)
+        elif not attr.is_file:  # a file stays in the volume while the kernel holds it
+            self._removed.put(ino, pack(tuple([getattr(attr, field) for field in _FIELDS])))

@@ -1,0 +1,98 @@
+"""Handles, locks and inode records on the slate, as the next process finds them."""
+
+import contextlib
+import errno
+import fcntl
+import os
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dfs.errors import FsError
+from dfs.fuse.inoderecords import InodeRecords
+from dfs.fuse.kepthandles import KeptHandles
+from dfs.fuse.keptlocks import KeptLocks
+from dfs.fuse.kernel.locks import Lock
+from dfs.fuse.slate import Slate
+from tests.unit.client.support import VOLUME, filesystem, new_home
+
+OWNER, PID = 7, 1234
+LOCK = Lock(0, 9, fcntl.F_WRLCK, PID)
+
+
+@pytest.fixture
+def file():
+    fd = os.memfd_create("slate")
+    yield fd
+    os.close(fd)
+
+
+@contextlib.asynccontextmanager
+async def process(home, file, starts):
+    """(file system, handles, locks) of the process after `starts` others."""
+    slate = Slate(file)
+    async with filesystem(home, seed=starts, flush=False) as fs:
+        fs.session.locks.stay()  # the fake home has no locks
+        handles = KeptHandles(slate, int, starts)
+        handles.reopen(fs)
+        locks = KeptLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), slate)
+        locks.restore({left.number: left.ino for left in handles.left})
+        yield fs, handles, locks
+
+
+async def create(fs, handles):
+    attr, handle = await fs.create(1, b"f", 0o644)
+    return attr.ino, handles.opened(handle, attr.ino, os.O_RDWR)
+
+
+async def error_of(work):
+    with pytest.raises(FsError) as caught:
+        await work
+    return caught.value.errno
+
+
+def test_inode_numbers_of_64_bits_have_records_of_their_own(file):
+    inos = [5, 5 | 1 << 56, 5 | 1 << 63]
+    records = InodeRecords(Slate(file), 24)
+    for ino in inos:
+        records.put(ino, b"%d" % ino)
+    InodeRecords(Slate(file), 24).drop(inos[1])
+    assert dict(InodeRecords(Slate(file), 24).items()) == {i: b"%d" % i for i in inos[::2]}
+
+
+async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process(file):
+    home = new_home()
+    async with process(home, file, 0) as (fs, handles, _):
+        ino, handle = await create(fs, handles)
+        fs.files.lose({ino}, dirty=False)
+    async with process(home, file, 1) as (fs, handles, _):
+        assert await error_of(fs.fsync(handle)) == errno.EIO
+        handles.answered()
+    async with process(home, file, 2) as (fs, _, _):
+        await fs.fsync(handle)
+
+
+async def test_a_lock_keeps_its_process_id(file):
+    home = new_home()
+    async with process(home, file, 0) as (fs, handles, locks):
+        ino, handle = await create(fs, handles)
+        await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
+    async with process(home, file, 1) as (_, _, locks):
+        assert await locks.test(ino, handle, OWNER + 1, LOCK) == LOCK
+
+
+async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(file):
+    home = new_home()
+    async with process(home, file, 0) as (fs, handles, locks):
+        ino, handle = await create(fs, handles)
+        await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
+        home.volumes[VOLUME].close(fs.session.sid)
+        await trio.sleep(5)
+        assert fs.session.generation == 2
+    async with process(home, file, 1) as (fs, _, locks):
+        assert await error_of(fs.write(handle, 0, b"x")) == errno.EIO
+        unlock = LOCK._replace(kind=fcntl.F_UNLCK)
+        assert await error_of(locks.set(ino, handle, OWNER, unlock, flock=False, wait=False))
+    async with process(home, file, 2) as (fs, _, _):
+        await fs.write(handle, 0, b"x")
