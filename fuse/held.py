@@ -384,6 +384,7 @@ class Held:
             fs.files.dirty.unsaved = self.changes
             fs.session.keep(self.changes)
             self.inodes.reopen(fs)
+            self._references.reopen(fs)
             self._awaited = self.desk.awaited(fs)
             return fs
 
@@ -447,6 +448,7 @@ class Held:
             if left.number < PAST_INO and not left.flags & os.O_DIRECTORY:
                 await fs.files.unlinked(left.ino)  # perhaps
         self.inodes.left.clear()
+        await self._references.linger(fs, operations.lingering)
         await self.desk.hold_again(self._awaited, fs)
         self._awaited.clear()
 

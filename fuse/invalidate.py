@@ -82,19 +82,27 @@ class Invalidator:
         """Forget cached attributes and pages of an inode; returns at once."""
         self._put((ino, b""), None)
 
-    def attributes(self, ino: int) -> None:
+    def attributes(self, ino: int) -> bool:
         """Have the kernel ask for an inode's attributes again; it knows when this returns.
 
-        Safe in a handler: it waits for nothing, unlike everything else that is told.
+        Safe in a handler: it waits for nothing, unlike everything else that is told.  Returns
+        whether the kernel holds the inode.
         """
         try:
             self._inode(ino, attr_only=True)
         except OSError as e:  # ENOENT: the kernel does not know it
             log.debug("attributes of inode %x: %s", ino, e)
+            return False
+        return True
 
     def entry(self, parent: int, name: bytes) -> None:
         """Forget a name of a directory; returns at once."""
         self._put((parent, name), None)
+
+    @property
+    def prunes(self) -> bool:
+        """Whether `prune` has an effect, as far as is known: its first use finds out."""
+        return self.device >= 0
 
     def prune(self, inos: list[int]) -> None:
         """Have the kernel forget those of these inodes that nobody uses; returns at once.

@@ -5,16 +5,18 @@ inode number, which is enough for everything that the volume contains. It is not
 inode of `.snapshots`, whose number is the mount's own, nor for one that was removed.
 """
 
+from dfs.client.data.openfile import File
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.codec import pack, unpack
 from dfs.fuse.inoderecords import InodeRecords
 from dfs.fuse.kepthandles import decode_place, encode_place
+from dfs.fuse.lingering import Lingering
 from dfs.fuse.operations import Operations
 from dfs.fuse.slate import Slate
 from dfs.volume.items import Inode
 
-PAST, REMOVED = 42, 43  # kinds of records
+PAST, REMOVED, LINGERING = 42, 43, 44  # kinds of records
 # Inodes of `.snapshots` that are kept, in about 110 bytes each. After a kill the others answer
 # ESTALE, upon which the kernel looks their paths up again.
 MOST = 200_000
@@ -30,6 +32,31 @@ class KeptInodes:
         """Nothing is in force before `restore`."""
         self._past = InodeRecords(slate, PAST)
         self._removed = InodeRecords(slate, REMOVED)
+        self._lingering = InodeRecords(slate, LINGERING)
+        self._left: list[File] = []
+
+    def reopen(self, fs: FileSystem) -> None:
+        """Open the files that lingered (`dfs.fuse.lingering`), before `fs` could purge them."""
+        for ino, unnamed in self._lingering.items():
+            file = fs.files.open(ino)
+            file.unnamed = file.unnamed or bool(unnamed)
+            self._left.append(file)
+
+    async def linger(self, fs: FileSystem, lingering: Lingering) -> None:
+        """Hand them to `lingering`, once the volume has all that the previous process did."""
+        lingering.noted = self._note_lingering
+        for file in self._left:
+            lingering.hold(file.ino)
+            await fs.files.unlinked(file.ino)  # perhaps
+            lingering.settle(file.ino)
+            await fs.files.close(file)
+        self._left.clear()
+
+    def _note_lingering(self, ino: int, file: File | None) -> None:
+        if file is None:
+            self._lingering.drop(ino)
+        else:
+            self._lingering.put(ino, b"unnamed" if file.unnamed else b"")
 
     def restore(self, fs: FileSystem, operations: Operations) -> None:
         """Take over what the previous process has left, and keep what comes."""

@@ -220,6 +220,7 @@ async def mounted(
             transport.answered = fs.files.begin_expected
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(operations.contention.run)
+                nursery.start_soon(operations.lingering.run)
                 nursery.start_soon(operations.validity.run)
                 if atimes is not None:
                     nursery.start_soon(atimes.run)
@@ -235,6 +236,7 @@ async def mounted(
         # Data comes after and is what an unmount must not lose: it keeps most of the time.
         with trio.move_on_after(TIDY_TIMEOUT) as limit:
             await operations.contention.end()
+            await operations.lingering.end()
             if atimes is not None:
                 try:
                     await atimes.commit()

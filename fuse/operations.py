@@ -39,6 +39,7 @@ from dfs.fuse.inodes import InodeTable
 from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.kernel.answers import FORMS
 from dfs.fuse.kernel.locks import Locks
+from dfs.fuse.lingering import Lingering
 from dfs.fuse.parts import Parts
 from dfs.fuse.privileges import CAP_FSETID, Privileges, has_capability
 from dfs.fuse.push import Push
@@ -121,6 +122,7 @@ class Operations(Parts, binding.Operations):
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
         self.appends = Appends(fs, self.open_inodes, self._sizes, invalidator)
         self.contention = Contention(fs)
+        self.lingering = Lingering(fs, self.inodes, invalidator)
         self._inherited_until = 0.0  # when the kernel asks again for what another process told it
         self.push = Push(fs)
         self._privileges = Privileges(
@@ -221,6 +223,8 @@ class Operations(Parts, binding.Operations):
             if kind == items.ENTRY:
                 for name in inodes.names(key):
                     invalidator.entry(ino, name)
+            elif kind == items.ORPHAN:
+                self.lingering.removed_elsewhere(items.suffix_u64(key))
             elif kind in (items.INODE, items.EXTENT) and ino in inodes:
                 invalidator.inode(ino)
                 self._sizes.changed(ino)
@@ -269,6 +273,7 @@ class Operations(Parts, binding.Operations):
         for ino, count in forgotten:
             if self.inodes.forget(ino, count):
                 self.removed.forget(ino)
+                self.lingering.release(ino)
                 self._sizes.evicted(ino)
                 self.push.forget(ino)
                 self._invalidator.forget(ino)
@@ -300,6 +305,7 @@ class Operations(Parts, binding.Operations):
     async def link(self, ino: int, parent: int, name: bytes, _ctx: Any) -> EntryAttributes:
         """LINK."""
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
+        self.lingering.settle(ino)
         return self._entry(parent, name, attr)
 
     async def readlink(self, ino: int, _ctx: Any) -> bytes:
@@ -310,19 +316,32 @@ class Operations(Parts, binding.Operations):
 
     async def unlink(self, parent: int, name: bytes, _ctx: Any) -> None:
         """UNLINK."""
-        self._mean(parent, name)
-        self._remember(await self._inside(self._fs.unlink(parent, name), parent))
+        ino = self._mean(parent, name) or await self._inherited(parent, name)
+        self.lingering.hold(ino)
+        try:
+            self._remember(await self._inside(self._fs.unlink(parent, name), parent))
+        finally:
+            self.lingering.settle(ino)
 
     async def rmdir(self, parent: int, name: bytes, _ctx: Any) -> None:
         """RMDIR."""
         self._mean(parent, name)
         self._remember(await self._inside(self._fs.rmdir(parent, name), parent))
 
-    def _mean(self, parent: int, name: bytes) -> None:
-        """Note which file's name is to go, before anything is done."""
+    def _mean(self, parent: int, name: bytes) -> int:
+        """Note which file's name is to go, before anything is done; returns it, 0 if unknown."""
         ino = self.inodes.find(items.entry_key(parent, self._fs.namespace.cookie(name)), name)
         if ino:
             self.meant(ino)
+        return ino
+
+    async def _inherited(self, parent: int, name: bytes) -> int:
+        """The inode of a name that an earlier process may have given to the kernel, or 0."""
+        if not self.inodes.partial:
+            return 0
+        find = self._fs.namespace.find
+        record = await self._fs.session.read(lambda txn: find(txn, parent, name))
+        return 0 if record is None else record[1]
 
     def _umask(self, ctx: Any) -> int:
         """What is left to us of the caller's: with lists the kernel does not apply it."""
@@ -359,12 +378,16 @@ class Operations(Parts, binding.Operations):
                 replaced = await fs.getattr(other)
         back = bool(self._sizes) and self._sizes.is_back(ctx.pid, 0)
         known = (0, 0) if back or fs.session.here else (moved, other)
+        victim = 0 if flags else other or await self._inherited(new_parent, new_name)
+        self.lingering.hold(victim)
         work = fs.rename(parent, name, new_parent, new_name, flags, known)
         try:
             found = await self._inside(work, parent, new_parent)
         except Misled:
             self._sizes.led_astray(ctx.pid)
             raise
+        finally:
+            self.lingering.settle(victim)
         if moved != found[0]:
             self._invalidator.entry(new_parent, new_name)
         if flags & RENAME_EXCHANGE and other != found[1]:
@@ -427,6 +450,7 @@ class Operations(Parts, binding.Operations):
 
     async def statfs(self, _ctx: Any) -> StatvfsData:
         """STATFS."""
+        await self.lingering.catch_up()
         stats = await self._fs.statfs()
         found = StatvfsData()
         found.f_bsize = found.f_frsize = BLOCK_SIZE
@@ -490,6 +514,8 @@ class Operations(Parts, binding.Operations):
                 if not refreshed:  # another mount may just have set the bits
                     await self._fs.session.refresh()
                     refreshed = True
+                if ino in self._sizes and not back:  # it may have lost this name
+                    raise self._send_back(ctx, ino)
                 await self._privileges.drop(ino, ctx)
             handle = await self._fs.open(
                 ino,

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from dfs.client.filesystem import Attr, FileSystem
     from dfs.fuse.handles import OpenInodes
     from dfs.fuse.invalidate import Invalidator
+    from dfs.fuse.lingering import Lingering
     from dfs.fuse.privileges import Privileges
     from dfs.fuse.replaced import Replaced
 
@@ -36,6 +37,7 @@ class Parts:
     _inside: "Callable[..., Any]"
     _umask: "Callable[[Any], int]"
     _opened: "Callable[[int, int, int], None]"
+    lingering: "Lingering"
     open_inodes: "OpenInodes"
 
     @answering
@@ -81,6 +83,7 @@ class Parts:
         )
         attr, handle = await self._inside(work, parent)
         self._opened(handle, attr.ino, flags)
+        self.lingering.hold(attr.ino)
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
     @answering

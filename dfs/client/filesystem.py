@@ -511,8 +511,10 @@ class FileSystem:
         file = self.files.open_unnamed(ino)
         create = self.namespace.create_unnamed
         try:
-            attr = await self.session.transact(
-                lambda txn: create(txn, parent, mode, ino, caller, now, umask)
+            attr = await self.quota.with_room(
+                lambda: self.session.transact(
+                    lambda txn: create(txn, parent, mode, ino, caller, now, umask)
+                )
             )
         except BaseException:
             await self.files.close(file)

@@ -1,8 +1,8 @@
 """The past of a volume on a real cluster: commands, programs and a mount."""
 
 import errno
-import json
 import fcntl
+import json
 import mmap
 import os
 import subprocess

@@ -164,8 +164,13 @@ class Files:
 
     def open_unnamed(self, ino: int) -> File:
         """`open` a file that is about to be made without a name."""
-        file = self.open(ino)
+        file = self.open_orphan(ino)
         file.unnamed = True
+        return file
+
+    def open_orphan(self, ino: int) -> File:
+        """`open` a file that is known to have no name."""
+        file = self.open(ino)
         self._outlive(file)
         return file
 
@@ -185,8 +190,11 @@ class Files:
         """Whether the file has uncommitted data."""
         return ino in self.dirty.files
 
-    async def close(self, file: File) -> None:
-        """Give up a handle: commit what is left, and purge the file if that was its last hold."""
+    async def close(self, file: File, *, purge: bool = True) -> None:
+        """Give up a handle: commit what is left, and purge the file if that was its last hold.
+
+        Without `purge`, that is left to the client that removed the file.
+        """
         if file.buffer and not file.orphan and not self.commits.flush_here(file):
             try:  # what went wrong before is left for who has it open still
                 await self.commits.commit(file)
@@ -197,7 +205,7 @@ class Files:
             return
         self.orphans.discard(file.ino)
         self._foresight.closed(file)
-        if file.orphan:
+        if file.orphan and purge:
             await self._purge(file.ino)
         self._maybe_forget(file)
 
@@ -462,7 +470,7 @@ class Files:
         `check`: as of `truncate`.
         """
         await self.commit(file.ino)
-        await self._truncation.edit(file, change, check)
+        await self._quota.with_room(partial(self._truncation.edit, file, change, check))
 
     async def truncate(self, ino: int, size: int, check: Callable[[], None] | None = None) -> None:
         """Cut or extend (with zeros) a file to `size` bytes.
@@ -474,6 +482,9 @@ class Files:
             raise fs_error(errno.EINVAL)
         if size > MAX_SIZE:
             raise fs_error(errno.EFBIG)
+        await self._quota.with_room(partial(self._truncate, ino, size, check))
+
+    async def _truncate(self, ino: int, size: int, check: Callable[[], None] | None) -> None:
         file = self._files.get(ino)
         if file is not None and file.holds_below(size):
             file.whole()

@@ -196,4 +196,5 @@ class Orphans:
                 self._vain_until = self._clock.monotonic() + REST
                 return False
             await trio.sleep(PATIENCE / 10)
+            await self.look()  # other mounts hold a removed file for a moment, and `purge` skips it
         return True

@@ -9,7 +9,7 @@ writing each, at most.  Inodes are exact up to what is on its way to the home at
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from dfs.client.session.session import Session
     from dfs.volume.view import Txn
 
+T = TypeVar("T")
 SMALL = 4 << 10  # bytes of a file that need no chunkserver, see `dfs.client.data.contents`
 ROOM_PATIENCE = 60.0  # seconds that a write waits while the collector makes room
 ROOM_NEWS = (
@@ -117,6 +118,15 @@ class Quota(Limits):
     async def reclaim(self) -> bool:
         """After EDQUOT: whether files that were removed, and counted still, are gone now."""
         return self.make_room is not None and await self.make_room()
+
+    async def with_room(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Do `work`; after EDQUOT do it once more if `reclaim` has made room."""
+        try:
+            return await work()
+        except FsError as e:
+            if e.errno != errno.EDQUOT or not await self.reclaim():
+                raise
+        return await work()
 
     def _hold(self, file: "File", end: int, get: Get) -> None:
         if file.size < 0:

@@ -27,6 +27,8 @@ from tests.unit.client.support import filesystem, new_home, write_file
 class Told:
     """An `Invalidator` that only notes."""
 
+    prunes = False
+
     def __init__(self):
         self.inodes, self.entries = [], []
 

@@ -1,4 +1,7 @@
-"""Opens of names that are replaced or removed meanwhile, as the kernel makes them."""
+"""Opens of names that are replaced or removed meanwhile, as the kernel makes them.
+
+The tests remove names without the handlers, so that `dfs.fuse.lingering` does not keep the files.
+"""
 
 import contextlib
 import errno
@@ -49,7 +52,7 @@ async def opened(ops, ino, flags=os.O_RDONLY):
 
 async def replace(ops, data):
     await make(ops, b"new", data)
-    await ops.rename(1, b"new", 1, b"f", 0, Root)
+    await ops._fs.rename(1, b"new", 1, b"f")
 
 
 @pytest.mark.parametrize("delegate", [False, True])
@@ -68,7 +71,7 @@ async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_ag
         await ops.release(handle)
         third = await look_up(ops, b"f")
         assert len({first, second, third}) == 3
-        await ops.unlink(1, b"f", Root)
+        await ops._fs.unlink(1, b"f")
         handle = await opened(ops, third)
         assert bytes(await ops.read(handle, 0, 100)) == b"third"
         await trio.sleep(3 * contention.MOMENT)
@@ -119,7 +122,7 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
             name = b"f%d" % i
             await make(ops, name, b"x")
             ino = await look_up(ops, name)
-            await ops.unlink(1, name, Root)
+            await ops._fs.unlink(1, name)
         await trio.sleep(contention.MOMENT / 2)
         assert len(ops.contention._held) <= 3
         assert isinstance(await opened(ops, ino), int)
@@ -151,7 +154,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         fs.rpc.delay = 1.0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(open_it)
-            await ops.unlink(1, b"f", Root)
+            await ops._fs.unlink(1, b"f")
             ended = trio.current_time()
         assert done["opened"] == "ESTALE"
         assert done["at"] >= ended
@@ -232,7 +235,7 @@ async def test_who_makes_a_file_that_others_make_and_remove_gets_one(who):
                 await ops.release(handle)
             await other.unlink(1, b"f", Root)
             assert isinstance(await create(ops, os.O_EXCL), int)
-            await ops.unlink(1, b"f", Root)
+            await ops._fs.unlink(1, b"f")
 
 
 async def test_who_makes_a_file_that_others_have_written_is_sent_back_once():

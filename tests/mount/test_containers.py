@@ -1,0 +1,163 @@
+"""What container runtimes do with a mount: bind one file, map user IDs, use a PID namespace."""
+
+import contextlib
+import ctypes
+import os
+import struct
+import subprocess
+import sys
+import threading
+from collections import Counter
+
+import pytest
+from localcluster import wait_until
+
+from dfs.mountinfo import mounts_at
+
+pytestmark = pytest.mark.mount
+
+KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
+OPEN_TREE, MOUNT_SETATTR, AT_EMPTY_PATH, MOUNT_ATTR_IDMAP = 428, 442, 0x1000, 0x100000
+SHIFT = 100_000
+
+
+@contextlib.contextmanager
+def bound(file, target):
+    target.touch()
+    subprocess.run(["mount", "--bind", file, target], check=True)
+    try:
+        yield target
+    finally:
+        subprocess.run(["umount", target], check=True)
+
+
+def used_inodes(where):
+    found = os.statvfs(where)
+    return found.f_files - found.f_ffree
+
+
+def replace(path):
+    path.with_suffix(".new").write_text("new")
+    path.with_suffix(".new").rename(path)
+
+
+@pytest.mark.parametrize("remove", [replace, os.unlink])
+@pytest.mark.parametrize("elsewhere", [False, True])
+def test_a_bound_file_outlives_its_name(sides, tmp_path, remove, elsewhere):
+    if elsewhere and KERNEL < (6, 18):
+        pytest.skip("needs FUSE_NOTIFY_PRUNE")
+    where = sides.mount("bound")
+    remover = sides.mount("bound", which=1) if elsewhere else where
+    (where / "conf").unlink(missing_ok=True)
+    wait_until(lambda: used_inodes(where) == 1, what="the files of other tests to be purged")
+    (where / "conf").write_text("old")
+    with bound(where / "conf", tmp_path / "conf") as inside:
+        remove(remover / "conf")
+        # Another file is removed later and purged: by then this one would be gone too.
+        (remover / "marker").touch()
+        (remover / "marker").unlink()
+        held = 2 + (remove is replace)
+        wait_until(lambda: used_inodes(remover) <= held, what="the marker to be purged")
+        assert inside.read_text() == "old"
+        with inside.open("a") as file:
+            file.write(" and more")
+        assert inside.read_text() == "old and more"
+        inside.write_text("short")
+        assert inside.read_text() == "short"
+        assert used_inodes(remover) == held
+        assert [path.read_text() for path in where.iterdir()] == ["new"] * (held - 2)
+    wait_until(lambda: used_inodes(remover) == held - 1, what="the bound file to be purged")
+
+
+def test_the_room_of_a_removed_file_is_free_at_once(sides):
+    where = sides.mount("roomy", params={"quota_bytes": 1 << 20})
+    for _ in range(50):
+        fd = os.open(where / "file", os.O_CREAT | os.O_WRONLY)
+        os.ftruncate(fd, 1 << 20)
+        os.close(fd)
+        os.unlink(where / "file")
+    assert used_inodes(where) == 1
+
+
+@pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
+@pytest.mark.skipif(KERNEL < (6, 12), reason="FUSE has idmapped mounts from Linux 6.12 on")
+def test_an_idmapped_mount_shifts_owners(mnt):
+    libc = ctypes.CDLL(None, use_errno=True)
+    (mnt / "roots").touch()
+    with subprocess.Popen(["unshare", "--user", "cat"], stdin=subprocess.PIPE) as pod:
+        namespace = f"/proc/{pod.pid}/ns/user"
+        wait_until(lambda: os.readlink(namespace) != os.readlink("/proc/self/ns/user"))
+        for name in ("uid_map", "gid_map"):
+            with open(f"/proc/{pod.pid}/{name}", "w") as file:
+                file.write(f"0 {SHIFT} 65536")
+        users = os.open(namespace, os.O_RDONLY)
+    tree = libc.syscall(OPEN_TREE, -100, bytes(mnt), 1 | os.O_CLOEXEC)  # attached nowhere
+    try:
+        wanted = struct.pack("4Q", MOUNT_ATTR_IDMAP, 0, 0, users)
+        size = ctypes.c_size_t(len(wanted))
+        assert libc.syscall(MOUNT_SETATTR, tree, b"", AT_EMPTY_PATH, wanted, size) == 0
+        assert os.stat("roots", dir_fd=tree).st_uid == SHIFT
+        work = f"import os; os.fchdir({tree}); open('made', 'w').write('x'); os.mkdir('directory')"
+        python = ["/usr/bin/python3", "-c", work]
+        subprocess.run(python, user=SHIFT + 7, group=SHIFT + 8, pass_fds=[tree], check=True)
+    finally:
+        os.close(tree)
+        os.close(users)
+    for name in ("made", "directory"):
+        assert ((mnt / name).stat().st_uid, (mnt / name).stat().st_gid) == (7, 8)
+
+
+@pytest.fixture(scope="module")
+def hidden(sides, tmp_path_factory):
+    """A mount in a PID namespace of its own, to which we have the process ID 0, and another one."""
+    other, where = sides.mount("hidden"), tmp_path_factory.mktemp("hidden")
+    command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-m", "dfs.cli.main"]
+    command += ["mount", "--foreground", "hidden", where]
+    with subprocess.Popen(command, env=sides.cluster.env) as process:
+        try:
+            wait_until(lambda: mounts_at(str(where)), 60, "the mount")
+            yield where, other
+        finally:
+            subprocess.run(["umount", where], check=False)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(60)
+            process.kill()
+
+
+def test_callers_without_a_process_id_open_what_was_closed_elsewhere(hidden, tmp_path):
+    where, other = hidden
+    for turn in range(1, 40):
+        content = b"%d\n" % turn * (1000 * (turn % 7 + 1))
+        if turn % 2:
+            (other / "new").write_bytes(content)
+            (other / "new").rename(other / "file")
+        else:
+            (other / "file").write_bytes(content)
+        with (where / "file").open("rb") as source, (tmp_path / "copy").open("wb") as copy:
+            os.sendfile(copy.fileno(), source.fileno(), 0, 1 << 20)  # ends at the kernel's size
+        assert (tmp_path / "copy").read_bytes() == content
+
+
+def test_callers_without_a_process_id_never_get_estale(hidden):
+    errors = Counter()
+
+    def work(where, own):
+        steps = (
+            lambda: (where / "log").open("a").close(),
+            (where / "log").unlink,
+            lambda: (where / own).write_text("x"),
+            lambda: (where / own).rename(where / "conf"),
+            (where / "conf").read_text,
+        )
+        for step in steps * 25:
+            try:
+                step()
+            except OSError as e:
+                errors[e.strerror] += not isinstance(e, FileNotFoundError)
+
+    threads = [threading.Thread(target=work, args=(hidden[n // 4], f"own{n}")) for n in range(6)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert not +errors
