@@ -31,7 +31,7 @@ from dfs.fuse import binding
 from dfs.fuse.answering import answering
 from dfs.fuse.appends import Appends
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
-from dfs.fuse.callers import groups_of
+from dfs.fuse.callers import groups_of, sees_every_process
 from dfs.fuse.contention import Contention
 from dfs.fuse.forms import Forms
 from dfs.fuse.handles import OpenInodes
@@ -135,6 +135,14 @@ class Operations(Parts, binding.Operations):
             fs.session.on_change(self._changed_elsewhere)
             fs.files.dirty.dropped = invalidator.inode
             self.inodes.displaced = self._displaced
+
+    @property
+    def idmappable(self) -> bool:
+        """Whether idmapped mounts of this one are allowed; see `dfs.fuse.callers` for the price.
+
+        Setting an access control list clears set-group-ID for a caller who is not known at all.
+        """
+        return not self.enable_acl or sees_every_process()
 
     @property
     def sizes(self) -> Sizes:

@@ -22,7 +22,7 @@ from typing import Any
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import privileges
 from dfs.errors import FsError
-from dfs.fuse.callers import read_proc, status_field
+from dfs.fuse.callers import read_proc, status_field, uid_of
 from dfs.fuse.invalidate import Invalidator
 from dfs.ids import PAST_INO
 
@@ -32,7 +32,7 @@ CAP_FOWNER, CAP_FSETID = 3, 4
 def has_capability(ctx: Any, capability: int) -> bool:
     """Whether a caller has a capability in the user namespace of this process.
 
-    A caller in a PID namespace that is not visible from here has it if it is root.
+    A caller in a PID namespace that is not visible from here has it if it is known to be root.
     """
     status, users = read_proc(ctx.pid, "status"), read_proc(ctx.pid, "uid_map")
     if status is None or users is None:
@@ -124,7 +124,7 @@ class Privileges:
         self._stripped.discard(ino)
         if any(h.writable and h.file.ino == ino for h in self._fs.handles.files()):
             await self.drop(ino, ctx, forced=not stripped)
-        elif 0 < ctx.uid == owner or self._capable(ctx, CAP_FOWNER):
+        elif 0 < uid_of(ctx) == owner or self._capable(ctx, CAP_FOWNER):
             await self.drop(ino, ctx, forced=True)
 
     def removed(self, ino: int, name: bytes) -> None:

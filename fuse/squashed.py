@@ -35,6 +35,7 @@ class SquashedOperations(MappedOperations):
 
     anonymous = Caller(65534, 65534)  # by the machine's numbers
     brief = True  # what the kernel knows, it shows to root
+    idmappable = False  # each request must say whether it is root's
 
     def __init__(self, *args: Any, **options: Any) -> None:
         """As `Operations`."""

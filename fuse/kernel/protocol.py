@@ -109,6 +109,7 @@ class Feature(IntFlag):
     HANDLE_KILLPRIV_V2 = 1 << 28
     INIT_EXT = 1 << 30  # features from 1 << 32 on
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    ALLOW_IDMAP = 1 << 40
 
 
 # ------------------------------------------------------------------ requests

@@ -127,6 +127,8 @@ class Requests:
             features |= Feature.HANDLE_KILLPRIV_V2
         if self._operations.locks is not None:
             features |= Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS
+        if self._operations.idmappable:
+            features |= Feature.ALLOW_IDMAP
         return features
 
     # ------------------------------------------------------------------ names
