@@ -75,7 +75,10 @@ class StaleEpoch(DfsError):
 
 
 class WrongCluster(DfsError):
-    """The peer belongs to another cluster."""
+    """The peer belongs to another cluster.
+
+    Details, if a handshake found different cluster ids: the client's id and the server's.
+    """
 
     code = 15
 
@@ -228,6 +231,13 @@ def leaves(error: BaseException) -> Iterator[BaseException]:
             yield from leaves(inner)
     else:
         yield error
+
+
+def caused_by(error: BaseException | None, *kinds: type[DfsError]) -> bool:
+    """Whether an error, or one that it was raised from, is of one of these classes."""
+    while error is not None and not isinstance(error, kinds):
+        error = error.__cause__
+    return error is not None
 
 
 def _tree(cls: type[DfsError]) -> dict[int, type[DfsError]]:

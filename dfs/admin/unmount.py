@@ -129,7 +129,8 @@ def _take_away(mount: Mount, servers: list[int], *, lazy: bool) -> None:
     if process.returncode == 0:
         return
     text = " ".join(said.decode(errors="replace").split())
-    if "busy" in text:
+    # The unmount programs report EBUSY only in words.  The path may contain the same word.
+    if "busy" in text.replace(" ".join(mount.point.split()), ""):
         found = listed(users(mount)) or f"`fuser -vm {mount.point}` shows, as root, what uses it"
         raise InUse(
             f"{mount.point} is busy: {found}; end that, or detach it with `dfs umount --lazy`"

@@ -22,7 +22,7 @@ from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.users import named
-from dfs.errors import FsError
+from dfs.errors import DiskFull, FsError, caused_by
 from dfs.words import local_time
 
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
@@ -151,13 +151,13 @@ def naming(what: object) -> Iterator[None]:
         yield
     except FsError as e:
         text = _REPR.sub("", str(e))
-        if e.errno == errno.ENOSPC and "`dfs cluster status`" in text:  # it says whose disks
-            text = f"no space left: {_REASON.sub('', text).removeprefix('no space left: ')}"
-        elif e.errno == errno.ENOSPC:
+        if e.errno == errno.ENOSPC and caused_by(e, DiskFull):  # it lists every server's answer
             text = (
                 "no space left: too few chunkservers have room for a copy; delete data or add "
                 "capacity, `dfs cluster status` shows the disks"
             )
+        elif e.errno == errno.ENOSPC and _REASON.search(text):
+            text = f"no space left: {_REASON.sub('', text)}"
         if str(what) in text:
             raise
         raise FsError(f"{what}: {text}", e.errno) from e

@@ -13,12 +13,12 @@ from dfs.client.session.homes import VolumeSilent
 from dfs.errors import (
     AlreadyExists,
     DeadlineExceeded,
-    DfsError,
     FsError,
     InvalidArgument,
     NoQuorum,
     Unreachable,
     VolumeNotFound,
+    caused_by,
 )
 
 
@@ -39,7 +39,7 @@ class Problems:
             if _ends_all(e):
                 raise
             if (
-                _caused_by(e, NoQuorum, Unreachable, DeadlineExceeded)
+                caused_by(e, NoQuorum, Unreachable, DeadlineExceeded)
                 and trio.lowlevel.in_trio_run()
             ):
                 self._check_patience(e)
@@ -81,15 +81,8 @@ class Problems:
             click.get_current_context().exit(1)
 
 
-def _caused_by(error: BaseException | None, *kinds: type[DfsError]) -> bool:
-    """Whether it, or what it was raised from, is one of these."""
-    while error is not None and not isinstance(error, kinds):
-        error = error.__cause__
-    return error is not None
-
-
 def _ends_all(error: Exception) -> bool:
     """Whether nobody answers any more, or takes what we write: true of all that would follow."""
     if isinstance(error, OSError):
         return isinstance(error, BrokenPipeError) or error.filename == STANDARD_OUTPUT
-    return _caused_by(error, VolumeSilent)
+    return caused_by(error, VolumeSilent)

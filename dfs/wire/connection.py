@@ -279,10 +279,13 @@ class Connection:
                 "run the same release of dfs on both sides"
             )
         if peer.cluster_id != me.cluster_id:
+            client, server = (peer, me) if self.role is Role.SERVER else (me, peer)
             raise WrongCluster(
                 f"{peer.name!r} belongs to cluster {peer.cluster_id.hex() or '(none)'}, "
                 f"{me.name!r} to {me.cluster_id.hex() or '(none)'}; check the addresses in the "
-                "cluster file"
+                "cluster file",
+                client.cluster_id,
+                server.cluster_id,
             )
         if not compare_digest(peer.secret, me.secret):
             raise WrongCluster(

@@ -12,7 +12,7 @@ from dfs.client.capacity import ENOUGH, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
 from dfs.client.usage import Usage
-from dfs.errors import FsError
+from dfs.errors import DiskFull, FsError
 from tests.unit.client.test_capacity import Map, Nodes, cluster_of
 
 
@@ -89,10 +89,20 @@ async def test_a_block_does_not_wait_for_servers_that_are_silent_and_raises_its_
         await block()
 
 
+def write_back_error():
+    error = FsError("write-back of inode 1: chunk 2: not written", 28)
+    error.__cause__ = DiskFull("chunk 2: not written")
+    return error
+
+
 @pytest.mark.parametrize(
     ("error", "told"),
     [
-        (fs_error(28), "v:/x: no space left: too few chunkservers have room for a copy; delete"),
+        (fs_error(28, "any other reason"), "v:/x: no space left: any other reason"),
+        (
+            write_back_error(),
+            "v:/x: no space left: too few chunkservers have room for a copy; delete",
+        ),
         (
             fs_error(28, "1 of 3 x have room; add capacity (`dfs cluster status`)"),
             "v:/x: no space left: 1 of 3 x have room; add capacity (`dfs cluster status`)",
