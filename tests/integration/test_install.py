@@ -1,0 +1,178 @@
+"""The main job runs from a wheel that `python -m build` makes, on every supported kind of Python.
+
+The quick test imitates a portable build of Python.  `--slow` installs the wheel for real: on this
+Python with the newest and with the lowest dependencies, and on the newest Python of conda-forge,
+which needs `micromamba`.
+"""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tomllib
+import zipfile
+from pathlib import Path
+from random import Random
+
+import pytest
+from localcluster import LocalCluster
+
+from dfs.admin.mounts import servers_of
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")
+# Names that Debian's Python has and conda-forge's has not, apart from exotic socket families.
+MISSING = (
+    r"os\.(pidfd_open|P_PIDFD|memfd_create|MFD_\w+|RWF_\w+|copy_file_range)"
+    r"|signal\.pidfd_send_signal|socket\.(TCP_NOTSENT_LOWAT|SO_INCOMING_CPU|IPPROTO_MPTCP)"
+    r"|fcntl\.F_\w*SEAL\w*|mmap\.MADV_FREE|select\.EPOLLEXCLUSIVE"
+)
+SITECUSTOMIZE = f"""
+import fcntl, mmap, os, re, select, signal, socket
+
+for module in (fcntl, mmap, os, select, signal, socket):
+    for name in dir(module):
+        if re.fullmatch({MISSING!r}, module.__name__ + "." + name):
+            delattr(module, name)
+            if name in getattr(module, "__all__", ()):
+                module.__all__.remove(name)
+
+def preadv(fd, buffers, offset, flags=0, real=os.preadv):
+    if flags:
+        raise NotImplementedError("preadv2: flags unavailable on this platform")
+    return real(fd, buffers, offset)
+
+os.preadv = preadv
+"""
+
+
+def run(*words, **options):
+    done = subprocess.run(
+        list(map(str, words)), capture_output=True, text=True, check=False, **options
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def sources():
+    """Our Python files, each under its path in the wheel."""
+    found = {}
+    for package in PACKAGES:
+        for directory, _, names in os.walk(ROOT / package):  # which does not follow the links
+            for file in (Path(directory, name) for name in names if name.endswith(".py")):
+                prefix = "" if package == "dfs" else "dfs/"
+                found[f"{prefix}{file.relative_to(ROOT)}"] = file
+    return found
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    """The wheel that is built from the source archive."""
+    dist = tmp_path_factory.mktemp("dist")
+    run(sys.executable, "-m", "build", "--no-isolation", "--outdir", dist, ROOT)
+    (built,) = dist.glob("*.whl")
+    return built
+
+
+class InstalledCluster(LocalCluster):
+    """A cluster that is run by another installation of dfs than the checkout."""
+
+    def __init__(self, base, command, nodes, **env):
+        super().__init__(base, nodes=nodes)
+        self.command = command
+        self.env.pop("PYTHONPATH", None)
+        self.env |= env
+
+    def dfs(self, *args, check=True, timeout=120):
+        command = list(map(str, (*self.command, *args)))
+        done = subprocess.run(
+            command, env=self.env, cwd=self.dir.parent, capture_output=True, text=True, timeout=timeout, check=False
+        )  # fmt: skip
+        assert not (check and done.returncode), f"{args}: {done.stderr}\n{self.logs()}"
+        return done
+
+
+def main_job(cluster):
+    """Start a cluster, put, mount, kill the mount's server, get, and stop everything."""
+    base, data = cluster.dir.parent, Random(1).randbytes(300_000)
+    (base / "original").write_bytes(data)
+    try:
+        cluster.init().up()
+        cluster.dfs("volume", "create", "v")
+        cluster.dfs("put", "original", "v:/put")
+        mount = cluster.mount("v", base / "mount", "--survive")
+        with open(mount / "put", "rb", buffering=0) as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+            for offset in (0, 200_000, 100_000):  # small reads of a local chunk use RWF_NOWAIT
+                assert os.pread(file.fileno(), 100, offset) == data[offset : offset + 100]
+            os.kill(serving_process(cluster), signal.SIGKILL)
+            assert file.read() == data
+        (mount / "written").write_bytes(data[::-1])
+        cluster.umount(mount)
+        cluster.dfs("get", "v:/written", "copy")
+        assert (base / "copy").read_bytes() == data[::-1]
+        cluster.down()
+        for log in (cluster.dir / "log").iterdir():
+            assert "Traceback" not in log.read_text(), log.read_text()
+    finally:
+        cluster.destroy()
+
+
+def serving_process(cluster):
+    (pid_file,) = (cluster.dir / "run").glob("mount*.pid")
+    return servers_of(int(pid_file.read_text()))[-1]
+
+
+def test_the_wheel_has_every_module_once(wheel):
+    with zipfile.ZipFile(wheel) as archive:
+        assert sorted(n for n in archive.namelist() if n.endswith(".py")) == sorted(sources())
+
+
+def test_no_module_uses_a_name_that_portable_pythons_lack():
+    """Use `dfs.linux` instead."""
+    used = {
+        f"{name}: {found[0]}"
+        for name, file in sources().items()
+        for found in re.finditer(rf"\b({MISSING})\b", file.read_text())
+    }
+    assert not used
+
+
+@pytest.mark.mount
+def test_the_wheel_runs_without_those_names(wheel, tmp_path):
+    site = tmp_path / "site"
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(site)
+    (site / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    (script,) = site.glob("*.data/scripts/dfs")
+    cluster = InstalledCluster(tmp_path, [sys.executable, script], nodes=1, PYTHONPATH=str(site))
+    where = "import dfs, os; print(dfs.__file__, hasattr(os, 'pidfd_open'))"
+    said = run(sys.executable, "-P", "-c", where, env=cluster.env)
+    assert said.split() == [str(site / "dfs/__init__.py"), "False"]
+    main_job(cluster)
+
+
+def lowest_versions():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    wanted = project["dependencies"] + project["optional-dependencies"]["csi"]
+    return [requirement.replace(">=", "==") for requirement in wanted]
+
+
+@pytest.mark.slow
+@pytest.mark.mount
+@pytest.mark.parametrize("kind", ["newest dependencies", "lowest dependencies", "conda-forge"])
+def test_the_installed_wheel_runs(wheel, tmp_path, kind):
+    prefix = tmp_path / "python"
+    if kind != "conda-forge":
+        run(sys.executable, "-m", "venv", prefix)
+    elif shutil.which("micromamba"):
+        run("micromamba", "create", "-y", "-p", prefix, "-c", "conda-forge", "python", "pip")
+    else:
+        pytest.skip("micromamba is not installed")
+    python = prefix / "bin/python"
+    pins = lowest_versions() if kind == "lowest dependencies" else []
+    run(python, "-m", "pip", "install", f"{wheel}[csi]", *pins)
+    run(python, "-P", "-c", "import dfs.blocking, dfs.csi.driver, dfs.mountservice.service")
+    main_job(InstalledCluster(tmp_path, [prefix / "bin/dfs"], nodes=3))
