@@ -20,6 +20,7 @@ from pathlib import Path
 
 import trio
 
+from dfs import linux
 from dfs.client.connect import ClusterRef, connect
 from dfs.clock import SystemClock
 from dfs.cluster.map import METADATA
@@ -324,7 +325,7 @@ def started(pid):
 def wait_gone(pid, timeout=10):
     """Wait until all threads of a process have ended: a zombie may have one that holds its port."""
     try:
-        process = os.pidfd_open(pid)
+        process = linux.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 
+from dfs import linux
 from dfs.mountinfo import mounts
 
 LIMIT = 900  # seconds for a test with its fixtures; the longest takes 200 on a busy machine
@@ -114,7 +115,7 @@ def fair_time(pid):
 
 def watch(runner, limit, folder):
     """Until pytest has ended."""
-    ended = os.pidfd_open(runner)
+    ended = linux.pidfd_open(runner)
     what, steps, due = "the collection of tests", list(STEPS), fair_time(runner) + limit
     while steps:
         ready, _, _ = select.select([0, ended], [], [], max(0, due - fair_time(runner)))
