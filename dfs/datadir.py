@@ -12,7 +12,7 @@ from pathlib import Path
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
 from dfs.disk import RealDisk
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, DfsError, WrongVersion
 
 MARKER = "MARKER"
 RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
@@ -78,9 +78,12 @@ def read_map(path: Path) -> ClusterMap:
         raise
     except OSError as e:
         raise ConfigError(f"cannot read the cluster map {path}: {e.strerror}") from e
+    except WrongVersion as e:
+        raise ConfigError(f"cannot read the cluster map {path}: {e}") from e
     except DfsError as e:
-        hint = "" if "copy it" in str(e) else ": copy it from another node"
-        raise ConfigError(f"the cluster map {path} is damaged ({e}{hint})") from e
+        raise ConfigError(
+            f"the cluster map {path} is damaged ({e}): copy it from another node"
+        ) from e
 
 
 def format_directory(directory: Path, marker: Marker, first_map: bytes = b"") -> bool:

@@ -80,7 +80,7 @@ def decode(data: bytes) -> dict[str, Any]:
             "upgrade dfs"
         )
     if digest(data[:-DIGEST_SIZE]) != data[-DIGEST_SIZE:]:
-        raise Corrupt("the cluster map's checksum is wrong: copy it from another node")
+        raise Corrupt("the cluster map's checksum is wrong")
     try:
         body = codec.unpack(data[_HEADER:-DIGEST_SIZE])
     except RemoteProtocolError as e:
