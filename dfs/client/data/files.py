@@ -450,7 +450,7 @@ class Files:
                 if self.dirty.crowded:
                     failed = await self._commit_quietly(other) or failed
             if failed is not None and self.dirty.crowded:
-                raise FsError(f"too much waits to be committed: {failed}", failed.errno)
+                raise FsError(f"too much waits to be committed: {failed}", failed.errno) from failed
         await self._uploads.keep_below(MAX_DIRTY)
 
     # ------------------------------------------------------------------ committing
