@@ -186,10 +186,10 @@ class SecureChannel(Channel):
         queue = self.connection.queue
         if self._blocked or not (queue.size or self._rest):
             return
-        if not self._rest:
-            self._encrypt()
-        rest = self._rest
         try:
+            if not self._rest:
+                self._encrypt()  # raises `ssl.SSLError`, an `OSError`, once the peer has closed
+            rest = self._rest
             n = self.sock.send(rest)
         except OSError:  # full, or broken: the sender meets it again and deals with it
             self.wake()

@@ -3,6 +3,7 @@
 import datetime as dt
 import random
 import socket
+import ssl
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +13,7 @@ from dfs.authority import Authority
 from dfs.client.connect import ClusterRef, connect, load_map
 from dfs.cluster.map import ClusterMap, Node, Params
 from dfs.env import Priority
-from dfs.errors import ConfigError, Forbidden, Unreachable
+from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
 from dfs.grants import Grants
 from dfs.rpc.credentials import (
     FILE,
@@ -268,6 +269,26 @@ async def test_much_comes_through_small_and_large_buffers(credential, buffer, fa
             nursery.start_soon(end, here, Role.CLIENT, credential(NODE, "a1"))
             nursery.start_soon(end, there, Role.SERVER, credential(NODE, "b2"))
     assert got == {i: bytes([i]) * size for i, size in enumerate(sizes)}
+
+
+async def test_sending_just_after_the_peer_has_closed_raises_nothing(credential):
+    """As on a plain socket: the receiving task reports the end of the connection."""
+    channels = []
+    async with trio.open_nursery() as nursery:
+        for sock, role in zip(connected(socket.AF_UNIX), Role, strict=True):
+            sock.setblocking(False)
+            mine, server = credential(NODE, role.value), role is Role.SERVER
+            context = mine.server if server else mine.client
+            context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # as in Pythons newer than Debian 12's
+            channels.append(SecureChannel(sock, Connection(role, ID, "n"), context, server=server))
+            nursery.start_soon(channels[-1].shake_hands)
+    channel, peer = channels
+    peer.sock.shutdown(socket.SHUT_WR)
+    with pytest.raises((EOFError, DfsError)):
+        await channel.receive()
+    channel.send_now(0, b"a frame")
+    channel.close()
+    peer.close()
 
 
 def test_names_survive_the_certificate():
