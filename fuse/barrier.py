@@ -7,8 +7,8 @@ still have older names, pages and sizes, of the locked file and of any other tha
 - Sizes: an invalidation leaves the old size in place, and appends, mappings, `sendfile`, `splice`
   and `copy_file_range` use it without asking (`dfs.fuse.sizes`).  So for each open file that
   another client has changed, the barrier raises the kernel's size with a notification.  No
-  notification lowers it, so the `Prober` also calls `lstat` on the file's path, which makes the
-  kernel fetch the attributes.  That misses a file that another client has renamed or removed.
+  notification lowers it, so the `Prober` also calls `stat` on the file, which makes the kernel
+  fetch the attributes.  That works only where a path or a descriptor in /proc leads to the file.
 
 On a mount that is alone nothing is queued and no size is old, and the barrier costs nothing.
 """
@@ -51,29 +51,28 @@ class Barrier:
         """Whether a lock of this inode has nothing to wait for."""
         return not (self._sizes.behind or self._busy.locked()) and self._invalidator.settled(ino)
 
-    async def cross(self, ino: int) -> None:
-        """Wait until the kernel has caught up with the view; raises `FsError` EIO otherwise."""
+    async def cross(self, ino: int, pid: int) -> None:
+        """Wait until the kernel has caught up, for a lock of the process `pid`; or raise EIO."""
         with trio.move_on_after(PATIENCE):
             async with self._busy:  # an earlier lock may be working on sizes that this one needs
                 behind, self._sizes.behind = self._sizes.behind, set()
                 try:
                     await self._invalidator.drain(ino)
                     for changed in filter(self._fs.files.is_open, behind):
-                        await self._resize(changed)
+                        await self._resize(changed, pid)
                 except BaseException:
                     self._sizes.behind |= behind
                     raise
             return
         raise FsError(f"the kernel did not drop its caches within {PATIENCE:g} s", errno.EIO)
 
-    async def _resize(self, ino: int) -> None:
+    async def _resize(self, ino: int, pid: int) -> None:
         """Give the kernel the size of an open file."""
         if size := await self._size(ino):
             await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large
                 self._sizes.changed(ino)
-        if path := self._path(ino):
-            await self._prober.stat(path)
+        await self._prober.stat(ino, self._path(ino), pid)
 
     async def _size(self, ino: int) -> int:
         """The size of a file; 0 if it is gone, which its next use reports."""

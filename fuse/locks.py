@@ -56,7 +56,7 @@ class MountLocks:
             return
         with trio.CancelScope(shield=True):
             try:
-                await self._barrier.cross(ino)
+                await self._barrier.cross(ino, lock.pid)
             except FsError:
                 await self._fs.unlock(handle, claim)
                 raise

@@ -1,6 +1,6 @@
-"""A small process that calls `lstat` on paths of the mount, so that the kernel fetches attributes.
+"""A small process that calls `stat` on files of the mount, so that the kernel fetches attributes.
 
-The mount's own threads must not use the mount (`dfs.fuse.visitor`), and a new process for each path
+The mount's own threads must not use the mount (`dfs.fuse.visitor`), and a new process for each file
 would cost more than the lock that needs it.  This one starts at its first use, and ends when its
 socket is closed.
 """
@@ -19,8 +19,21 @@ log = logging.getLogger(__name__)
 END = 1.0  # seconds that the process may take to end
 _PROGRAM = """
 import os
-while path := os.read(0, 1 << 16):
-    os.path.lexists(path)
+from contextlib import suppress
+
+def probe(pid, ino, path):
+    with suppress(OSError):
+        if os.lstat(path).st_ino == ino:
+            return
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        with suppress(OSError), open(f"/proc/{pid}/fdinfo/{fd}", "rb") as info:
+            if b"ino:\\t%d\\n" % ino in info:
+                os.stat(f"/proc/{pid}/fd/{fd}")
+
+while message := os.read(0, 1 << 16):
+    pid, ino, path = message.split(b" ", 2)
+    with suppress(OSError):
+        probe(int(pid), int(ino), path)
     os.write(0, b".")
 """
 
@@ -34,12 +47,15 @@ class Prober:
         self._running: tuple[subprocess.Popen[bytes], trio.socket.SocketType] | None = None
         self._unanswered = 0  # a caller that was cancelled leaves its answer behind
 
-    async def stat(self, path: bytes) -> None:
-        """Look at a path of the mount, which begins with a slash.  Failures are only logged."""
+    async def stat(self, ino: int, path: bytes, pid: int) -> None:
+        """Look at a file by its `path` in the mount, or else by a descriptor of the process `pid`.
+
+        The path is empty or begins with a slash.  Nothing happens if neither leads to the file.
+        """
         for _ in range(2):  # the process may have been killed since its last use
             try:
                 _, channel = self._running = self._running or self._start()
-                await channel.send(self._mountpoint + path)
+                await channel.send(b"%d %d %s" % (pid, ino, self._mountpoint + path))
                 self._unanswered += 1
                 while self._unanswered and await channel.recv(1):
                     self._unanswered -= 1

@@ -5,6 +5,7 @@ import fcntl
 import mmap
 import os
 import struct
+import subprocess
 
 import pytest
 
@@ -79,14 +80,24 @@ def test_calls_that_use_the_cached_size_get_the_whole_file(opened, lock, read):
         assert read(reader, spare) == NEW
 
 
-def test_a_file_that_was_renamed_meanwhile_grows_too(opened, places):
-    """No path leads to it, so only the notification can give the kernel its size."""
+def test_a_file_that_neither_a_path_nor_the_locker_leads_to_grows_too(opened, places):
+    """Only the notification can give the kernel its size."""
     writer, reader = opened("f", OLD)
     with locked(writer):
         os.pwrite(writer, NEW[:8193], 0)  # the last byte begins a page
         os.rename(places[0] / "f", places[0] / "g")
-    with locked(reader):
-        assert by_splice(reader, None) == NEW[:8193]
+    subprocess.run(["flock", places[1] / "lock", "true"], check=True)
+    assert by_splice(reader, None) == NEW[:8193]
+
+
+def test_a_file_that_was_renamed_meanwhile_shrinks_too(opened, places):
+    one, two = opened("f", OLD, os.O_APPEND)
+    with locked(one):
+        os.ftruncate(one, 10)
+        os.rename(places[0] / "f", places[0] / "g")
+    with locked(two):
+        os.write(two, b"x")
+        assert os.lseek(two, 0, os.SEEK_CUR) == 11
 
 
 def test_a_mapping_reaches_the_new_end(opened):

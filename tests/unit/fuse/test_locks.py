@@ -35,7 +35,7 @@ class Kernel:
     async def extend(self, ino, size):
         self.asked.append((ino, size))
 
-    async def stat(self, path):
+    async def stat(self, _ino, path, _pid):
         self.asked.append(path)
 
 
