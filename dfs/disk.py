@@ -56,6 +56,13 @@ def translate(error: OSError, doing: str) -> DfsError:
     return StoreFailed(text)
 
 
+def _flag_unsupported(error: OSError | NotImplementedError) -> bool:
+    """Whether the kernel, the file system or this build of Python lacks a flag of pwritev2."""
+    if isinstance(error, NotImplementedError):
+        return True
+    return error.errno in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
+
+
 class RealFile:
     """An open file; see `dfs.env.DiskFile`."""
 
@@ -101,10 +108,10 @@ class RealFile:
         try:
             try:
                 done = os.pwritev(fd, buffers[:IOV_MAX], start, flags)
-            except OSError as e:
-                if not flags or e.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+            except (OSError, NotImplementedError) as e:
+                if not flags or not _flag_unsupported(e):
                     raise
-                self._dontcache = flags = 0  # an older kernel, or a file system without it
+                self._dontcache = flags = 0
                 done = os.pwritev(fd, buffers[:IOV_MAX], start, 0)
             while done < total:
                 done += os.pwritev(fd, _rest(buffers, done), start + done, flags)

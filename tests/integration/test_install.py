@@ -39,12 +39,14 @@ for module in (fcntl, mmap, os, select, signal, socket):
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
 
-def preadv(fd, buffers, offset, flags=0, real=os.preadv):
-    if flags:
-        raise NotImplementedError("preadv2: flags unavailable on this platform")
-    return real(fd, buffers, offset)
+def without_flags(real):
+    def call(fd, buffers, offset, flags=0):
+        if flags:
+            raise NotImplementedError("flags unavailable on this platform")
+        return real(fd, buffers, offset)
+    return call
 
-os.preadv = preadv
+os.preadv, os.pwritev = without_flags(os.preadv), without_flags(os.pwritev)
 """
 
 
