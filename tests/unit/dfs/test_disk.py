@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dfs.buffers import PAGE, allocate_aligned
-from dfs.disk import RWF_DONTCACHE, RealDisk, RealFile, disk_at, translate
+from dfs.disk import RWF_DONTCACHE, RealDisk, disk_at, translate
 from dfs.errors import Busy, ConfigError, DiskFull, NotFound, StoreFailed
 from dfs.testing.contract_disk import DiskContract, FullDiskContract
 from dfs.threads import ThreadPool
@@ -150,15 +150,3 @@ async def test_completions_are_batched():
     assert s["wakeups"] < 200
     assert s["busy"] == 0
     assert s["threads"] <= 2
-
-
-def test_an_uncached_append_works_on_a_python_whose_pwritev_takes_no_flags(tmp_path, monkeypatch):
-    def pwritev(fd, buffers, offset, flags, real=os.pwritev):
-        if flags:
-            raise NotImplementedError("pwritev2: flags unavailable on this platform")
-        return real(fd, buffers, offset)
-
-    monkeypatch.setattr(os, "pwritev", pwritev)
-    with open(tmp_path / "file", "wb") as out:
-        assert RealFile(out.fileno(), "file").append([b"ab", b"c"], cached=False) == 0
-    assert (tmp_path / "file").read_bytes() == b"abc"

@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from dfs import linux
+from dfs.disk import RealDisk
 
 
 def test_a_process_is_signalled_and_awaited_through_its_descriptor():
@@ -37,3 +38,17 @@ def test_a_memory_file_is_read_with_and_without_flags(preadv):
             assert memory == b".cdef."
         with pytest.raises(OSError, match="not supported"):
             preadv(file.fileno(), [memoryview(memory)], 0, 1 << 30)
+
+
+def test_an_uncached_append_works_on_a_python_whose_pwritev_takes_no_flags(tmp_path, monkeypatch):
+    def pwritev(fd, buffers, offset, flags, real=os.pwritev):
+        if flags:
+            raise NotImplementedError("pwritev2: flags unavailable on this platform")
+        return real(fd, buffers, offset)
+
+    monkeypatch.setattr(os, "pwritev", pwritev)
+    disk = RealDisk(tmp_path)
+    file = disk.open("file", create=True)
+    assert file.append([b"ab", b"c"], cached=False) == 0
+    assert file.pread(9, 0) == b"abc"
+    disk.close()
