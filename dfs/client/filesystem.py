@@ -12,6 +12,7 @@ at most 1.5 s old; `open` first brings the view up to date, so that it sees what
 before, on any client.  All of it stands in one module so that there is one place to look it up.
 """
 
+import builtins
 import errno
 import logging
 from collections.abc import Callable, Collection, Container
@@ -253,7 +254,7 @@ class FileSystem:
         """Value of an extended attribute; raises ENODATA."""
         return await self.session.read(lambda txn: attributes.get_xattr(txn, ino, name))
 
-    async def listxattr(self, ino: int) -> list[bytes]:
+    async def listxattr(self, ino: int) -> builtins.list[bytes]:
         """Names of the extended attributes."""
         return await self.session.read(lambda txn: attributes.list_xattrs(txn, ino))
 
@@ -775,7 +776,9 @@ class FileSystem:
         self.files.raise_loss(h.ino)
         await self._untold.during(h, self._untold.settle(h.ino))
 
-    async def readdir(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Entry]:
+    async def readdir(
+        self, handle: int, cookie: int = 0, limit: int = SCAN
+    ) -> builtins.list[Entry]:
         """Entries after a cookie, in order of the cookies, without `.` and `..`; empty at the end.
 
         Every name that is there throughout is returned exactly once, however the directory changes.
@@ -785,7 +788,9 @@ class FileSystem:
         h = self.handles.directory(handle)
         return await self.list(h.ino, cookie, limit, h.names if cookie == h.cookie else ())
 
-    async def readdir_names(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Name]:
+    async def readdir_names(
+        self, handle: int, cookie: int = 0, limit: int = SCAN
+    ) -> builtins.list[Name]:
         """As `readdir`, without attributes: reads none of the inodes."""
         h = self.handles.directory(handle)
         ino, taken = h.ino, h.names if cookie == h.cookie else ()
@@ -807,7 +812,7 @@ class FileSystem:
 
     async def list(
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
-    ) -> list[Entry]:
+    ) -> builtins.list[Entry]:
         """Entries of a directory after `cookie`, or at it and not in `taken` if that is given."""
 
         def op(txn: Txn) -> list[Entry]:

@@ -9,6 +9,7 @@ survives the end of the program, however abrupt.  Every method of `Volume` commi
 returns.  Changes made through an open `File` are committed by `flush`, `unlock` and closing it.
 """
 
+import builtins
 import contextlib
 import errno
 import logging
@@ -259,7 +260,7 @@ class Volume:
         """Whether there is something of that name, a link that leads nowhere included."""
         return await exists(self.fs, os.fsencode(path))
 
-    async def list(self, path: Path = "/") -> list[str]:
+    async def list(self, path: Path = "/") -> builtins.list[str]:
         """Names in a directory, sorted."""
         directory = await resolve(self.fs, os.fsencode(path))
         return sorted(
