@@ -180,8 +180,7 @@ class Registry:
 
         States that the new policy does not ask for are given up within minutes.
         """
-        history.parse(policy)
-        return await self.note(name, {history.PARAMETER: policy})
+        return await self.note(name, {history.PARAMETER: history.storable(policy)})
 
     async def note(self, name: str, params: dict[str, Any]) -> VolumeInfo:
         """Change what the registry has of a volume: parameters that sessions do not go by."""

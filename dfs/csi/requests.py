@@ -141,10 +141,9 @@ def _number(name: str, text: str) -> int:
 
 def _policy(_name: str, text: str) -> str:
     try:
-        history.parse(text)
+        return history.storable(text)
     except InvalidArgument as e:
         raise invalid(str(e)) from None
-    return text
 
 
 ENCRYPT = "encrypt"  # of which the registry has the key instead, sealed with the user's
