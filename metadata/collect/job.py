@@ -9,7 +9,9 @@ from dfs.client.connect import Cluster
 from dfs.client.membership import Membership
 from dfs.clock import SystemClock
 from dfs.cluster.map import ClusterMap
-from dfs.metadata.collect.counts import opened
+from dfs.metadata.collect import retentionclock
+from dfs.metadata.collect.counts import Counts, opened
+from dfs.metadata.collect.report import Report
 from dfs.metadata.collect.round import Round
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.credentials import refuse_banned
@@ -44,7 +46,22 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
             await nursery.start(endpoint.run)
             blobs = BlobClient(endpoint, keeper, clock)
             cluster = Cluster(endpoint, keeper, blobs, clock, random)
-            rate = (await Membership(cluster).settings()).gc_rate
-            report = await Round(cluster, counts, urgent=urgent, dry=dry, rate=rate).run()
+            report = await run_round(cluster, counts, urgent=urgent, dry=dry)
             nursery.cancel_scope.cancel()
     return report.as_dict()
+
+
+async def run_round(cluster: Cluster, counts: Counts, *, urgent: bool, dry: bool) -> Report:
+    """One round, with the cluster's settings and its retention clock."""
+    rate = (await Membership(cluster).settings()).gc_rate
+    reading = await retentionclock.tick(cluster)
+    now = reading.now
+    report = await Round(
+        cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now
+    ).run()
+    if (minutes := (reading.wall - now) // (60 * 10**9)) > 0:
+        report.held_up.append(
+            f"history expires {minutes / 60:.1f} h late for up to a day, because the collector's"
+            " clock jumped ahead or the cluster was off: check the clocks of the metadata nodes"
+        )
+    return report

@@ -82,15 +82,18 @@ class Round:
         urgent: bool = False,
         dry: bool = False,
         rate: float = 0.0,
+        retention_time: int | None = None,
     ) -> None:
         """`urgent`: somebody wants room now; all garbage goes, but no history.
 
         `dry`: garbage is found and counted, and stays.  `rate`: deletions in a second at most, if
-        no room is needed; what is left after a minute is the next round's.
+        no room is needed; what is left after a minute is the next round's.  `retention_time`: the
+        time in ns by which things expire (`retentionclock.py`); by default the wall clock's.
         """
         self._cluster = cluster
         self._counts = counts
         self._clock = cluster.clock
+        self._retention_time = retention_time
         self._urgent = urgent
         self.report = Report(rate=rate)
         self._blocked: set[bytes] = set()  # families of volumes of which not all is known
@@ -143,6 +146,9 @@ class Round:
         report.totals = self._counts.totals()
         report.took = clock.monotonic() - started
         return report
+
+    def _expiry_time(self) -> int:
+        return self._clock.time_ns() if self._retention_time is None else self._retention_time
 
     def _hold(self, why: str, family: bytes | None = None) -> None:
         """Something is not collected: of a family of volumes, or nothing at all."""
@@ -241,6 +247,8 @@ class Round:
     ) -> None:
         """Add the states of this round, and give up what the policies or the disks ask for."""
         now = self._clock.time_ns()
+        # New states are dated by the wall clock, and expire by the retention clock.
+        expiry = self._expiry_time()
 
         def in_round() -> bool:
             """Whether no other collector has begun one since: it may have collected these trees."""
@@ -256,11 +264,11 @@ class Round:
                 new = [
                     State(found.seq, now, found.root, made_by=tuple(dict.fromkeys(names))[:WRITERS])
                 ]
-            gone = self._surplus(info, [*kept, *new], now)
+            gone = self._surplus(info, [*kept, *new], expiry)
             gone_seqs = {state.seq for state in gone}
             new = [state for state in new if state.seq not in gone_seqs]
             gone = [state for state in gone if state in kept]
-            pins = await session.read(partial(expired, volume_id=info.volume_id, now=now))
+            pins = await session.read(partial(expired, volume_id=info.volume_id, now=expiry))
             if new or gone or pins:
                 heirs = inheriting([*kept, *new], gone_seqs)
                 change = changing(info.volume_id, [*new, *heirs], gone, pins, in_round)
@@ -439,7 +447,7 @@ class Round:
         ):
             return False
         hurry = self._urgent or self.report.need
-        return not row.since or hurry or self._clock.time_ns() - row.since > DAY
+        return not row.since or hurry or self._expiry_time() - row.since > DAY
 
     async def _delete(
         self, kind: int, rows: Sequence[Waiting], ready: set[Server], number: int
