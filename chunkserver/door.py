@@ -55,9 +55,9 @@ class Door:
             fds.append(os.open(path, flags | os.O_DIRECT))
         return fds
 
-    def _door(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _door(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         server = self.server
-        if server is None:
+        if server is None or ctx.grants is not None:  # segments hold the chunks of all volumes
             return (self._run_id(), b"", "", b""), b""
         return (self._run_id(), machine(), server.name, server.token), b""
 

@@ -28,6 +28,7 @@ _FREE = frozenset(
         "gc.wanted",
         "auth.volumes",
         "blob.get",
+        "chunk.door",  # every reader asks; a user is answered that there is none
         "chunk.get",
         "chunk.report",
     ]

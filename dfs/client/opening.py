@@ -65,13 +65,10 @@ async def registry(
 
 async def list_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> list[VolumeInfo]:
     """All volumes; for a user those that were granted, of which less is known."""
-    try:
+    granted = await granted_volumes(cluster, timeout=timeout)
+    if granted is None:
         async with registry(cluster, mode="ro", timeout=timeout) as volumes:
             return await volumes.list()
-    except Forbidden:
-        granted = await _granted(cluster, timeout)
-        if granted is None:
-            raise
     params = {"n": cluster.get_map().n}
     return [VolumeInfo(name, granted[name], CREATED, params) for name in sorted(granted)]
 
@@ -81,19 +78,16 @@ async def find_volume(
 ) -> tuple[VolumeInfo, State | None]:
     """The volume of a name, and its state at a time; raises as `open_volume`.
 
-    Who may use some volumes only cannot see the registry, and is told which those are.
+    A user with grants cannot open the registry, so the name is looked up in the grants.
     """
-    try:
+    granted = await granted_volumes(cluster, timeout=timeout)
+    if granted is None:
         async with registry(cluster, mode="ro", timeout=timeout) as volumes:
             info = await volumes.find(volume)
             if at is None:
                 return info, None
             past = await volumes.read(partial(kept, info=info))
             return info, past.find(at, cluster.clock.time_ns())
-    except Forbidden:
-        granted = await _granted(cluster, timeout)
-        if granted is None:
-            raise
     check_name(volume)
     if volume not in granted:
         names = ", ".join(sorted(granted)) or "none"
@@ -103,8 +97,14 @@ async def find_volume(
     return VolumeInfo(volume, granted[volume], CREATED, {}), None
 
 
-async def _granted(cluster: Cluster, timeout: float) -> dict[str, bytes] | None:
-    """Volumes that we may use, name -> id; None if nothing was granted one by one."""
+async def granted_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> dict[str, bytes] | None:
+    """The volumes that this client's user was granted, name -> id; None if it is not restricted.
+
+    Ask this before opening the registry: servers log and audit a refused attempt.
+    """
+    credential = getattr(cluster.rpc, "credential", None)
+    if credential is None or not credential.is_user:
+        return None
     failures: dict[str, DfsError] = {}
 
     async def ask(address: str) -> Any:

@@ -126,6 +126,8 @@ class Credential:
             )
         self._authority = blocks[1]
         self.client  # noqa: B018 - raises now, and not as if nodes did not answer
+        # `ssl` cannot parse a certificate of our own.  This is only a hint: servers check.
+        self.is_user = Peer(USER, "").uri().encode() in ssl.PEM_cert_to_DER_cert(blocks[0])
 
     def refresh(self) -> None:
         """Read the file again if another one is there now."""
@@ -222,7 +224,7 @@ class Guest(Credential):
     def __init__(self, authority: str = "") -> None:
         """Without `authority` (PEM) any server is believed: ask for nothing but that."""
         self.path = self.stamp = None
-        self.everywhere = self.lenient = False
+        self.everywhere = self.lenient = self.is_user = False
         self._authority = authority
 
     def check_server(self, tls: ssl.SSLObject) -> Peer:

@@ -182,8 +182,13 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
         assert done.returncode == 1, done.stdout
         return done.stderr
 
+    def refusals():
+        return sum(made[name].logs(10**6).count(": refused ") for name in ("node1", "node2", "node3"))
+
+    before = refusals()
     assert alice("ls", "v:/").stdout == "a file with a name\n"
     alice("get", "v:/a file with a name", laptop.dir.parent / "his")
+    assert refusals() == before, "what a user may do is not logged as refused"
     (laptop.dir.parent / "new").write_bytes(random.Random(2).randbytes(100_000))
     assert "granted for reading only" in told("put", laptop.dir.parent / "new", "v:/new")
     assert "no volume is granted under the name 'private'; there is: v" in told("ls", "private:/")

@@ -65,7 +65,7 @@ def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():
     }
     assert free == {
         "ping", "map.get", "node.status", "gc.wanted", "auth.volumes",
-        "blob.get", "chunk.get", "chunk.report",
+        "blob.get", "chunk.door", "chunk.get", "chunk.report",
     }  # fmt: skip
     status = {"disk_room": 1, "volumes": ((READ, 1, 1),), "errors": (("table of volume x", 1),)}
     assert status_for(Grants(b"k1"), status) == {"disk_room": 1}

@@ -2,6 +2,7 @@
 
 import json
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -198,7 +199,9 @@ async def test_who_may_not_see_all_volumes_sees_his_own():
         "vol.open": Forbidden("not for user alice"),
         "auth.volumes": ((("v", b"v" * 16, True), ("a", b"a" * 16, False)),),
     }
-    found = await list_volumes(cluster.client(), timeout=5)
+    client = cluster.client()
+    client.rpc.credential = SimpleNamespace(is_user=True)
+    found = await list_volumes(client, timeout=5)
     assert [(v.name, v.volume_id) for v in found] == [("a", b"a" * 16), ("v", b"v" * 16)]
 
 
