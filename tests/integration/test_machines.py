@@ -183,7 +183,9 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
         return done.stderr
 
     def refusals():
-        return sum(made[name].logs(10**6).count(": refused ") for name in ("node1", "node2", "node3"))
+        return sum(
+            made[name].logs(10**6).count(": refused ") for name in ("node1", "node2", "node3")
+        )
 
     before = refusals()
     assert alice("ls", "v:/").stdout == "a file with a name\n"
