@@ -16,6 +16,7 @@ as the state is given up: each is renewed before a commit names it, as an upload
 import contextlib
 import errno
 import os
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -24,8 +25,9 @@ import trio
 
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.renewal import renewed
+from dfs.client.data.quota import read_limits
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import resolve_parent, split
+from dfs.client.paths import list_directory, resolve_parent, split
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, get_inode, patch_inode
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
 from dfs.client.treeremoval import remove_tree
@@ -110,6 +112,8 @@ class Restore:
         self._batch = _Batch()
         self._unreadable = unreadable
         self._lost: dict[int, FsError] = {}  # new numbers of files that are left out
+        self._replaced = (0, 0)  # bytes and inodes that are removed in the end
+        self._made = (0, 0)  # bytes and inodes that take their place, so far
         self._begun: _Node | None = None  # the last file of which only a part was in one batch
 
     async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
@@ -120,8 +124,12 @@ class Restore:
         """
         fs = self._fs
         parent, name = await resolve_parent(fs, target)
-        if not force and await fs.find(parent, name) is not None:
+        there = await fs.find(parent, name)
+        if there is not None and not force:
             raise AlreadyExists(f"{target!r} exists already")
+        self._made = self._replaced = (0, 0)
+        if there is not None and any(await read_limits(fs.session)):
+            self._replaced = await _freed_by(fs, there)
         temporary = b".dfs-restore-%016x" % fs.session.cluster.random.getrandbits(64)
         place = b"/".join((*split(target)[:-1], temporary))
         try:
@@ -271,15 +279,19 @@ class Restore:
             return
         now, namespace = self._clock.time_ns(), self._fs.namespace
 
-        def make(txn: Txn) -> None:
+        def make(txn: Txn) -> tuple[int, int]:
+            made = self._admit(txn, batch.nodes)
             for node in batch.nodes:
-                namespace.adopt(txn, node.parent, node.name, node.ino, node.inode, now)
+                namespace.adopt(
+                    txn, node.parent, node.name, node.ino, node.inode, now, admitted=True
+                )
                 for key, value in node.items:
                     txn.put(key, value)
             for key, value in batch.items:
                 txn.put(key, value)
             for ino, parent, name, _ in batch.links:
                 namespace.link(txn, ino, parent, name, now)
+            return made
 
         while True:
             lost: dict[bytes, DfsError] = {}
@@ -295,10 +307,23 @@ class Restore:
                 await self._leave_out(batch, lost)
                 continue
             with contextlib.suppress(Outdated):  # a round of the collector has begun meanwhile
-                await self._fs.session.transact(make, oldest=oldest)
+                self._made = await self._fs.session.transact(make, oldest=oldest)
                 for node in batch.nodes:
                     self._count(node.inode)
                 return
+
+    def _admit(self, txn: Txn, nodes: list[_Node]) -> tuple[int, int]:
+        """Raise EDQUOT or ENOSPC unless these inodes fit; the bytes and inodes made with them.
+
+        What is replaced does not count, and a restore that adds nothing works even over the quota.
+        """
+        size = sum(node.inode.size for node in nodes if node.inode.kind == REG)
+        made = self._made[0] + size, self._made[1] + len(nodes)
+        quota, freed = self._fs.namespace.quota, self._replaced
+        if nodes and quota.limited:
+            more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
+            quota.admit(txn.get, *more, freed)
+        return made
 
     async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
         """Take the files out of a batch that need chunks which cannot be read, and tell them.
@@ -330,6 +355,30 @@ class Restore:
             raise files[gone[b""]]
         for path, ino in gone.items():
             self._unreadable(path, files[ino])
+
+
+async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
+    """The bytes and inodes that removing a file or a tree frees: not those with other names."""
+    size = inodes = 0
+    names: Counter[int] = Counter()  # seen so far, of the files that have several
+    directories: list[int] = []
+
+    def add(attr: Attr) -> None:
+        nonlocal size, inodes
+        if attr.is_dir:
+            directories.append(attr.ino)
+        elif attr.nlink > 1:
+            names[attr.ino] += 1
+            if names[attr.ino] != attr.nlink:
+                return
+        size += attr.size if attr.is_file else 0
+        inodes += 1
+
+    add(top)
+    while directories:
+        async for _, attr in list_directory(fs, directories.pop()):
+            add(attr)
+    return size, inodes
 
 
 def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:

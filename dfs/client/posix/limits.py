@@ -54,8 +54,11 @@ class Limits:
         self.full, self.full_of_data, self.coming = full, full_of_data, coming
         self.limited = True
 
-    def admit(self, get: Get, size: int, inodes: int) -> None:
-        """Raise EDQUOT or ENOSPC where so many bytes and inodes more would be too many."""
+    def admit(self, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)) -> None:
+        """Raise EDQUOT or ENOSPC where so many bytes and inodes more would be too many.
+
+        `freed`: bytes and inodes that the caller is about to remove; they do not count.
+        """
         limits = self.limits(get)
         if self.full:
             raise fs_error(errno.ENOSPC, self.full)
@@ -63,6 +66,7 @@ class Limits:
             return
         value = get(items.USAGE_KEY)
         used = items.decode_usage(value) if value is not None else (0, 0)
+        used = used[0] - freed[0], used[1] - freed[1]
         if size > 0 and 0 < limits[0] < used[0] + self.held + size:
             self.recount_held()
         if size > 0 and 0 < limits[0] < used[0] + self.held + size:

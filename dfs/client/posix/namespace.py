@@ -195,17 +195,28 @@ class Namespace:
         self._touch_directory(txn, parent, now, entries=1, subdirectories=int(kind == DIR))
         return Attr(ino, inode)
 
-    def adopt(self, txn: Txn, parent: int, name: bytes, ino: int, inode: Inode, now: int) -> None:
+    def adopt(
+        self,
+        txn: Txn,
+        parent: int,
+        name: bytes,
+        ino: int,
+        inode: Inode,
+        now: int,
+        *,
+        admitted: bool = False,
+    ) -> None:
         """Give an inode that is made elsewhere, with all its attributes, its first name here.
 
         Nothing is inherited.  A directory is to be empty.  Raises EEXIST.
+        `admitted`: the caller has checked the quota.
         """
         check_name(name)
         self._require_directory(txn, parent)
         key, bucket = self._bucket(txn, parent, name)
         if _named(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
-        self.charge(txn, inode.size if inode.kind == REG else 0, 1)
+        self.charge(txn, inode.size if inode.kind == REG else 0, 1, admitted=admitted)
         inode.parent, inode.ctime = parent, now
         txn.put(items.inode_key(ino), inode.encode())
         txn.put(key, items.encode_entries((*bucket, (name, ino, inode.kind))))

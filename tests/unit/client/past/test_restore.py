@@ -280,6 +280,29 @@ async def test_a_quota_is_kept():
         assert await v.list() == ["f"]
 
 
+async def test_what_is_replaced_does_not_count_against_the_quota():
+    async def limit(size, inodes):
+        async with p.open() as other:
+            await set_limits(other.fs.session, size, inodes)
+        await v.fs.session.refresh()
+
+    async with past() as p, p.open() as v:
+        await v.mkdir("d")
+        await v.write_bytes("d/f", BIG)
+        state = await p.keep()
+        await v.write_bytes("d/f", BIG[::-1])
+        await limit(len(BIG) - 1, 3)  # it is over its quota already
+        for path in ("d", "d/f"):
+            await restore(p, v, state, path, force=True)
+            assert await v.read_bytes("d/f") == BIG
+        await limit(len(BIG) + 10, 0)
+        await v.fs.link((await v.stat("d/f")).ino, ROOT_INO, b"stays")  # so nothing is freed
+        with pytest.raises(FsError) as refused:
+            await restore(p, v, state, "d", force=True)
+        assert refused.value.errno == errno.EDQUOT
+        assert await sound(p, v) == []
+
+
 async def test_volumes_that_share_no_data_are_refused():
     async with past() as p:
         state = await p.keep()
