@@ -45,6 +45,11 @@ class Users:
                 found[entry.key.removeprefix(PREFIX).decode()] = grants
         return dict(sorted(found.items()))
 
+    async def volume_ids(self) -> set[bytes]:
+        """The ids of the volumes that exist.  A grant of any other id has no effect."""
+        async with registry(self._cluster, mode="ro", timeout=self._timeout) as volumes:
+            return {info.volume_id for info in await volumes.list()}
+
     async def add(
         self, name: str, volumes: dict[str, bool], *, keys: tuple[str, ...], admin: bool, until: int
     ) -> bytes:
@@ -96,9 +101,11 @@ class Users:
 
         def change(there: Grants | None) -> Grants:
             old = _there(name, there)
+            # A grant of the same name and another id is for a volume that was deleted.
+            others = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
             return replace(
                 old,
-                volumes={**old.volumes, **granted},
+                volumes={**others, **granted},
                 keys=tuple(dict.fromkeys((*old.keys, *prefixes))),
                 until=old.until if until is None else until,
             )

@@ -2,13 +2,14 @@
 
 import tempfile
 import time
+from collections.abc import Container
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from dfs.cli.completion import user_names, volume_grants, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
 from dfs.cli.context import run as run_async
 from dfs.cli.times import duration
 from dfs.words import count, local_time
@@ -80,16 +81,38 @@ def _write(path: Path, content: bytes) -> None:
     click.echo(f"{path}: whoever has this file may do what was granted")
 
 
-def _line(name: str, grants: "Grants") -> str:
+def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
+    """The ids of granted volumes that have been deleted, as far as the registry answers."""
+    from dfs.errors import DfsError
+
+    granted = {volume for grants in all_grants for volume in grants.volumes}
+    try:
+        existing: set[bytes] = _admin(cluster_path, "volume_ids") if granted else set()
+    except DfsError as e:
+        warn(f"some of these volumes may have been deleted: {e}")
+        return set()
+    return granted - existing
+
+
+def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
+    """Volume name -> "ro" or "rw", of the granted volumes with these ids."""
+    found = sorted(given for volume, given in grants.volumes.items() if volume in ids)
+    return {name: "rw" if writes else "ro" for name, writes in found}
+
+
+def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     """A user, for people."""
-    told = [f"{v}:{'rw' if rw else 'ro'}" for v, rw in sorted(grants.volumes.values())]
+    told = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
     told += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
     told = ["everything"] if grants.admin else told or ["nothing"]
     until = ""
     if grants.until:
         ends = "until" if grants.until > time.time_ns() else "expired"
         until = f", {ends} {local_time(grants.until)}"
-    return f"{name}  {' '.join(told)}{until}"
+    gone = ", ".join(_modes(grants, deleted))
+    return f"{name}  {' '.join(told)}{until}" + (
+        f" (deleted since granted: {gone})" if gone else ""
+    )
 
 
 @user.command()
@@ -146,23 +169,28 @@ def add(
 @cluster_option
 @json_option
 def list_(cluster_path: str | None, as_json: bool) -> None:
-    """List users and what they may do."""
+    """List users and what they may do.
+
+    A grant ends when its volume is deleted. A new volume of the same name must be granted again.
+    """
     found: dict[str, Grants] = _admin(cluster_path, "list")
+    deleted = _deleted(cluster_path, *found.values())
     if as_json:
-        echo_json([_as_json(name, grants) for name, grants in found.items()])
+        echo_json([_as_json(name, grants, deleted) for name, grants in found.items()])
         return
     if not found:
         click.echo("no users: `dfs user add` makes one", err=True)
     for name, grants in found.items():
-        click.echo(_line(name, grants))
+        click.echo(_line(name, grants, deleted))
 
 
-def _as_json(name: str, grants: "Grants") -> dict[str, Any]:
+def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]:
     return {
         "name": name,
         "admin": grants.admin,
         "until": grants.until,
-        "volumes": {v: "rw" if rw else "ro" for v, rw in sorted(grants.volumes.values())},
+        "volumes": _modes(grants, grants.volumes.keys() - deleted),
+        "deleted_volumes": _modes(grants, deleted),
         "keys": [key.decode(errors="replace") for key in grants.keys],
     }
 
@@ -200,7 +228,8 @@ def grant(
     if not volumes and not keys and expires is None:
         raise click.UsageError("say what: VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME")
     until = None if expires is None else _end(expires)
-    click.echo(_line(name, _admin(cluster_path, "grant", name, volumes, keys, until)))
+    grants = _admin(cluster_path, "grant", name, volumes, keys, until)
+    click.echo(_line(name, grants, _deleted(cluster_path, grants)))
 
 
 @user.command()
