@@ -11,6 +11,7 @@ from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
 from dfs.cli.context import run as run_async
 from dfs.cli.file_cmd import KINDS
+from dfs.cli.oldcopies import warn_of_old_copies
 from dfs.cli.place import PLACE, Place
 from dfs.words import count, human_size, local_time, printable
 
@@ -225,6 +226,7 @@ def restore(
     """
     from dfs.cli.client import arriving, found, naming, time_of, volume
     from dfs.cli.problems import Problems
+    from dfs.client.data.redundancy import read_copies
     from dfs.client.past.restore import Restore, Restored
     from dfs.client.paths import real_path
     from dfs.errors import AlreadyExists, FsError
@@ -252,6 +254,7 @@ def restore(
                 into = target or place._replace(path=await real_path(past, above))
             async with volume(file, into.volume, adds=True) as (fs, chunks):
                 job = Restore(past, fs, chunks, done, unreadable=unreadable)
+                copies = await read_copies(past.session), await read_copies(fs.session)
                 if target is None:
                     into = into / place.name
                 elif place.name:
@@ -266,6 +269,7 @@ def restore(
                     raise AlreadyExists(
                         f"{into} exists already: -f replaces it, --to restores to another place"
                     ) from None
+                warn_of_old_copies(fs.session.cluster, into.volume, *copies)
         return into, time_of(past)
 
     into, then = run_async(work)

@@ -9,6 +9,7 @@ from dfs.cli.at import moment_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
+from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.cli.times import local_time
 
 if TYPE_CHECKING:
@@ -141,7 +142,8 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
     """Have VOLUME hold again what its snapshot NAME holds.
 
     What it holds now is kept as a snapshot first, whose name is told: to roll back to that one
-    undoes it. All snapshots stay. To go back to a time, first make a snapshot of it.
+    undoes it. All snapshots stay, and so do the volume's key, quotas and other settings. To go back
+    to a time, first make a snapshot of it.
 
     \b
     Example:
@@ -150,14 +152,19 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
     """
     from dfs.cli.client import session_name
     from dfs.client.rollback import roll_back
+    from dfs.client.snapshots import find_snapshot
     from dfs.errors import InUse
 
     async def work(volumes: "Registry") -> "State":
         by = session_name(volumes.cluster)
+        then = await copies_in_state(volumes, volume, await find_snapshot(volumes, volume, name))
         try:
-            return await roll_back(volumes, volume, name, by=by, force=force)
+            before = await roll_back(volumes, volume, name, by=by, force=force)
         except InUse as e:
             raise InUse(f"{e}, or roll back with --force", *e.details) from e
+        now = (await volumes.find(volume)).params.get("copies", 0)
+        warn_of_old_copies(volumes.cluster, volume, then, now)
+        return before
 
     before = _with_registry(cluster_path, work)
     if as_json:

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,8 +11,9 @@ import click
 
 from dfs.cli.at import moment_option
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
 from dfs.cli.context import run as run_async
+from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.cli.times import local_time
 from dfs.cli.volumelist import (
     copies_in_words,
@@ -147,7 +149,8 @@ def clone(
     """Create the volume NEW with everything that VOLUME holds.
 
     It is there at once, whatever its size: both share the data until one of them changes it. NEW
-    has the quotas of VOLUME. Each may be deleted without the other.
+    gets the key, quotas and other settings that VOLUME has now. Each may be deleted without the
+    other.
 
     \b
     Example:
@@ -173,7 +176,11 @@ def clone(
             if when:
                 past = await volumes.read(partial(kept, info=await volumes.find(volume)))
                 state = past.find(when, cluster.clock.time_ns())
-            return await clone_volume(volumes, volume, new, state)
+            then = state and await copies_in_state(volumes, volume, state)
+            made = await clone_volume(volumes, volume, new, state)
+            if then is not None:
+                warn_of_old_copies(cluster, new, then, made.params.get("copies", 0))
+            return made
 
     info = run_async(work)
     if as_json:
@@ -308,8 +315,11 @@ def set_(
     from dfs.cli.client import registry
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
+    from dfs.client.data.redundancy import asked_for, set_copies
     from dfs.client.diagnosis import reached
+    from dfs.client.session.session import open_session
     from dfs.client.usage import change_limits
+    from dfs.errors import DfsError
 
     changes_quota = quota_bytes is not None or quota_files is not None
     if not changes_quota and history is None and copies is None:
@@ -317,18 +327,40 @@ def set_(
         raise click.UsageError(f"nothing to set: give {options}")
     file = cluster_file(cluster_path)
 
+    changed: list[str] = []
+
+    async def change(stack: AsyncExitStack) -> tuple[int, int]:
+        cluster = await stack.enter_async_context(reached(file))
+        volumes = await stack.enter_async_context(registry(cluster))
+        # Everything that may refuse the command comes before the first change.
+        volume_id = (await volumes.find(name)).volume_id
+        if copies:
+            asked = await asked_for(cluster, copies)
+            fs, chunks = await stack.enter_async_context(open_volume(file, name))
+        if changes_quota:
+            limits = await change_limits(volumes, name, quota_bytes, quota_files)
+            changed.append("quota")
+        else:
+            async with open_session(cluster, volume_id, mode="ro", deadline=patience()) as session:
+                limits = await read_limits(session)
+        if history is not None:
+            await volumes.keep(name, history)
+            changed.append("history")
+        if copies:
+            await set_copies(fs.session, asked)
+            changed.append("number of copies for new data")
+            await volumes.note(name, {"copies": asked})
+            await _recopy(fs, chunks)
+        return limits
+
     async def work() -> tuple[int, int]:
-        async with reached(file) as cluster, registry(cluster) as volumes:
-            if history is not None:
-                await volumes.keep(name, history)
-            if changes_quota:
-                limits = await change_limits(volumes, name, quota_bytes, quota_files)
-                if not copies:
-                    return limits
-        async with open_volume(file, name, mode="rw" if copies else "ro") as (fs, chunks):
-            if copies:
-                await _set_copies(fs, chunks, copies)
-            return await read_limits(fs.session)
+        try:
+            async with AsyncExitStack() as stack:
+                return await change(stack)
+        except DfsError:
+            if changed:
+                warn(f"already changed: {', '.join(changed)}; repeat the command for the rest")
+            raise
 
     size, files = run_async(work)
     if as_json:
@@ -422,17 +454,14 @@ def _confirmed(question: str) -> bool:
         return False
 
 
-async def _set_copies(fs: "FileSystem", chunks: "ChunkClient", copies: int) -> None:
-    """Have a volume keep so many copies of everything."""
+async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
+    """Give all file data of a volume the number of copies that the volume asks for."""
     from dfs.cli.progress import Meter
     from dfs.client.data.recopy import recopy
-    from dfs.client.data.redundancy import asked_for, set_copies
 
-    session = fs.session
-    await set_copies(session, await asked_for(session.cluster, copies))
     with Meter("copying") as meter:
         meter.expect((await fs.statfs()).used)
-        done = await recopy(session, fs.namespace, chunks, meter.done)
+        done = await recopy(fs.session, fs.namespace, chunks, meter.done)
     if done.lost:
         click.echo(
             f"{count(done.lost, 'chunk')} cannot be copied, since no server has a good copy:"

@@ -426,8 +426,12 @@ class Salvage:
             for (ino, time), kinds in parts.items()
             if ino not in covered
         ]
-        if items.QUOTA_KEY in self._origin:
-            found.append(Older("/", self._origin[items.QUOTA_KEY].time, "quota"))
+        settings = {items.QUOTA_KEY: "quota", items.COPIES_KEY: "copies", items.SECRET_KEY: "key"}
+        found += [
+            Older("/", self._origin[key].time, what)
+            for key, what in settings.items()
+            if key in self._origin
+        ]
         return sorted(found, key=lambda older: (older.path, older.time))
 
 

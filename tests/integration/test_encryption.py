@@ -1,5 +1,6 @@
 """An encrypted volume on a real cluster: what is on the disks, and who can read it."""
 
+import json
 import random
 
 import pytest
@@ -77,3 +78,40 @@ def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
     assert cluster.dfs("cat", "vault:/small", text=False).stdout == files["small"]
     cluster.dfs("volume", "clone", "vault", "copy")
     assert cluster.dfs("cat", "copy:/small", text=False).stdout == files["small"]
+
+
+def test_commands_keep_the_present_settings_and_fail_before_they_change_any(cluster, tmp_path):
+    def settings():
+        found = json.loads(cluster.dfs("volume", "list", "--json").stdout)
+        (safe,) = (volume for volume in found if volume["name"] == "safe")
+        return safe["params"].get("history"), safe["quota_files"], safe["copies"]
+
+    (new := tmp_path / "new.key").write_bytes("second\r\n".encode("utf-16"))
+    cluster.env["DFS_KEY_COMMAND"] = "echo first"
+    cluster.dfs("volume", "create", "--encrypt", "safe")
+    cluster.dfs("put", new, "safe:/f")
+    cluster.dfs("snapshot", "create", "safe", "then")
+    cluster.dfs("volume", "rekey", "--new-key-file", new, "safe")
+    assert "not the volume's key" in cluster.refused("cat", "--at", "then", "safe:/f")
+    cluster.refused("volume", "set", "--history", "none", "--copies", "2", "safe")
+    assert settings() == (None, None, 3)
+    cluster.dfs("volume", "set", "--history", "none", "safe")  # needs no key
+    cluster.env["DFS_KEY_COMMAND"] = "echo second"
+    cluster.dfs("volume", "set", "--quota-files", "2", "--copies", "2", "safe")
+    for command in ("restore -f safe:/f --at then", "snapshot rollback safe then"):
+        assert "dfs volume set --copies 2 safe" in cluster.dfs(*command.split()).stderr
+    assert settings() == ("none", 2, 2)
+
+
+def test_the_grant_of_a_deleted_volume_is_not_listed_as_one(cluster, tmp_path):
+    def granted():
+        (alice,) = json.loads(cluster.dfs("user", "list", "--json").stdout)
+        return alice["volumes"], alice["deleted_volumes"]
+
+    cluster.dfs("volume", "create", "shared")
+    cluster.dfs("user", "add", "alice", "--grant", "shared:rw", "-o", tmp_path / "alice.dfs")
+    cluster.dfs("volume", "delete", "--yes", "shared")
+    cluster.dfs("volume", "create", "shared")
+    assert granted() == ({}, {"shared": "rw"})
+    cluster.dfs("user", "grant", "alice", "shared:ro")
+    assert granted() == ({"shared": "ro"}, {})
