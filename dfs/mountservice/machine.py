@@ -31,11 +31,11 @@ from dfs.mountinfo import KIND, canonical, mounts_at
 from dfs.mountinfo import Mount as MountedThere
 from dfs.mountservice.containers import Containers
 from dfs.mountservice.mount import Mount
+from dfs.usertext import split_pem, with_cluster
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-PEM = b"-----BEGIN"
 CREDENTIAL, KEY = ".dfs", ".key"  # how files with secrets end
 DEVICE = ".device"  # and one with the number of the file system that was mounted last
 SURVEY = 3.0  # seconds between looks at what containers have mounted inside our mounts
@@ -298,13 +298,10 @@ class Machine:
                 replace_file(self._secret(target, KEY), mount.key, secret=True)
             if mount.credential is None:
                 return
-            text = mount.credential
-            if text.lstrip().startswith(PEM):  # which does not say where the cluster is
-                text = (
-                    self.cluster_file(mount.cluster).read_bytes().partition(PEM)[0].rstrip()
-                    + b"\n"
-                    + text
-                )
+            cluster, pem = split_pem(mount.credential, "the mount's credential")
+            text = cluster + b"\n" + pem
+            if not cluster:  # it does not say where the cluster is
+                text = with_cluster(pem, self.cluster_file(mount.cluster))
             replace_file(self._secret(target), text, secret=True)
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be kept: {e}") from e
