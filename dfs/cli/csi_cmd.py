@@ -26,11 +26,7 @@ from dfs.errors import ConfigError
     metavar="NAME",
     help="What the orchestrator calls this machine.  [default: its host name; env: NODE_NAME]",
 )
-@click.option(
-    "--zone",
-    default="",
-    help="Zone to report for this machine; kubelet refuses a later change.  [default: none]",
-)
+@click.option("--zone", default="", help="Of this machine.  [default: as the map said at first]")
 @click.option(
     "--mounts",
     type=click.Path(path_type=Path),

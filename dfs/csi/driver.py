@@ -1,5 +1,6 @@
 """The driver as a program: its parts put together."""
 
+from dataclasses import replace
 from pathlib import Path
 
 from dfs.csi.identity import Identity
@@ -13,11 +14,13 @@ from dfs.mountservice.client import MountService
 
 async def run(endpoint: str, file: Path, mounts: Path, place: Place) -> None:
     """Serve until cancelled; `file`: of the cluster, `mounts`: the mount service's socket."""
-    turns = Turns()
+    turns, socket = Turns(), socket_of(endpoint)
+    # The socket's directory is the driver's own under kubelet's, and lives as long as the node.
+    place = replace(place, memory=place.memory or Path(f"{socket}.zone"))
     parts = (
         Identity(),
         Volumes(file, turns),
         Snapshots(file, turns),
         Node(file, MountService(mounts), turns, place),
     )
-    await serve(socket_of(endpoint), parts)
+    await serve(socket, parts)

@@ -36,7 +36,7 @@ class Identity:
         return {"name": NAME, "vendor_version": VERSION}
 
     async def get_plugin_capabilities(self, _request: Any) -> dict[str, Any]:
-        """Nodes report a topology, and every node reaches every volume."""
+        """Nodes have zones, and volumes are reached from all of them."""
         services = ("CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS")
         return {
             "capabilities": [

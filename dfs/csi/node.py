@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from dfs.admin.sharedfile import replace_file
 from dfs.client.opening import find_volume
 from dfs.csi import binds
 from dfs.csi.acting import CREDENTIAL, KEY, acting
@@ -20,23 +21,28 @@ from dfs.csi.refusal import Refused
 from dfs.csi.requests import Access, needed
 from dfs.csi.turns import Turns
 from dfs.csi.volumes import SHARED, is_shared
-from dfs.errors import DeadlineExceeded, Unreachable, VolumeNotFound
+from dfs.errors import ConfigError, DeadlineExceeded, Unreachable, VolumeNotFound
 from dfs.mountservice.client import Mount, Mounted, MountService
 
 T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
-REACHABLE = f"topology.{NAME}/reachable"  # on every node: the provisioner needs at least one key
 PATIENCE = 30.0  # seconds for a mount: a node that was cut off keeps others out for 15
 ANSWER = 5.0  # seconds for a mount to say how full it is
 POLL = 0.2
+START = 60.0  # seconds for a cluster that starts together with us; kubelet waits for 120
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the driver runs; `zone` is reported only if the operator has given one."""
+    """Where the driver runs.
+
+    Without a `zone` the cluster is asked once for that of the host, and the answer is kept in the
+    file `memory`.
+    """
 
     node: str
     zone: str = ""
+    memory: Path | None = None
 
 
 class Node:
@@ -50,14 +56,43 @@ class Node:
         self._place = place
 
     async def node_get_info(self, _request: Any) -> dict[str, Any]:
-        """The node's name and topology.
+        """The node's name and zone."""
+        zone = self._place.zone or await self._first_zone()
+        return {"node_id": self._place.node, "accessible_topology": {"segments": {ZONE: zone}}}
 
-        Kubelet turns the topology into labels, and refuses the driver if a value ever differs from
-        its label.  So nothing here may come from the cluster map, which changes.
+    async def _first_zone(self) -> str:
+        """The zone that was reported first on this machine.
+
+        Kubelet turns the zone into a label and refuses the driver if it ever reports another one,
+        but the cluster map changes whenever a dfs pod joins or leaves the machine.
         """
-        zone = {ZONE: self._place.zone} if self._place.zone else {}
-        segments = {REACHABLE: "true", **zone}
-        return {"node_id": self._place.node, "accessible_topology": {"segments": segments}}
+        memory = self._place.memory
+        if memory is None:
+            return await self._own_zone()
+        try:
+            if not await trio.Path(memory).exists():
+                zone = await self._own_zone()
+                await trio.to_thread.run_sync(replace_file, memory, f"{zone}\n".encode())
+            return (await trio.Path(memory).read_text()).strip()
+        except OSError as e:
+            raise ConfigError(
+                f"cannot keep this machine's zone in {memory}: {e.strerror}; make its directory"
+                " writable, or start the driver with --zone"
+            ) from e
+
+    async def _own_zone(self) -> str:
+        """As the cluster has it, which is waited for: the registrar ends when it is refused."""
+        end = trio.current_time() + START
+        while True:
+            try:
+                async with acting(self._file, {}) as cluster:
+                    nodes = cluster.get_map().nodes
+            except Unreachable:
+                if trio.current_time() > end:
+                    raise
+                await trio.sleep(1)
+            else:
+                return next((n.zone for n in nodes if self._place.node in (n.host, n.name)), "none")
 
     async def node_stage_volume(self, request: Any) -> dict[str, Any]:
         """Mount a volume, once for all pods of the node; returns when the mount answers.

@@ -1,5 +1,6 @@
 """What calls ask for, checked and as values; each raises `Refused` for what cannot be."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -9,6 +10,8 @@ from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
 from dfs.volume import history
+
+log = logging.getLogger(__name__)
 
 KINDS = ("", "dfs", "fuse.dfs")  # what a file system may be asked to be
 # Who may use a volume at a time, and how that is kept to: (exclusive, read-only).
@@ -88,7 +91,7 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
     """
     accesses = [Access.of(capability) for capability in capabilities]
     if accesses[0].read_only and any(access.writes for access in accesses):
-        raise invalid(
+        log.warning(
             "the first access mode is read-only, and Kubernetes mounts a volume with the first one"
             " only: list the mode that writes first"
         )

@@ -17,7 +17,7 @@ from localcluster import wait_until
 from namespaces import forgets
 
 from dfs.csi.messages import SERVICES
-from dfs.csi.node import REACHABLE
+from dfs.csi.node import ZONE
 
 pytestmark = pytest.mark.mount
 
@@ -35,7 +35,7 @@ def test_what_it_says_of_itself(driver):
     assert driver("NodeGetCapabilities").capabilities
     info = driver("NodeGetInfo")
     assert info.node_id == "worker-1"
-    assert dict(info.accessible_topology.segments) == {REACHABLE: "true"}
+    assert dict(info.accessible_topology.segments) == {ZONE: "none"}  # it is no node of dfs
     capacity = driver("GetCapacity").available_capacity
     fewer = driver("GetCapacity", parameters={"copies": "1"}).available_capacity
     assert 0 < capacity < fewer

@@ -1,18 +1,48 @@
-"""What the driver reports about its node."""
+"""What the driver tells of its node."""
 
-from dfs.csi.node import REACHABLE, ZONE, Node, Place
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dfs.csi import node
+from dfs.csi.node import ZONE, Node, Place
+from dfs.errors import Unreachable
+
+KUBELET = 120  # seconds that it waits for an answer
 
 
-async def topology(place):
-    """Without a cluster file, so that the answer cannot depend on the cluster."""
-    found = await Node(None, None, None, place).node_get_info(None)
-    assert found["node_id"] == place.node
-    return found["accessible_topology"]["segments"]
+def starting(monkeypatch, after, memory=None, machines=3):
+    """A node whose cluster answers `after` so many seconds."""
+    nodes = [SimpleNamespace(name=f"n{i}", host=f"m{i}", zone=f"z{i}") for i in range(machines)]
+    begin = trio.current_time()
+
+    @asynccontextmanager
+    async def acting(_file, _secrets):
+        await trio.sleep(0.5)
+        if trio.current_time() < begin + after:
+            raise Unreachable("no node answers")
+        yield SimpleNamespace(get_map=lambda: SimpleNamespace(nodes=nodes))
+
+    monkeypatch.setattr(node, "acting", acting)
+    return Node(None, None, None, Place("m1", memory=memory))
 
 
-async def test_the_topology_cannot_collide_with_the_label_of_an_earlier_start():
-    assert await topology(Place("m1")) == {REACHABLE: "true"}
+async def test_a_cluster_that_starts_together_with_the_driver_is_waited_for(monkeypatch):
+    found = await starting(monkeypatch, after=50).node_get_info(None)
+    assert found == {"node_id": "m1", "accessible_topology": {"segments": {ZONE: "z1"}}}
 
 
-async def test_a_zone_that_the_operator_gives_is_reported():
-    assert await topology(Place("m1", "z1")) == {REACHABLE: "true", ZONE: "z1"}
+async def test_one_that_does_not_start_is_told_while_kubelet_listens(monkeypatch):
+    refused = starting(monkeypatch, after=1000)
+    with trio.fail_after(KUBELET), pytest.raises(Unreachable):
+        await refused.node_get_info(None)
+
+
+@pytest.mark.realtime
+async def test_the_zone_stays_when_a_dfs_pod_joins_on_the_machine(monkeypatch, tmp_path):
+    before = await starting(monkeypatch, 0, tmp_path / "zone", machines=1).node_get_info(None)
+    restarted = starting(monkeypatch, 0, tmp_path / "zone", machines=3)
+    assert await restarted.node_get_info(None) == before
+    assert before["accessible_topology"]["segments"] == {ZONE: "none"}

@@ -66,15 +66,16 @@ def test_what_volumes_cannot_do(given):
         Access.of(given)
 
 
-def test_a_claim_for_one_node_and_for_many_is_shared():
+def test_a_claim_for_one_node_and_for_many_is_shared(caplog):
     once, many = capability("SINGLE_NODE_MULTI_WRITER"), capability("MULTI_NODE_MULTI_WRITER")
     readers = capability("MULTI_NODE_READER_ONLY")
     for modes in ([once, many], [many, once], [once, readers]):
         assert needs_sharing(modes)
     for modes in ([once], [many], [readers], [once, capability()], [many, readers]):
         assert not needs_sharing(modes)
-    with refused("INVALID_ARGUMENT"):
-        needs_sharing([readers, many])
+    assert not caplog.records
+    assert not needs_sharing([readers, many])
+    assert "list the mode that writes first" in caplog.text
 
 
 def test_sizes_are_kept_to_the_byte():
