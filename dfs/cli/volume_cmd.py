@@ -272,15 +272,14 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
 async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
     """What the registry has of a volume; for a user what the volume itself tells."""
     from dfs.cli.client import registry
+    from dfs.client.opening import granted_volumes
     from dfs.client.registry import CREATED, VolumeInfo
-    from dfs.errors import Forbidden
 
-    try:
+    if await granted_volumes(fs.session.cluster) is None:
         async with registry(fs.session.cluster, mode="ro") as volumes:
             return await volumes.find(name)
-    except Forbidden:
-        told = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
-        return VolumeInfo(name, fs.session.volume, CREATED, {**told, "history": None})
+    told = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
+    return VolumeInfo(name, fs.session.volume, CREATED, {**told, "history": None})
 
 
 @volume.command("set")
