@@ -389,7 +389,8 @@ class VolumeService:
             await self._close_for(term, dead, "the collector")
             writers = [s for s in writers if s not in dead]
         told = tuple((s.name, s.tells_rounds) for s in writers)
-        state = core.covered, core.root, core.stamp
+        # Stamps never go back, so a clock that was ahead once would date all later snapshots.
+        state = core.covered, core.root, min(core.stamp, self._clock.time_ns())
         return number, marked, *state, told, self.home.number
 
     async def wrote(self) -> tuple[Any, ...]:
