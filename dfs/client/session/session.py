@@ -278,11 +278,14 @@ class Session:
 
     @property
     def alone(self) -> bool:
-        """Whether this is known to be the only session that writes."""
-        standing, held = self._standing, self._delegation
-        if held.held:
-            return held.sole and not standing.over
-        return self.last
+        """Whether no other session can have committed anything that the view lacks.
+
+        That takes a lease: the delegation, or an exclusive session.  Being the `last` writer is not
+        enough, because another one may have come since the view was confirmed.
+        """
+        held = self._delegation
+        leased = held.sole if held.held else self.exclusive
+        return leased and self._freshness.now
 
     @property
     def sole_for(self) -> float:

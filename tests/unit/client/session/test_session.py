@@ -237,19 +237,19 @@ async def test_a_volume_without_a_journal_is_an_error_of_its_own():
 async def test_who_is_the_only_writer_is_known_from_the_journal():
     home = new_home()
     async with open_session(home.client(seed=1), VOLUME) as a:
-        assert a.alone
+        assert a.last
         async with open_session(home.client(seed=2), VOLUME) as b:
             await a.refresh()
-            assert not a.alone
-            assert not b.alone
+            assert not a.last
+            assert not b.last
         await a.refresh()
-        assert a.alone
+        assert a.last
         home.checkpoint(VOLUME)
         async with open_session(home.client(seed=3), VOLUME, mode="ro"):
             await a.refresh()
-            assert a.alone
+            assert a.last
     async with open_session(home.client(seed=4), VOLUME) as later:  # begins after a checkpoint
-        assert later.alone
+        assert later.last
 
 
 async def test_a_cancelled_operation_leaves_the_queue():

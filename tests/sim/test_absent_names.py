@@ -1,0 +1,27 @@
+"""A client without a lease asks the leader before it reports a name as absent."""
+
+from random import Random
+
+import pytest
+import trio
+
+from dfs.errors import FsError
+from dfs.ids import ROOT_INO
+from dfs.testing.wholecluster import make_world
+
+
+async def test_a_partitioned_client_does_not_miss_the_file_of_a_new_one():
+    async with make_world(Random(1)) as world:
+        await world.create_volume("v")
+        async with world.filesystem(world.connect("first"), "v") as first:
+            await trio.sleep(1)
+            assert first.session.last
+            assert not first.session.here
+            world.network.isolate("first")
+            async with world.filesystem(world.connect("second"), "v") as second:
+                await second.mkdir(ROOT_INO, b"new", 0o755)
+            assert first.session.fresh
+            with pytest.raises(FsError, match="no quorum"):
+                await first.find(ROOT_INO, b"new")
+            world.network.heal()
+            assert await first.find(ROOT_INO, b"new") is not None
