@@ -292,7 +292,7 @@ async def serve(
 
 def _wrong(fs: FileSystem) -> str:
     """What keeps the mount from its work, "" if nothing does."""
-    return "" if fs.session.fresh else "the volume's home does not answer"
+    return "" if fs.session.in_touch else "the volume's home does not answer"
 
 
 async def _hand_over(mountpoint: str, transport: Transport) -> None:

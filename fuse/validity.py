@@ -144,7 +144,8 @@ class Validity:
     def _seconds(self) -> float:
         left = 0.0 if self._brief else self._session.sole_for
         if left < SHORT + 1:
-            return SHORT
+            # An answer that took long is good for its own request, but too old for later ones.
+            return SHORT if self._session.fresh else 0.0
         if self._alone:
             return min(left, LONGEST) // 1
         now = self._now()

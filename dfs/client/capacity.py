@@ -28,6 +28,7 @@ from dfs.env import Priority
 from dfs.errors import DfsError
 from dfs.limits import Level
 from dfs.rpc.asking import all_answers
+from dfs.rpc.latency import latencies_of
 
 log = logging.getLogger(__name__)
 
@@ -274,13 +275,12 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
     Only what the homes say themselves counts, so "" when they do not answer.
     """
     known = cluster.get_map()
-    homes = known.volume_homes(volume)
+    homes, latencies = known.volume_homes(volume), latencies_of(cluster.rpc, cluster.clock)
     found: Statuses = {}
     async with trio.open_nursery() as nursery:
         for number in homes:
-            nursery.start_soon(
-                _look, cluster, known, known.node(number), METADATA, found, STALL_TIMEOUT
-            )
+            timeout = latencies.of(known.address(METADATA, number)).stretch(STALL_TIMEOUT)
+            nursery.start_soon(_look, cluster, known, known.node(number), METADATA, found, timeout)
     full = [n for n in homes if found.get((METADATA, n), {}).get("journals_full")]
     if len(homes) - len(full) > len(homes) // 2:
         return ""

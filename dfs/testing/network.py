@@ -11,7 +11,7 @@ a test may turn at any time:
     reset                 probability that a caller learns of a crashed peer at once (`Unreachable`)
                           rather than by its deadline
     block, partition      directed cuts by endpoint name; they swallow what is in flight as well
-from dfs.wire.catalogue import CHECKS
+    processors            endpoint name -> the `Processor` whose time each of its messages takes
 
 Closing an endpoint is a crash: whatever travels to or from it is lost, its handlers are cancelled.
 The same name may then be given to a new endpoint: a restart.  A message to an address where nobody
@@ -64,6 +64,20 @@ def _encode(value: Any) -> bytes:
         raise LocalProtocolError(f"value cannot be sent: {e}") from e
 
 
+class Processor:
+    """CPU time that endpoints share: their messages queue, and each takes `cost` seconds."""
+
+    def __init__(self, cost: float) -> None:
+        """Idle; `cost` may be changed at any time."""
+        self.cost = cost
+        self._busy_until = float("-inf")
+
+    def take(self) -> float:
+        """Queue a message that arrives now; returns the time at which it is handled."""
+        self._busy_until = max(self._busy_until, trio.current_time()) + self.cost
+        return self._busy_until
+
+
 class SimNetwork:
     """The network; use it as `async with SimNetwork(random, clock) as network:` or start `run`."""
 
@@ -91,6 +105,7 @@ class SimNetwork:
         self.fingerprint = 0  # of everything delivered so far: equal for equal seeds
         self.counts = {"sent": 0, "delivered": 0, "dropped": 0, "duplicated": 0, "refused": 0}
         self.timers = Timers()
+        self.processors: dict[str, Processor] = {}
         self._blocked: set[tuple[str, str]] = set()
         self._endpoints: dict[str, SimEndpoint] = {}
         self._listeners: dict[str, SimEndpoint] = {}
@@ -190,7 +205,12 @@ class SimNetwork:
                 when += random.uniform(0, 10 * self.delay[1])
             else:
                 self._last[pair] = when = max(when, self._last.get(pair, 0.0))
-            self.timers.at(when, self._arrive, source, target, label, fn, args)
+            arrive = self._queue if target.name in self.processors else self._arrive
+            self.timers.at(when, arrive, source, target, label, fn, args)
+
+    def _queue(self, source: "SimEndpoint", target: "SimEndpoint", *message: Any) -> None:
+        when = self.processors[target.name].take()
+        self.timers.at(when, self._arrive, source, target, *message)
 
     def _arrive(
         self,

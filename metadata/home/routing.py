@@ -7,7 +7,8 @@ found the owner silent, too; or at once when no owner is known and the homes bef
 order cannot be reached; or when somebody near has the volume to himself (`vol.lead`).  So a volume
 has one owner as long as nothing fails, and nobody needs a
 clock or an election: two homes that both want the ballot cost each other round trips, never a wrong
-answer.
+answer.  These times grow while the owner answers pings slowly (`dfs.rpc.latency`): it is alive, and
+a take-over would only add to the load.
 
 `README.md` has the data, the invariants and the failure cases.  The module is longer than most
 because all requests for volumes come in here, and go the same way from there.
@@ -16,6 +17,7 @@ because all requests for volumes come in here, and go the same way from there.
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -43,7 +45,7 @@ from dfs.metadata.home.deletion import answer
 from dfs.metadata.home.foreign import FreeIds
 from dfs.metadata.home.replay import sealing
 from dfs.metadata.home.requests import Open
-from dfs.metadata.home.service import MAX_WATCH, VolumeService
+from dfs.metadata.home.service import LONG_WATCH, MAX_WATCH, VolumeService
 from dfs.metadata.home.sessionids import SessionIds
 from dfs.metadata.home.sessions import EXCLUSIVE
 from dfs.metadata.home.term import OwnershipLost
@@ -52,6 +54,7 @@ from dfs.metadata.home.volume import VolumeHome
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
+from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.silence import silence_of
 
 log = logging.getLogger(__name__)
@@ -59,6 +62,8 @@ log = logging.getLogger(__name__)
 PATIENCE = 1.0  # seconds of failing calls to the owner before its ballot is taken
 FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
 DOUBT = 0.4  # seconds for a ping to a node that gossip or another call found silent
+PROBE = 1.0  # seconds between pings to the other homes while requests are forwarded
+FORGET = 3.0  # seconds without another failure after which failed calls no longer count
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
 MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
 PERMIT = 3.0  # seconds that a witness waits for a permit: as long as the holder waits for it
@@ -87,11 +92,12 @@ Local = Callable[[VolumeService], Awaitable[tuple[Any, ...]]]
 class _Route:
     """What this node experienced with the owner of one volume."""
 
-    __slots__ = ("failing_since", "owner", "patience", "stays_until", "unreachable")
+    __slots__ = ("failed_at", "failing_since", "owner", "patience", "stays_until", "unreachable")
 
     def __init__(self) -> None:
         self.owner: NodeNumber | None = None  # whom the rest is about
         self.failing_since: float | None = None
+        self.failed_at = 0.0  # the last time
         self.patience = PATIENCE
         self.unreachable: set[NodeNumber] = set()
         self.stays_until = float("-inf")  # it was brought here; nobody does so again before
@@ -129,6 +135,8 @@ class Homes:
         self._is_up = is_up
         self._seal = sealing(env.rpc, get_map)
         self._silence = silence_of(env.rpc, env.clock)
+        self._latencies = latencies_of(env.rpc, env.clock)
+        self.quorum = Latency(env.clock.monotonic)  # of majorities, for any volume led here
         self._sids = SessionIds(store, number)
         self._free_ids = FreeIds(self._sids, blobs)
         self._services: dict[bytes, VolumeService] = {}
@@ -257,22 +265,27 @@ class Homes:
     async def _watch(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 3)
         sid, have, wait = own
+        waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, wait)
+            return await service.watch(sid, have, waits)
 
-        waits = min(wait, MAX_WATCH)
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
     async def _follow(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 4)
         sid, have, wait, held = own
+        waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, wait, held)
+            return await service.watch(sid, have, waits, held)
 
-        waits = min(wait, MAX_WATCH)
         return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
+
+    def _watch_time(self, ctx: Context, wait: float) -> float:
+        """Seconds to hold a watch.  An older home forwards long ones with a short deadline."""
+        left = ctx.deadline - self._env.clock.monotonic()
+        return min(wait, LONG_WATCH, max(MAX_WATCH, left - FORWARD_TIMEOUT))
 
     async def _held(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
@@ -462,7 +475,9 @@ class Homes:
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting")
             clock, nursery = self._env.clock, self._nursery
-            home = VolumeHome(volume, journal, self._number, clock, nursery, self._seal)
+            home = VolumeHome(
+                volume, journal, self._number, clock, nursery, self._seal, self.quorum
+            )
             checkpoints = Checkpointer(home, clock, nursery, self._folder)
             service = VolumeService(home, checkpoints, clock, nursery)
             self._services[volume] = service
@@ -507,6 +522,7 @@ class Homes:
                         *self._homes_of(home, target),
                     )
                 hint = None
+                self._probe(home.journal.members)
                 reply = await self._forward(target, method, volume, own, deadline, waits)
             except OwnershipLost as e:
                 error: DfsError = e
@@ -530,6 +546,13 @@ class Homes:
                 raise error
             await trio.sleep(pause)
 
+    def _probe(self, members: tuple[NodeNumber, ...]) -> None:
+        """Measure the other homes now, so that their latency is known when a call times out."""
+        for member in members:
+            if member != self._number:
+                address = self._get_map().address(METADATA, member)
+                self._latencies.probe(self._env.rpc, address, every=PROBE)
+
     def _homes_of(self, home: VolumeHome, first: NodeNumber) -> tuple[NodeNumber, ...]:
         return (first, *(m for m in home.journal.members if m != first))
 
@@ -544,14 +567,28 @@ class Homes:
                 f"node {me} is no home of volume {home.volume.hex()}: nodes {members} are", *members
             )
         owner = None if journal.owner == me else journal.owner
-        if owner != route.owner:
+        if owner != route.owner or now > route.failed_at + FORGET:
             route.owner = owner
             route.reset()
         failing = 0.0 if route.failing_since is None else now - route.failing_since
-        if failing >= route.patience:
-            return None
         target = self._likely(home, owner, hops, hint)
-        return None if target is not None and failing >= DOUBT and self._doubts(target) else target
+        if target is None or not failing:
+            return target
+        usual = MARGIN * self._usual_latency(target, members)
+        if failing >= route.patience + max(0.0, usual - PATIENCE):
+            return None
+        return None if failing >= max(DOUBT, usual) and self._doubts(target) else target
+
+    def _usual_latency(self, owner: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
+        """Seconds that an owner's answer may take without that being a sign of a failure.
+
+        That is as long as its answers took lately, or as long as the majority takes that this node
+        would need without it.  If those are silent as well, the load is to blame, or this node.
+        """
+        address = partial(self._get_map().address, METADATA)
+        others = (m for m in members if m not in (owner, self._number))
+        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[: len(members) // 2]
+        return max([self._latencies.of(address(owner)).seconds, *quickest])
 
     def _likely(
         self, home: VolumeHome, owner: NodeNumber | None, hops: int, hint: NodeNumber | None
@@ -572,6 +609,7 @@ class Homes:
 
     def _failed(self, route: _Route, error: DfsError, started: float) -> NodeNumber | None:
         """Note a call that failed; whom it said to ask instead."""
+        route.failed_at = self._env.clock.monotonic()
         if route.failing_since is None:
             route.failing_since = started
             # Homes that lost the same owner must not all prepare at the same time.
@@ -594,17 +632,21 @@ class Homes:
         left = LEAVE * (deadline - self._env.clock.monotonic())
         address = self._get_map().address(METADATA, target)
         self.forwarded += 1
+        latency = self._latencies.of(address)
         try:
             if self._doubts(target):
                 with contextlib.suppress(UnknownMethod):
                     await self._env.rpc.call(
-                        address, "ping", timeout=min(left, DOUBT), priority=Priority.HIGH
+                        address,
+                        "ping",
+                        timeout=min(left, latency.stretch(DOUBT)),
+                        priority=Priority.HIGH,
                     )
             reply = await self._env.rpc.call(
                 address,
                 method,
                 (volume, *own, 1),
-                timeout=max(0.0, min(left, FORWARD_TIMEOUT + waits)),
+                timeout=max(0.0, min(left, latency.stretch(FORWARD_TIMEOUT) + waits)),
             )
         except (Unreachable, DeadlineExceeded) as e:
             self._silence.failed(METADATA, target)

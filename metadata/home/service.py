@@ -47,7 +47,8 @@ from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
 
-MAX_WATCH = 0.5  # seconds that a watch waits
+MAX_WATCH = 0.5  # seconds that a long poll waits
+LONG_WATCH = 3.0  # seconds that a watch may wait; sessions ask for that while the home is slow
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a beat
 EXPIRY_LOOK = 10.0  # seconds between looks for sessions that are silent
@@ -271,7 +272,7 @@ class VolumeService:
     async def watch(
         self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
     ) -> tuple[Any, ...]:
-        """Wait for entries after `have`; the answer of `vol.watch`.
+        """Wait up to `wait` seconds for entries after `have`; the answer of `vol.watch`.
 
         `held`: orphans that the session has open, None if it does not tell.
         """
@@ -284,7 +285,7 @@ class VolumeService:
         if sid in core.sessions:
             await term.admitted(sid, start + MAX_WATCH)
             if have >= core.seq and wait > 0 and not recall.untold(sid):
-                await home.wait_news(sid, min(wait, MAX_WATCH))
+                await home.wait_news(sid, wait)
         if core.proved <= mark:  # see `_proven`
             await term.confirm()
         if sid in core.sessions:

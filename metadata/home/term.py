@@ -35,8 +35,9 @@ from dfs.metadata.home.replay import Seal, lacking, pieces
 from dfs.metadata.home.requests import Commit, Request
 from dfs.metadata.home.waiter import Waiter
 from dfs.metadata.journal.host import Journal
+from dfs.rpc.latency import Latency
 
-PROPOSE_TIMEOUT = 4.0  # seconds
+PROPOSE_TIMEOUT = 4.0  # seconds, as long as majorities answer quickly
 CONFIRM_TIMEOUT = 2.0
 
 
@@ -57,11 +58,12 @@ class Term:
         alert: Callable[[SessionId], None],
         ended: Callable[[], None],
         seal: Seal,
+        quorum: Latency | None = None,
     ) -> None:
         """`core` has seen all that is chosen.
 
         `alert` answers a session's watches now; `ended` is called when the term is over and all
-        requests were told so.
+        requests were told so.  `quorum`: how long this node waits for majorities, of any volume.
         """
         self.core = core
         self.recall = Recall(core, clock, nursery, self.run, alert)
@@ -73,6 +75,7 @@ class Term:
         core.intents.inherit(core)
         self.over = False
         self._seal = seal
+        self._quorum = quorum or Latency(clock.monotonic)
         self._volume = volume
         self._journal = journal
         self._clock = clock
@@ -120,10 +123,14 @@ class Term:
 
     async def confirm(self) -> None:
         """A majority confirms, from now on, that the ballot is ours; raises if it does not."""
+        began = self._clock.monotonic()
         try:
-            await self._journal.confirm(CONFIRM_TIMEOUT)
+            await self._journal.confirm(self._quorum.stretch(CONFIRM_TIMEOUT))
         except NotHome as e:
             self.end(str(e))
+        finally:
+            # A timeout counts too.  Waiting longer here delays no failover: callers decide on that.
+            self._quorum.note(self._clock.monotonic() - began)
         self._check()
 
     async def admitted(self, sid: SessionId, give_up: float) -> None:
@@ -171,7 +178,7 @@ class Term:
                 self._nursery.start_soon(self._replay, core.intents.seal(core))
             if formed.payload is not None:
                 ended = partial(self._ended, core.launched)
-                self._journal.launch(formed.payload, PROPOSE_TIMEOUT, ended)
+                self._journal.launch(formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), ended)
                 return  # its end goes on from here, perhaps it has already
 
     def _ended(self, number: int, outcome: int | DfsError) -> None:

@@ -11,7 +11,7 @@ import logging
 import trio
 
 from dfs.clock import Clock
-from dfs.errors import Busy, Corrupt, DfsError
+from dfs.errors import Busy, Corrupt, DfsError, NoQuorum
 from dfs.ids import SessionId
 from dfs.metadata.home.core import HomeCore
 from dfs.metadata.home.deletion import users
@@ -21,6 +21,7 @@ from dfs.metadata.home.tail import ANSWER_BYTES, Numbered, Tail, kind_of
 from dfs.metadata.home.term import OwnershipLost, Term
 from dfs.metadata.home.waiter import Waiter
 from dfs.metadata.journal.host import Journal, Trimmed
+from dfs.rpc.latency import Latency
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)
@@ -53,8 +54,9 @@ class VolumeHome:
         clock: Clock,
         nursery: trio.Nursery,
         seal: Seal,
+        quorum: Latency,
     ) -> None:
-        """Follow the journal; `number` is this node's."""
+        """Follow the journal; `number` is this node's, `quorum` as for `Term`."""
         self.volume = volume
         self.journal = journal
         self.number = number
@@ -66,6 +68,7 @@ class VolumeHome:
         self._clock = clock
         self._nursery = nursery
         self._seal = seal
+        self._quorum = quorum
         self._watchers: dict[Waiter, SessionId] = {}
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
@@ -200,7 +203,7 @@ class VolumeHome:
     async def _take_over(self, attempt: "_Attempt", prepared: bool) -> None:
         try:
             begun = await self._read() if prepared else None
-            await self.journal.acquire(ACQUIRE_TIMEOUT)
+            await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))
             core = await self._rebuild(begun)
             if self.journal.owned:
                 self.term = Term(
@@ -212,11 +215,14 @@ class VolumeHome:
                     self._alert,
                     self._ended,
                     self._seal,
+                    self._quorum,
                 )
                 self.take_overs += 1
                 self.checkpoint_at = self.stirred_at = self._clock.monotonic()
         except DfsError as e:
             attempt.error = e
+            if isinstance(e, NoQuorum):  # the others may be slow: give the next attempt more time
+                self._quorum.note(ACQUIRE_TIMEOUT)
         finally:
             self._taking = None
             attempt.done.set()

@@ -179,7 +179,7 @@ class Witness:
                 await self._stirred.wait()
             written = ring.frames
             before = {volume: its[-1] for volume, its in ring.held.items()}
-            await trio.sleep(LOOK)
+            await trio.sleep(self._homes.quorum.stretch(LOOK))  # under load commits are late
             for volume, last in before.items():
                 if last.volume and volume not in asking:
                     asking.add(volume)

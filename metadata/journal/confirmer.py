@@ -5,14 +5,13 @@ They let an owner answer a read without writing an entry, as ReadIndex does in R
 and proves something to those who waited when it started; who comes later gets the next one.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dfs.metadata.journal.held import Held
 from dfs.metadata.journal.messages import CONFIRM, SEND, Ticket, Turn
 from dfs.metadata.journal.quorum import Quorum
+from dfs.metadata.journal.resending import RESEND, RoundTime
 from dfs.metadata.journal.state import NO_BALLOT, Ballot
-
-RESEND = 0.1  # seconds before those that did not answer are asked again
 
 
 class Confirmer:
@@ -41,6 +40,8 @@ class Confirmer:
         self.waiting: list[Ticket] = []  # for the round under way
         self.later: list[Ticket] = []  # came after it started: the next round is theirs
         self.send_at = 0.0
+        self.send_pause = RESEND
+        self.round_time = RoundTime()
 
     def rule_too_late(self, ticket: Ticket) -> None:
         """A round of confirms that started before a waiter came proves nothing to it."""
@@ -60,16 +61,21 @@ class Confirmer:
         self.waiting, self.later = self.later, []
         self.ballot = ballot
         self.number += 1
+        # Busy nodes are spared: the majority that answered last time is asked first, and alone.
+        few = [member for member in self.quorum.asked if member in self.answered]
+        spare = self.round_time.slow and self.quorum.rule_majority(few, self.quorum.asked)
         self.answered = {self.held.me}
-        self.send_at = self.turn.now + RESEND
-        self._send()
+        self.send_pause = self.round_time.begin(self.turn.now, RESEND)
+        self.send_at = self.turn.now + self.send_pause
+        self._send(few if spare else self.quorum.asked)
         self._check()
 
     def tick(self) -> None:
         """Ask those again that did not answer."""
         if self.waiting and self.turn.now >= self.send_at:
-            self.send_at = self.turn.now + RESEND
-            self._send()
+            self.send_pause = self.round_time.after(self.send_pause)
+            self.send_at = self.turn.now + self.send_pause
+            self._send(self.quorum.asked)
 
     def on_confirmed(self, sender: int, ballot: Ballot, number: int) -> None:
         """An acceptor promised nothing higher."""
@@ -93,16 +99,19 @@ class Confirmer:
         for waiting in (self.waiting, self.later):
             if ticket in waiting:
                 waiting.remove(ticket)
+                if not self.waiting and waiting is self.waiting:  # the round took too long for all
+                    self.round_time.end(self.turn.now)
 
-    def _send(self) -> None:
+    def _send(self, members: Iterable[int]) -> None:
         held = self.held
         message = (CONFIRM, self.ballot, self.number, held.chosen, held.head)
-        for member in self.quorum.asked:
+        for member in members:
             if member not in self.answered:
                 self.turn.out.append((SEND, member, message))
 
     def _check(self) -> None:
         if self.quorum.rule_majority(self.answered, self.quorum.asked):
+            self.round_time.end(self.turn.now)
             for ticket in self.waiting:
                 self.confirmed(ticket)
             self.waiting = []

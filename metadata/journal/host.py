@@ -34,6 +34,7 @@ from dfs.metadata.journal.handle import Journal, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
 from dfs.metadata.journal.replica import Replica
+from dfs.metadata.journal.resending import RetryBudget
 from dfs.metadata.journal.state import State
 
 TICK = 0.02  # seconds between looks at the timers of busy journals
@@ -84,6 +85,7 @@ class JournalHost:
         self._segment_bytes = segment_bytes
         self._running = False
         self._tickets = 0
+        self._retries = RetryBudget()
         self._tidy = trio.Event()
         self._broken = trio.Event()
 
@@ -124,6 +126,7 @@ class JournalHost:
             self.active.discard(journal)
             self._later.pop(journal, None)
             journal.end()
+        self._retries.forget(volume)
         self.log.end(volume)
         self.tidy()
 
@@ -316,9 +319,9 @@ class JournalHost:
             raise
 
     def send(self, to: int, volume: bytes, message: Message) -> None:
-        """Cast a message to a node; lost when the map does not know it."""
+        """Cast a message to a node; lost if the map lacks it, or if the retry budget is spent."""
         address = self.address(to)
-        if address:
+        if address and self._retries.admits(volume, to, message, self.now()):
             self.env.rpc.cast(address, "jrnl", (volume, self.number, message))
 
     def address(self, node: int) -> str:
@@ -355,6 +358,7 @@ class JournalHost:
             journal = self._blank(volume)
         # A full disk keeps its old promises and makes no new ones: nothing may pile up in memory.
         if self._running and (self.log.full is None or message[0] not in (PREPARE, ACCEPT, FILL)):
+            self._retries.received(volume, sender, message)
             journal.receive(sender, message)
         return (), b""
 

@@ -60,13 +60,16 @@ class Partners:
         """The few did not answer in time: all are asked, for this entry and the next ones."""
         self.probes, self.left_out = PROBES, ()
 
-    def chosen(self, size: int, acks: list[int]) -> None:
-        """An entry was chosen by these, in the order of their answers."""
+    def chosen(self, size: int, acks: list[int], pause: float = 0.0) -> None:
+        """An entry was chosen by these, in the order of their answers.
+
+        The others hear of it within `FEED` seconds, or `pause` if that is longer.
+        """
         me = self.me
         self.quickest = tuple([m for m in acks if m != me][: len(self.quorum.asked) // 2])
         if self.left_out:
             if not self.unfed:
-                self.feed_at = self.turn.now + FEED
+                self.feed_at = self.turn.now + max(FEED, pause)
             self.unfed += size
             if self.unfed >= FEED_BYTES:
                 self._feed()

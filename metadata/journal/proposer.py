@@ -27,13 +27,12 @@ from dfs.metadata.journal.messages import (
 )
 from dfs.metadata.journal.partners import Partners
 from dfs.metadata.journal.quorum import Quorum
+from dfs.metadata.journal.resending import RESEND, RoundTime
 from dfs.metadata.journal.state import NO_BALLOT, Ballot, chain, config_of
 from dfs.volume.entries import CONFIG
 
 IDLE, PREPARING, OWNING = range(3)
 
-RESEND = 0.1  # seconds before an unanswered request is sent again; doubles up to RESEND_MAX
-RESEND_MAX = 1.0
 HEDGE = 0.02  # seconds that the few have to accept before all are asked: see `Partners`
 BACKOFF = 0.05  # seconds before preparing again after a higher ballot was met; doubles, with jitter
 BACKOFF_MAX = 1.0
@@ -81,6 +80,7 @@ class Proposer:
         self.deadlines: dict[Ticket, float] = {}
         self.send_at = 0.0  # when to send the open request again, or to prepare again
         self.send_pause = RESEND
+        self.round_time = RoundTime()  # of entries
         self.backoff = BACKOFF
 
     @property
@@ -307,8 +307,9 @@ class Proposer:
         for member in self.partners.choose(payload, owned=self.owned):
             out.append((SEND, member, message))
         few = bool(self.partners.left_out)
-        self.send_pause = RESEND / 2 if few else RESEND
-        self.send_at = self.turn.now + (HEDGE if few else RESEND)
+        pause = self.round_time.begin(self.turn.now, HEDGE if few else RESEND)
+        self.send_pause = max(pause, RESEND / 2)
+        self.send_at = self.turn.now + pause
         self.acceptor.on_accept(me, self.ballot, seq, head, payload, here=here)
 
     def on_ack(self, sender: int, ballot: Ballot, seq: int) -> None:
@@ -322,11 +323,16 @@ class Proposer:
             return
         _, payload, here, ticket = current
         self.current = None
+        self.round_time.end(self.turn.now)
         self.held.choose(payload, here)
         if ticket is not None:
             self._outcome(ticket, seq)
         self.learner.expect_rest(self.quorum.asked)
-        self.partners.chosen(len(payload), self.acks)
+        pause = 0.0
+        if self.round_time.slow:  # busy members are told of more entries at a time
+            pause = self.round_time.pause(RESEND)
+            self.learner.announce_at = self.turn.now + pause
+        self.partners.chosen(len(payload), self.acks, pause)
         if self.quorum.rule_deciders() != self.quorum.asked:
             self.rule_members_changed()
         elif not self.owned or self.acquiring:
@@ -369,7 +375,7 @@ class Proposer:
 
     def _again(self) -> None:
         now, out = self.turn.now, self.turn.out
-        self.send_pause = min(self.send_pause * 2, RESEND_MAX)
+        self.send_pause = self.round_time.after(self.send_pause)
         if self.role == PREPARING:
             self.send_at = now + self.send_pause
             message = (PREPARE, self.ballot, self.held.chosen)

@@ -57,7 +57,7 @@ class Committer:
             ("commits", "transactions", "conflicts", "local_conflicts", "resends"), 0
         )
         self.settled_at = float("-inf")  # when somebody last waited for stable storage
-        self.stall = Stall(standing.cluster, standing.volume, self._refuse)
+        self.stall = Stall(standing.cluster, standing.volume, standing.homes, self._refuse)
         self.before_commit: BeforeCommit | None = None  # see `Session.before_commit`
         self.intents = Intents(standing, self._settle_syncs)
         self._standing = standing

@@ -1,5 +1,7 @@
 """Freshness: how old the newest confirmed answer is, and waiting or asking for a newer one."""
 
+from math import inf
+
 import trio
 
 from dfs.client.session.waiter import Waiter
@@ -12,7 +14,9 @@ class Freshness:
     """A view is fresh while the last confirmed answer was asked for `FRESH` seconds ago or less.
 
     Counting from the question, not the answer, makes it a promise: nothing older than that is
-    shown, however long the answer took.
+    shown, however long the answer took.  For an operation that has to wait, the seconds count back
+    from its start (`covers`): an answer to a question asked after that is new enough for it, even
+    if a busy cluster took longer than `FRESH` to give it.
     """
 
     __slots__ = (
@@ -34,6 +38,10 @@ class Freshness:
     def now(self) -> bool:
         """Whether the view may answer."""
         return self._clock.monotonic() - self._confirmed <= self.limit
+
+    def covers(self, began: float) -> bool:
+        """Whether the view may answer an operation that began at this monotonic time."""
+        return self._confirmed >= began - FRESH or self.now
 
     @property
     def age(self) -> float:
@@ -70,12 +78,15 @@ class Freshness:
         """Until the next `confirm` or `wake`."""
         await self._news.park()
 
-    async def wait(self, give_up: float) -> bool:
-        """Until fresh, refused, or the monotonic time `give_up`; whether it is fresh."""
+    async def wait(self, give_up: float, began: float = inf) -> bool:
+        """Until the view `covers(began)`, we are refused, or the time `give_up`; whether it does.
+
+        Without `began` the view has to be fresh at the end of the wait.
+        """
         with trio.move_on_at(give_up):
-            while not (self.now or self._over or self.refused):
+            while not (self.covers(began) or self._over or self.refused):
                 await self._news.park()
-        return self.now
+        return self.covers(began)
 
     def look(self) -> Waiter:
         """Have a home asked, from now on; resolved when the view has what was there by then."""

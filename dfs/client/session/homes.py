@@ -3,6 +3,7 @@
 import errno
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 import trio
@@ -24,9 +25,14 @@ from dfs.errors import (
 )
 from dfs.hashing import digest, partition_of
 from dfs.rpc.asking import HEAD_START
+from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.silence import silence_of
 
-ATTEMPT = 3.0  # seconds one home is given to answer
+ATTEMPT = 3.0  # seconds one home is given to answer, unless it has been slow lately
+# The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
+MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow"))
+PROBE = 5.0  # seconds between pings to a home that lets requests time out
+BUSY = 0.75  # seconds of latency; the estimate of a home that hangs is below that at the timeout
 ALIVE = 1.0  # seconds after we asked: a session heard of later than that has not just died
 
 
@@ -48,6 +54,7 @@ class HomeSelector:
     """Where a session's next request goes.
 
     Any home answers for its volume, by forwarding if need be; asking the owner saves that hop.
+    Timeouts are those of a cluster that is not busy; they grow as `dfs.rpc.latency` describes.
     """
 
     def __init__(self, cluster: Cluster, volume: bytes) -> None:
@@ -55,7 +62,10 @@ class HomeSelector:
         self._cluster = cluster
         self._volume = volume
         self._silence = silence_of(cluster.rpc, cluster.clock)
+        self._latencies = latencies_of(cluster.rpc, cluster.clock)
+        self._now = cluster.clock.monotonic
         self.owner: int | None = None
+        self._timed_out: int | None = None  # the last owner, if all it did wrong was to be late
         self._rotation = 0
         self._map: ClusterMap | None = None  # which `_numbers` are of
         self._numbers: tuple[int, ...] = ()
@@ -71,14 +81,38 @@ class HomeSelector:
             self._map = current
         return self._numbers
 
+    @property
+    def latency(self) -> float:
+        """Seconds that slow answers took lately: the owner's, or any home's if none is known."""
+        current, homes = self._cluster.get_map(), self.numbers()
+        if self.owner in homes:
+            homes = (self.owner,)
+        return max(self._latencies.of(current.address(METADATA, home)).seconds for home in homes)
+
+    def stretch(self, seconds: float) -> float:
+        """A pause or a timeout of so many seconds, lengthened while the volume's homes are slow."""
+        return max(seconds, MARGIN * self.latency)
+
     def _choose(self) -> tuple[int, str, int]:
         """Whom to ask now: number and address of a node, and the epoch of the map that has them."""
         current, home = self._cluster.get_map(), self.owner
         if self._told is not None:
             home, self._told = self._told, None
         elif home is None or home not in self.numbers():
-            home = self._in_turn()
+            home = self._busy_owner()
+            home = self._in_turn() if home is None else home
         return home, current.address(METADATA, home), current.epoch
+
+    def _busy_owner(self) -> int | None:
+        """The owner whose answer timed out, if it has since proved to be alive and very busy.
+
+        Another home would only forward the request to it, which takes even longer.
+        """
+        home = self._timed_out
+        if home is None or home not in self.numbers():
+            return None
+        address = self._cluster.get_map().address(METADATA, home)
+        return home if self._latencies.of(address).seconds > BUSY else None
 
     def _in_turn(self) -> int:
         """A home while the owner is not known: each in its turn, who was silent lately last."""
@@ -93,25 +127,52 @@ class HomeSelector:
     def heard(self, owner: int | None) -> None:
         """An answer named the owner (None or negative: it does not know)."""
         if owner is not None and owner >= 0:
-            self.owner = owner
+            self.owner, self._timed_out = owner, None
 
     async def ask(
-        self, method: str, args: tuple[Any, ...], *, timeout: float, priority: int = Priority.NORMAL
+        self,
+        method: str,
+        args: tuple[Any, ...],
+        *,
+        timeout: float,
+        waits: float = 0.0,
+        priority: int = Priority.NORMAL,
     ) -> Any:
-        """One attempt at one home; a failure makes the next attempt go to another one."""
+        """One attempt at one home; a failure makes the next attempt go to another one.
+
+        `waits`: the seconds of `timeout` that the home may take on purpose.
+        """
         home, address, epoch = self._choose()
+        timeout = waits + self._latencies.of(address).stretch(timeout - waits)
+        due = self._due(method, home) + waits
         try:
             # `call`, not a wait for `launch`: it takes its request back when the task is cancelled.
             result, _ = await self._cluster.rpc.call(
                 address, method, args, timeout=timeout, priority=priority, epoch=epoch
             )
         except DfsError as e:
+            self._measure(address, due, e)
             self._failed(home, e)
             await self._learn(home, e)
             raise
+        self._measure(address, due, result)
         self._silence.answered(METADATA, home)
         self._refused.clear()
         return result
+
+    def _due(self, method: str, home: int) -> float:
+        """The time from which the latency of a request counts; infinity if it is not measured.
+
+        A request that another home forwards may wait for a failover, which is no sign of load.
+        """
+        return self._now() if home == self.owner and method in MEASURED else inf
+
+    def _measure(self, address: str, due: float, answer: object) -> None:
+        """Learn a home's latency from its answer, or from a ping if the request has timed out."""
+        if isinstance(answer, DeadlineExceeded):
+            self._latencies.probe(self._cluster.rpc, address, every=PROBE)
+        elif not isinstance(answer, DfsError):
+            self._latencies.of(address).note(self._now() - due)
 
     async def ask_any(
         self, method: str, args: tuple[Any, ...], *, timeout: float, waits: float = 0.0
@@ -125,7 +186,8 @@ class HomeSelector:
         news = trio.lowlevel.ParkingLot()
         last = -1
 
-        def answered(home: int, answer: tuple[Any, Any] | DfsError) -> None:
+        def answered(home: int, at: str, due: float, answer: tuple[Any, Any] | DfsError) -> None:
+            self._measure(at, due, answer)
             if home == last or not isinstance(answer, Unreachable | DeadlineExceeded):
                 answers.append((home, answer))
                 news.unpark_all()
@@ -133,12 +195,16 @@ class HomeSelector:
         for _ in self.numbers():
             if last >= 0:
                 self._failed(last, DeadlineExceeded("silent"))
+                if self._busy_owner() == last:
+                    break
             last, address, epoch = self._choose()
-            on_reply = partial(answered, last)
+            latency = self._latencies.of(address)
+            on_reply = partial(answered, last, address, self._due(method, last) + waits)
+            patience = waits + latency.stretch(timeout - waits)
             self._cluster.rpc.request(
-                address, method, args, timeout=timeout, on_reply=on_reply, epoch=epoch
+                address, method, args, timeout=patience, on_reply=on_reply, epoch=epoch
             )
-            with trio.move_on_after(HEAD_START + waits):
+            with trio.move_on_after(waits + latency.stretch(HEAD_START)):
                 while not answers:
                     await news.park()
             if answers:
@@ -174,8 +240,10 @@ class HomeSelector:
         next `ask`.  May raise `ConfigError` or `Unreachable` instead.
         """
         home, address, epoch = self._choose()
+        latency, due = self._latencies.of(address), self._due(method, home)
 
         def answered(answer: tuple[Any, Any] | DfsError) -> None:
+            self._measure(address, due, answer)
             if not isinstance(answer, DfsError):
                 then(answer[0])
                 return
@@ -183,7 +251,7 @@ class HomeSelector:
             then(answer)
 
         self._cluster.rpc.request(
-            address, method, args, timeout=timeout, on_reply=answered, epoch=epoch
+            address, method, args, timeout=latency.stretch(timeout), on_reply=answered, epoch=epoch
         )
 
     def _failed(self, home: int, error: DfsError) -> None:
@@ -197,6 +265,8 @@ class HomeSelector:
             self._refused.add(home)
         if isinstance(error, Unreachable | DeadlineExceeded):
             self._silence.failed(METADATA, home)
+        if home in (self.owner, self._timed_out):
+            self._timed_out = home if isinstance(error, DeadlineExceeded) else None
         if self.owner == home:
             homes = self.numbers()
             self.owner = None

@@ -12,7 +12,8 @@ the view and may be run any number of times.
 The view is *fresh* while the last confirmed answer was asked for less than 1.5 s ago, or 12 s while
 the session holds the volume's delegation (`dfs.client.session.delegation`): then nobody else can
 change it, and operations are committed here first.  A view that is not fresh answers nothing:
-operations wait for freshness until the deadline, then EIO.
+operations wait for an answer that is new enough for them (`Freshness.covers`) until the deadline,
+then EIO.
 
 The module is longer than most because it is all that the rest of the client sees of a session; what
 its tasks do is in modules of their own.
@@ -22,6 +23,7 @@ import contextlib
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -277,6 +279,11 @@ class Session:
         return self._freshness.now
 
     @property
+    def in_touch(self) -> bool:
+        """Whether the homes answer: the view is fresh, or they are slow and answered lately."""
+        return self._freshness.now or (self._watcher.seldom and self._freshness.age <= LEASE)
+
+    @property
     def alone(self) -> bool:
         """Whether no other session can have committed anything that the view lacks.
 
@@ -300,7 +307,7 @@ class Session:
 
     @property
     def last(self) -> bool:
-        """Whether no other session is open for writing, not even a silent one."""
+        """Whether no other session is open for writing in the view, not even a silent one."""
         standing = self._standing
         return not standing.over and standing.writers.only(standing.sid)
 
@@ -368,15 +375,15 @@ class Session:
     # ------------------------------------------------------------------ operations
 
     async def read(self, op: Callable[[Txn], T]) -> T:
-        """Run a read-only operation on a fresh view; at most 1.5 s old, no round trip.
+        """Run a read-only operation on a view that lacks at most the 1.5 s before the call.
 
         Does not yield to other tasks when the view is fresh and all tree nodes are cached.
         """
-        give_up = 0.0
+        began = 0.0
         while True:
             if not self._freshness.now:
-                give_up = give_up or self._clock.monotonic() + self.deadline
-                await self._standing.wait_fresh(give_up)
+                began = began or self._clock.monotonic()
+                await self._standing.wait_fresh(began + self.deadline, began)
             try:
                 return op(LocalTxn(self._feed.view))
             except Missing as e:
@@ -412,7 +419,12 @@ class Session:
         while True:
             if not self._freshness.now:
                 give_up = give_up or self._clock.monotonic() + self.deadline
-                await self._standing.wait_fresh(give_up)
+                # The home judges what was read, but what is committed here needs a running lease.
+                await self._standing.wait_fresh(
+                    give_up, inf if held.held else give_up - self.deadline
+                )
+                if held.held and not self._freshness.now:
+                    continue
             if 0 < oldest < self._standing.least_stamp:
                 raise Outdated("a round of the collector has begun since the chunks were put")
             if held.held:

@@ -2,7 +2,8 @@
 
 Then there is no verdict before there is room, and no session could be opened in place of this
 one.  So when a request has waited for `STALLED`, the homes are asked whether that is why, and who
-need not wait for the verdict is told ENOSPC.  Sending goes on.
+need not wait for the verdict is told ENOSPC.  Sending goes on.  While the homes are merely slow,
+they are asked less often: the questions would add to their load.
 """
 
 import errno
@@ -13,21 +14,30 @@ import trio
 
 from dfs.client.capacity import stalled_by_disks
 from dfs.client.connect import Cluster
+from dfs.client.session.homes import HomeSelector
 from dfs.errors import FsError
 
 log = logging.getLogger(__name__)
 
 STALLED = 0.5  # seconds without a verdict after which, and between which, the reason is looked for
+SELDOM = 5.0  # seconds between looks that have long found nothing
 
 
 class Stall:
     """Looks why the request in flight has no verdict yet; `full` says it, as far as it is known."""
 
-    def __init__(self, cluster: Cluster, volume: bytes, refuse: Callable[[FsError], None]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        volume: bytes,
+        homes: HomeSelector,
+        refuse: Callable[[FsError], None],
+    ) -> None:
         """`refuse` is called with an ENOSPC, again and again while no home can accept anything."""
         self.full = ""
         self._cluster = cluster
         self._volume = volume
+        self._homes = homes
         self._refuse = refuse
         self._since: float | None = None  # when the request was made that has no verdict
         self._calm = False  # `run` waits for a request
@@ -55,7 +65,7 @@ class Stall:
                 await self._requested.park()
                 self._calm = False
                 continue
-            await trio.sleep(STALLED)
+            await _pause(self._homes, 0.0 if self.full else self._cluster.clock.monotonic() - since)
             if since == self._since:
                 full = await stalled_by_disks(self._cluster, self._volume)
                 if since == self._since:
@@ -69,13 +79,20 @@ class Stall:
             self._refuse(no_space(full))
 
 
-async def wait_full(cluster: Cluster, volume: bytes) -> FsError:
+async def wait_full(cluster: Cluster, volume: bytes, homes: HomeSelector) -> FsError:
     """Wait until no home can accept anything; the error that says so."""
-    full = ""
+    full, began = "", cluster.clock.monotonic()
     while not full:
-        await trio.sleep(STALLED)
+        await _pause(homes, cluster.clock.monotonic() - began)
         full = await stalled_by_disks(cluster, volume)
     return no_space(full)
+
+
+async def _pause(homes: HomeSelector, waited: float) -> None:
+    """Wait for `STALLED`; longer if the homes are slow, or were asked in vain for `waited` s."""
+    await trio.sleep(STALLED)
+    if (more := homes.stretch(min(waited / 2, SELDOM)) - STALLED) > 0:
+        await trio.sleep(more)
 
 
 def no_space(full: str) -> FsError:

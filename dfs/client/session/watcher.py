@@ -3,6 +3,10 @@
 A *watch* is a long poll: it brings the entries of others, and is the session's beat.  A *look* is
 a watch that does not wait, for who must know what is so now.  Both are answered with a confirmation
 by a majority, so both keep the view fresh.
+
+When the leader is slow, watches cannot keep the view fresh anyway, and those of idle sessions take
+the CPU time that working ones need.  The session then sends fewer and longer watches, and an
+operation that finds the view too old asks for a look.
 """
 
 import logging
@@ -11,7 +15,6 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.client.session.feed import Entries
-from dfs.client.session.freshness import FRESH
 from dfs.client.session.holder import NOBODY, Holder
 from dfs.client.session.homes import ATTEMPT, lives
 from dfs.client.session.stall import wait_full
@@ -32,6 +35,9 @@ from dfs.volume import entries
 log = logging.getLogger(__name__)
 
 WATCH_WAIT = 0.5  # seconds the home may hold a watch
+SLOW = 0.25  # seconds of latency from which two watches in a row take longer than a view is fresh
+LONG_WAIT = 3.0  # seconds the home may hold a watch then; two of them fit well into a lease
+VERY_SLOW = 1.0  # seconds of latency from which there are pauses between watches without news
 FRAME = 0.02  # seconds between watches while there is news
 REFUSED = 3.0  # seconds until who was refused asks again
 PLAIN = 10.0  # seconds for which a home that knows no `vol.follow` is not asked so again
@@ -45,6 +51,7 @@ class Watcher:
         self, standing: Standing, holder: Holder, name: str, *, force: bool = False
     ) -> None:
         """`name`: who uses the volume, as the homes tell others.  `force`: as of `Session`."""
+        self.seldom = False  # whether the watches are too far apart to keep the view fresh
         self._force = force
         self._standing = standing
         self._holder = holder
@@ -71,7 +78,7 @@ class Watcher:
 
         async def look(scope: trio.CancelScope) -> None:
             nonlocal answer
-            answer = await wait_full(standing.cluster, standing.volume)
+            answer = await wait_full(standing.cluster, standing.volume, standing.homes)
             scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -157,11 +164,7 @@ class Watcher:
                 continue
             generation = standing.generation
             try:
-                answer = await self._ask(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
-                if answer is not None and answer.received:
-                    # Frames of news rather than one answer an entry; and our own commits bring
-                    # all news with their answers, no need to be told twice.
-                    await trio.sleep(QUIET if answer.known >= answer.seq else FRAME)
+                await self._watch_once(long=attempt > 1)
                 attempt = 0
             except Fenced as e:
                 standing.lose(str(e), generation)
@@ -171,6 +174,36 @@ class Watcher:
                 if self._refused(e):
                     await trio.sleep(REFUSED)
                 await standing.homes.pause(attempt)
+                if standing.homes.latency > SLOW:
+                    await self._stand_back()
+
+    async def _watch_once(self, *, long: bool) -> None:
+        """One watch, and the pause after it; `long` also if the home is not known to be slow."""
+        standing = self._standing
+        latency = standing.homes.latency
+        self.seldom = latency > SLOW / 2  # it takes two short watches to be fresh again
+        if long or latency > SLOW:
+            answer = await self._ask(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT)
+        else:
+            answer = await self._ask(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
+        if answer is None:
+            return
+        # The holder of the delegation keeps watching: it has a lease to renew and recalls to hear.
+        spare = not standing.delegation.held and standing.view.seq >= answer.seq
+        if spare and latency > (SLOW if answer.received else VERY_SLOW):
+            await self._stand_back()
+        elif answer.received:
+            # Frames of news rather than one answer an entry; and our own commits bring
+            # all news with their answers, no need to be told twice.
+            await trio.sleep(QUIET if answer.known >= answer.seq else FRAME)
+
+    async def _stand_back(self) -> None:
+        """Leave a slow home to the requests that programs wait for: 5 s at most.
+
+        The home takes a session for dead after 15 s of silence.
+        """
+        standing = self._standing
+        await trio.sleep(standing.cluster.random.uniform(1, 2) * standing.homes.latency)
 
     def _refused(self, error: DfsError) -> bool:
         """Whether we may not use the volume any more; then whoever waits for news is told."""
@@ -185,11 +218,7 @@ class Watcher:
         while True:
             # Whoever arrives after the request has left needs the next one.
             waiting = await standing.freshness.wait_looks()
-            began = self._clock.monotonic()
-            error = await self._sync(began + standing.deadline)
-            if error is None and self._clock.monotonic() - began > FRESH:
-                # Too old to read by, and the next watch may be with the home that was silent.
-                error = await self._sync(self._clock.monotonic() + standing.deadline)
+            error = await self._sync(self._clock.monotonic() + standing.deadline)
             for waiter in waiting:
                 waiter.resolve(error or True)
 
@@ -244,11 +273,11 @@ class Watcher:
             held = standing.holding() if standing.succession.settled else (0,)  # any
             told = (standing.volume, standing.sid, standing.view.seq, wait, held)
             try:
-                return await ask("vol.follow", told, timeout=timeout)
+                return await ask("vol.follow", told, timeout=timeout, waits=wait)
             except UnknownMethod:
                 self._plain_until = self._clock.monotonic() + PLAIN
         request = (standing.volume, standing.sid, standing.view.seq, wait)
-        return await ask("vol.watch", request, timeout=timeout)
+        return await ask("vol.watch", request, timeout=timeout, waits=wait)
 
 
 class _Answer(NamedTuple):

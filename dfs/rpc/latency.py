@@ -1,0 +1,104 @@
+"""How slowly nodes have answered lately, so that timeouts can grow with the load.
+
+A fixed timeout makes overload permanent.  Once the queue at a node is longer than the timeout, each
+answer arrives after its caller has given up and sent the request again, so the node works for
+nobody and its queue keeps growing.  Callers therefore wait several times as long as the slowest
+recent answer took (compare the retransmission timer of TCP, RFC 6298).
+
+Only answers raise an estimate, silence never does.  So a node that has died, or is cut off, is
+detected within the usual timeout.  A caller whose requests all time out gets no answers to measure;
+it sends a ping with a longer timeout instead (`Latencies.probe`).
+
+No safety property depends on these estimates.  Leases and freshness have fixed lengths.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from dfs.clock import Clock
+from dfs.env import Priority, Rpc
+from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+
+HALF_LIFE = 5.0  # seconds after which a slow answer counts half
+MARGIN = 4  # a timeout is so many times the estimate
+LONGEST = 10.0  # seconds that a timeout grows to; operations give up after twice as long or more
+PASSES = 3  # a ping waits in one queue; a commit at the leader, a follower, and the leader again
+
+
+class Latency:
+    """The slowest recent answer of one source; its weight halves every `HALF_LIFE`."""
+
+    __slots__ = ("_at", "_now", "_peak")
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """No answer was slow so far; `now` returns monotonic seconds."""
+        self._now = now
+        self._peak = 0.0
+        self._at = now()
+
+    @property
+    def seconds(self) -> float:
+        """The estimate."""
+        return float(self._peak * 0.5 ** ((self._now() - self._at) / HALF_LIFE))
+
+    def note(self, seconds: float) -> None:
+        """An answer has just arrived after so many seconds."""
+        if seconds > self.seconds:
+            self._peak, self._at = min(seconds, LONGEST / MARGIN), self._now()
+
+    def stretch(self, timeout: float) -> float:
+        """How long to wait now for an answer that normally arrives well within `timeout` s."""
+        return max(timeout, MARGIN * self.seconds)
+
+
+class Latencies:
+    """The estimates of one endpoint, by the address of the node."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """Nothing is measured yet."""
+        self._now = now
+        self._nodes: dict[str, Latency] = {}
+        self._probed_at: dict[str, float] = {}
+        self._silent_since: dict[str, float] = {}  # when the first unanswered ping was sent
+
+    def of(self, address: str) -> Latency:
+        """The estimate for a node."""
+        found = self._nodes.get(address)
+        if found is None:
+            found = self._nodes[address] = Latency(self._now)
+        return found
+
+    def at_least(self, address: str) -> float:
+        """The estimate for a node, or more if it has left pings unanswered for longer."""
+        now = self._now()
+        return max(self.of(address).seconds, PASSES * (now - self._silent_since.get(address, now)))
+
+    def probe(self, rpc: Rpc, address: str, *, every: float) -> None:
+        """Measure the queue at a node with a ping, unless one was sent less than `every` s ago."""
+        sent = self._now()
+        if sent < self._probed_at.get(address, -inf) + every:
+            return
+        self._probed_at[address] = sent
+        self._silent_since.setdefault(address, sent)
+
+        def answered(answer: tuple[Any, Any] | DfsError) -> None:
+            if isinstance(answer, DeadlineExceeded):
+                return
+            self._silent_since.pop(address, None)
+            if not isinstance(answer, Unreachable):
+                self.of(address).note(PASSES * (self._now() - sent))
+
+        rpc.request(address, "ping", (), timeout=LONGEST, on_reply=answered, priority=Priority.HIGH)
+
+
+_of_endpoints: "WeakKeyDictionary[Rpc, Latencies]" = WeakKeyDictionary()
+
+
+def latencies_of(rpc: Rpc, clock: Clock) -> Latencies:
+    """The estimates of an endpoint, which all its sessions share."""
+    found = _of_endpoints.get(rpc)
+    if found is None:
+        found = _of_endpoints[rpc] = Latencies(clock.monotonic)
+    return found

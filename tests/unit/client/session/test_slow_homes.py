@@ -1,0 +1,63 @@
+"""Sessions whose homes answer slowly: operations take longer, and are as up to date as ever."""
+
+import errno
+
+import pytest
+import trio
+
+from dfs.client.session.freshness import FRESH
+from dfs.client.session.session import open_session
+from dfs.errors import FsError
+from tests.unit.client.session.test_session import increment, size_of
+from tests.unit.client.support import VOLUME, new_home
+
+
+@pytest.mark.parametrize("delay", [2.0, 5.0])
+async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
+    home = new_home()
+    async with open_session(home.client(), VOLUME) as session:
+        session.cluster.rpc.delay = delay
+        await trio.sleep(5)
+        for count in range(1, 5):
+            assert await session.transact(increment(7)) == count
+            assert await session.read(size_of(7)) == count
+        assert session.generation == 1
+        assert not session.fresh
+
+
+async def test_a_slow_read_has_all_that_was_committed_before_it_began():
+    home = new_home()
+    async with (
+        open_session(home.client(seed=1), VOLUME) as slow,
+        open_session(home.client(seed=2), VOLUME) as quick,
+    ):
+        slow.cluster.rpc.delay = 2.0
+        for count in range(1, 6):
+            await quick.transact(increment(7))
+            await trio.sleep(FRESH + 0.01)
+            assert await slow.read(size_of(7)) == count
+        slow.cluster.rpc.down = {1, 2, 3}
+        await trio.sleep(FRESH + 0.01)
+        with pytest.raises(FsError) as failed:
+            await slow.read(size_of(7))
+        assert failed.value.errno == errno.EIO
+
+
+async def test_an_idle_session_spares_a_slow_home_until_it_is_quick_again():
+    home = new_home()
+
+    async def watches(seconds):
+        before = home.calls.get("vol.watch", 0)
+        await trio.sleep(seconds)
+        return home.calls["vol.watch"] - before
+
+    async with open_session(home.client(), VOLUME) as session:
+        usual = await watches(20)
+        session.cluster.rpc.delay = 0.5
+        await trio.sleep(5)
+        assert await watches(20) <= usual / 4
+        assert session.in_touch
+        session.cluster.rpc.delay = 0.0
+        await trio.sleep(20)
+        assert await watches(20) >= usual - 1
+        assert session.fresh

@@ -1,0 +1,43 @@
+"""Copies of unanswered requests are limited for all journals together; first messages are not."""
+
+from dfs.metadata.journal.messages import ACCEPT, ACK, CONFIRM, CONFIRMED, NEED
+from dfs.metadata.journal.resending import BURST, RATE, RESEND, SHARE, RetryBudget, RoundTime
+
+BALLOT = (1, 1)
+VOLUMES = [bytes([n]) * 16 for n in range(100)]
+
+
+def admitted(budget, to, message, now):
+    return sum(budget.admits(volume, to, message, now) for volume in VOLUMES)
+
+
+def test_copies_to_one_node_share_a_budget():
+    budget, confirm = RetryBudget(), (CONFIRM, BALLOT, 1, 5, b"head")
+    assert admitted(budget, 2, confirm, 0.0) == len(VOLUMES)
+    assert admitted(budget, 2, confirm, 0.0) == BURST
+    assert admitted(budget, 2, confirm, 2.0) == 2 * RATE
+    assert admitted(budget, 3, confirm, 2.0) == len(VOLUMES)
+    assert admitted(budget, 2, (ACK, BALLOT, 5), 2.0) == len(VOLUMES)
+    for _ in range(round(3.5 / SHARE)):
+        budget.received(b"other", 2, (CONFIRMED, BALLOT, 9))
+    assert admitted(budget, 2, confirm, 2.0) == 3
+    assert admitted(budget, 2, (CONFIRM, BALLOT, 2, 5, b"head"), 2.0) == len(VOLUMES)
+
+
+def test_a_member_that_has_caught_up_gets_the_entry_again():
+    budget, accept = RetryBudget(), (ACCEPT, BALLOT, 6, b"head", b"entry")
+    admitted(budget, 2, accept, 0.0)
+    admitted(budget, 2, accept, 0.0)
+    assert not budget.admits(VOLUMES[-1], 2, accept, 0.0)
+    budget.received(VOLUMES[-1], 2, (NEED, 3))
+    assert budget.admits(VOLUMES[-1], 2, accept, 0.0)
+
+
+def test_it_takes_two_slow_rounds_to_delay_a_copy():
+    rounds = RoundTime()
+    for now in (0.0, 1.0):
+        assert rounds.begin(now, RESEND) == RESEND
+        rounds.end(now + 1.0)
+    assert rounds.begin(2.0, RESEND) > 1.0
+    rounds.end(2.001)
+    assert rounds.begin(3.0, RESEND) == RESEND
