@@ -13,7 +13,7 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.opening import registry
 from dfs.client.registry import CREATED
-from dfs.client.usage import usages
+from dfs.client.usage import survey
 from dfs.cluster.address import is_local
 from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.forks import Fork
@@ -73,13 +73,17 @@ async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
     for entry in seen.values():
         if not entry["system"]:
             entry["state"] = "deleted"  # unless the registry knows better, as it does of most
-    used = await usages(cluster, [v.volume_id for v in volumes if v.state == CREATED])
+    used = await survey(cluster, [v.volume_id for v in volumes if v.state == CREATED])
     for info in volumes:
         new = {"id": info.volume_id.hex(), "system": False}
         entry = seen.setdefault(info.volume_id.hex(), new)
         entry.update(name=info.name, state=info.state)
-        if info.volume_id in used:
-            usage = used[info.volume_id]
+        usage = used.get(info.volume_id)
+        if isinstance(usage, DfsError):
+            entry["usage_error"] = str(usage)
+            text = f"the size of volume {info.name} is not known: {usage}"
+            report["errors"].append(_error("cluster", METADATA, text, 1))
+        elif usage is not None:
             entry["bytes"], entry["inodes"] = usage.bytes, usage.inodes
     report["volumes"] = sorted(seen.values(), key=lambda entry: entry.get("name", ""))
 

@@ -1,20 +1,35 @@
 """What volumes hold and may hold."""
 
-import contextlib
 import errno
-from typing import NamedTuple
+from itertools import chain
+from typing import Any, NamedTuple
 
 import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.data.quota import read_limits, read_usage, set_limits
 from dfs.client.data.redundancy import read_copies
+from dfs.client.diagnosis import grouped, ping_all, reason
 from dfs.client.registry import Registry
 from dfs.client.session.session import open_session
-from dfs.errors import DfsError, FsError
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.errors import (
+    Busy,
+    DeadlineExceeded,
+    DfsError,
+    FsError,
+    NoQuorum,
+    NotHome,
+    UnknownMethod,
+    Unreachable,
+    from_wire,
+)
+from dfs.volume import items
 
-TIMEOUT = 4.0  # seconds to wait for the sizes of volumes
-PARALLEL = 16
+TIMEOUT = 10.0  # seconds for one request
+BATCH = 128  # volumes in one request
+PARALLEL = 16  # sessions at once, where daemons are older
+_ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica may do better
 
 
 class Usage(NamedTuple):
@@ -30,24 +45,100 @@ class Usage(NamedTuple):
 async def usages(
     cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
 ) -> dict[bytes, Usage]:
-    """What volumes hold, of those that answer in time."""
-    found: dict[bytes, Usage] = {}
+    """What volumes hold, of those that answer in time; `survey` also says why others do not."""
+    found = await survey(cluster, volumes, timeout=timeout)
+    return {volume: used for volume, used in found.items() if isinstance(used, Usage)}
+
+
+async def survey(
+    cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
+) -> dict[bytes, Usage | DfsError]:
+    """What each volume holds, or the error that keeps it unknown.
+
+    Each metadata node is asked about many volumes at once: those that it normally leads.  It passes
+    on the question where another node leads.  `timeout`: seconds for each request, not for all.
+    """
+    found: dict[bytes, Usage | DfsError] = {}
+    current = cluster.get_map()
+    # Volume -> its replicas that have not been asked: in the order of the map, silent ones last.
+    left = {v: [current.address(METADATA, n) for n in current.volume_homes(v)] for v in volumes}
+    silent = await ping_all(cluster.rpc, dict.fromkeys(chain.from_iterable(left.values())))
+    for addresses in left.values():
+        addresses.sort(key=silent.__contains__)
+
+    async def ask(address: str, its: list[bytes]) -> None:
+        for start in range(0, len(its), BATCH):
+            batch = its[start : start + BATCH]
+            found.update(zip(batch, await _ask_node(cluster, address, batch, timeout), strict=True))
+
+    while left:
+        by_node: dict[str, list[bytes]] = {}
+        for volume, addresses in left.items():
+            by_node.setdefault(addresses.pop(0), []).append(volume)
+        async with trio.open_nursery() as nursery:
+            for address, its in by_node.items():
+                nursery.start_soon(ask, address, its)
+        left = {v: rest for v, rest in left.items() if rest and isinstance(found[v], _ELSEWHERE)}
+
     limit = trio.CapacityLimiter(PARALLEL)
 
-    async def ask(volume_id: bytes) -> None:
+    async def ask_older(volume: bytes) -> None:
         async with limit:
-            with contextlib.suppress(DfsError):  # without a quorum: not known now
-                async with open_session(
-                    cluster, volume_id, mode="ro", name="dfs usage", deadline=timeout
-                ) as session:
-                    used, limits = await read_usage(session), await read_limits(session)
-                    found[volume_id] = Usage(*used, *limits, await read_copies(session))
+            found[volume] = await _by_session(cluster, volume, timeout)
 
-    with trio.move_on_after(timeout):
-        async with trio.open_nursery() as nursery:
-            for volume_id in volumes:
-                nursery.start_soon(ask, volume_id)
-    return found
+    async with trio.open_nursery() as nursery:
+        for volume in [v for v, used in found.items() if isinstance(used, UnknownMethod)]:
+            nursery.start_soon(ask_older, volume)
+    return {
+        volume: used if isinstance(used, Usage) else _explained(current, volume, silent, used)
+        for volume, used in found.items()
+    }
+
+
+def _explained(
+    current: ClusterMap, volume: bytes, silent: dict[str, DfsError], error: DfsError
+) -> DfsError:
+    """An error that names the silent replicas if they are a majority; else `error`."""
+    names = {current.address(METADATA, n): current.name_of(n) for n in current.volume_homes(volume)}
+    down = [(name, reason(silent[at], at)) for at, name in names.items() if at in silent]
+    if 2 * len(down) < len(names):
+        return error
+    return NoQuorum(f"too few of its metadata nodes answer ({grouped(down)}): start them")
+
+
+async def _ask_node(
+    cluster: Cluster, address: str, volumes: list[bytes], timeout: float
+) -> list[Usage | DfsError]:
+    try:
+        (answers,), _ = await cluster.rpc.call(
+            address, "vol.usages", (tuple(volumes),), timeout=timeout
+        )
+    except DfsError as e:
+        return [e] * len(volumes)
+    return [from_wire(*error) if error else _decoded(*answer) for answer, error in answers]
+
+
+def _decoded(
+    used: bytes | None, quota: bytes | None, copies: bytes | None, size: int, inodes: int, *_: Any
+) -> Usage | DfsError:
+    try:
+        held = (0, 0) if used is None else items.decode_usage(used)
+        limits = (size, inodes) if quota is None else items.decode_quota(quota)
+        return Usage(*held, *limits, 0 if copies is None else items.decode_copies(copies))
+    except DfsError as e:
+        return e
+
+
+async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Usage | DfsError:
+    """The way of daemons up to release 7bc1a43, which know no `vol.usages`."""
+    try:
+        async with open_session(
+            cluster, volume, mode="ro", name="dfs usage", deadline=timeout
+        ) as session:
+            used, limits = await read_usage(session), await read_limits(session)
+            return Usage(*used, *limits, await read_copies(session))
+    except DfsError as e:
+        return e
 
 
 async def change_limits(

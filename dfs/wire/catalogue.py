@@ -324,7 +324,7 @@ METHODS: dict[str, dict[str, Method]] = {
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), _HOPS),
             "(seq, ((seq, entry), ...), reset or None, owner, delegation)",
-            "Long poll: answers at once when entries after `have` exist, else after `wait` seconds (at most 0.5), and then "
+            "Long poll: answers at once when entries after `have` exist, else after `wait` seconds (at most 3), and then "
             "only after a `Confirm` at a majority, so that the answer is a heartbeat: everything committed before the "
             "answer is in it. It is also the session's beat.\n"
             "reset = (checkpoint_seq, root): `have` is below the last checkpoint's tail that is still held; entries then "
@@ -417,6 +417,28 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
         "vol.sync": Method(PROGRAM, (_VOLUME, _HOPS), "(seq, owner)", "Confirmed.", needed=1),
         "vol.close": Method(PROGRAM, (_VOLUME, _SID, _HOPS), "()", needed=2),
+        "vol.withdraw": Method(
+            PROGRAM,
+            (_VOLUME, ("nonce", ID), _HOPS),
+            "()",
+            "The client has given up the open with this nonce: closes its session, if there is one. Copies of that open which "
+            "arrive later, or after `vol.close`, fail with Fenced.",
+            needed=2,
+        ),
+        "vol.usage": Method(
+            PROGRAM,
+            (_VOLUME, _HOPS),
+            "(USAGE, QUOTA, COPIES, quota_bytes, quota_inodes)",
+            "Confirmed; opens no session and recalls no delegation. The values of three items, None where one is absent, and "
+            "the quota that the volume was made with.",
+            needed=1,
+        ),
+        "vol.usages": Method(
+            PROGRAM,
+            (_VOLUMES,),
+            "(((answer or None, error or None), ...),)",
+            "`vol.usage` for each volume, in the same order. error = (code, message, details).",
+        ),
         "vol.delete": Method(
             OPERATOR,
             (_VOLUME, ("force", FLAG), ("name", text(256)), _HOPS),

@@ -35,7 +35,7 @@ _OF_SESSIONS = frozenset(
         "vol.rollback",
     ]
 )
-_DONE = frozenset(("vol.delete", "vol.close", "vol.flushed"))
+_DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed"))
 
 NAMED = 5  # users that a refusal names; the rest is counted
 

@@ -17,6 +17,7 @@ because all requests for volumes come in here, and go the same way from there.
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -36,6 +37,7 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
     VolumeNotFound,
+    to_wire,
 )
 from dfs.hashing import digest, partition_of
 from dfs.ids import NodeNumber
@@ -49,6 +51,7 @@ from dfs.metadata.home.service import LONG_WATCH, MAX_WATCH, VolumeService
 from dfs.metadata.home.sessionids import SessionIds
 from dfs.metadata.home.sessions import EXCLUSIVE
 from dfs.metadata.home.term import OwnershipLost
+from dfs.metadata.home.usage import WRITE_BACK, UsageReader
 from dfs.metadata.home.users import Closed, check_user
 from dfs.metadata.home.volume import VolumeHome
 from dfs.metadata.journal.host import JournalHost
@@ -139,6 +142,7 @@ class Homes:
         self.quorum = Latency(env.clock.monotonic)  # of majorities, for any volume led here
         self._sids = SessionIds(store, number)
         self._free_ids = FreeIds(self._sids, blobs)
+        self._usage_reader = UsageReader(blobs)
         self._services: dict[bytes, VolumeService] = {}
         self._routes: dict[bytes, _Route] = {}
         self._nursery: trio.Nursery | None = None
@@ -176,6 +180,9 @@ class Homes:
             "vol.lock": self._lock,
             "vol.granted": self._granted,
             "vol.close": self._close,
+            "vol.withdraw": self._withdraw,
+            "vol.usage": self._usage,
+            "vol.usages": self._usages,
             "vol.delete": self._delete,
             "vol.mark": self._mark,
             "vol.wrote": self._wrote,
@@ -351,6 +358,44 @@ class Homes:
     async def _close(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(ctx, "vol.close", volume, own, hops, lambda s: s.close(own))
+
+    async def _withdraw(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.withdraw", volume, own, hops, lambda s: s.withdraw(*own))
+
+    async def _usage(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 0)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await self._usage_reader.read(service.home)
+
+        return await self._serve(ctx, "vol.usage", volume, own, hops, local, waits=WRITE_BACK)
+
+    async def _usages(self, ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+        """`vol.usage` of many volumes; one that fails or takes too long spoils no other."""
+        (volumes,) = args
+        now = self._env.clock.monotonic()
+        seconds = min(LEAVE * (ctx.deadline - now), MAX_HANDLING)
+        each = replace(ctx, deadline=now + LEAVE * seconds)
+        late = NoQuorum(f"no leader with a majority answered within {seconds:.1f} s")
+        found: dict[bytes, tuple[Any, Any]] = dict.fromkeys(volumes, (None, to_wire(late)))
+
+        async def ask(volume: bytes) -> None:
+            while True:
+                try:
+                    found[volume] = (await self._usage(each, (volume,), data))[0], None
+                except Busy:  # a take-over is under way
+                    await trio.sleep(0.1)
+                    continue
+                except DfsError as e:
+                    found[volume] = None, to_wire(e)
+                return
+
+        with trio.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                for volume in found:
+                    nursery.start_soon(ask, volume)
+        return (tuple(found[volume] for volume in volumes),), b""
 
     async def _delete(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)

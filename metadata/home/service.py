@@ -6,13 +6,14 @@ delegation, and the asking one is not about to lose it.
 """
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
 
 from dfs.clock import Clock
-from dfs.errors import Busy, Corrupt, DfsError, InvalidArgument
+from dfs.errors import Busy, Corrupt, DfsError, Fenced, InvalidArgument
 from dfs.ids import SYSTEM_VOLUME, SessionId
 from dfs.metadata.home import deletion
 from dfs.metadata.home.batches import Answer, Verdicts
@@ -51,6 +52,7 @@ MAX_WATCH = 0.5  # seconds that a long poll waits
 LONG_WATCH = 3.0  # seconds that a watch may wait; sessions ask for that while the home is slow
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a beat
+GIVEN_UP = 256  # nonces of closed sessions that are remembered; copies of opens come within seconds
 EXPIRY_LOOK = 10.0  # seconds between looks for sessions that are silent
 
 
@@ -75,6 +77,8 @@ class VolumeService:
         self._flushed: dict[SessionId, int] = {}  # the newest call that each has followed
         self._reported = trio.Event()  # that one more has
         self.locks = Locking(home, clock, self._close_for)
+        # A copy of an open that arrives after the close would make a session that has no client.
+        self._given_up: deque[bytes] = deque(maxlen=GIVEN_UP)
         self._look_at = 0.0  # when to look for silent sessions
 
     async def open(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
@@ -90,12 +94,15 @@ class VolumeService:
         sid = request.sid
         home, term, give_up = self.home, self.home.current(), self._clock.monotonic() + RECALL_WAIT
         term.recall.heard(sid)
-        while True:
+        while request.nonce not in self._given_up:
             try:
                 sid = await term.run(request, sid)
                 break
             except Excluded:
                 await self._make_way(term, request, force=force)
+        if request.nonce in self._given_up:
+            await self._close_by_nonce(term, request.nonce)
+            raise Fenced("the client has closed this session already: open another one")
         term.recall.heard(sid)
         outcomes = tuple([await term.run(Succeed(sid, old)) for old in request.before])
         await term.admitted(sid, give_up)
@@ -427,8 +434,22 @@ class VolumeService:
 
     async def close(self, sids: tuple[SessionId, ...]) -> tuple[Any, ...]:
         """End sessions; fine if they are over."""
-        await self.home.current().run(Close(sids))
+        term = self.home.current()
+        self._given_up.extend(term.core.sessions[s].nonce for s in sids if s in term.core.sessions)
+        await term.run(Close(sids))
         return ()
+
+    async def withdraw(self, nonce: bytes) -> tuple[Any, ...]:
+        """End the session of an open whose client has given up; the answer of `vol.withdraw`."""
+        term = self.home.current()
+        self._given_up.append(nonce)
+        await term.run(Close(()))  # waits for an open that is on its way into the journal
+        await self._close_by_nonce(term, nonce)
+        return ()
+
+    async def _close_by_nonce(self, term: Term, nonce: bytes) -> None:
+        if (sid := term.core.nonces.get(nonce)) is not None:
+            await term.run(Close((sid,)))
 
     # ------------------------------------------------------------------------- silent sessions
 

@@ -30,12 +30,12 @@ import trio
 
 from dfs import ids
 from dfs.client.connect import Cluster
+from dfs.client.session import closing
 from dfs.client.session.committer import BeforeCommit, Committer
 from dfs.client.session.delegation import LEASE
 from dfs.client.session.flushing import Flusher
 from dfs.client.session.holder import Holder
 from dfs.client.session.holding import Held, ask_held
-from dfs.client.session.homes import ATTEMPT
 from dfs.client.session.locks import Locks
 from dfs.client.session.sent import Sent
 from dfs.client.session.stall import STALLED, no_space
@@ -130,13 +130,16 @@ class Session:
             nursery.start_soon(self.locks.follow)
 
     async def close(self) -> None:
-        """Tell the home that the session ends; best effort, the home also notices silence."""
+        """Tell the home that the session ends; best effort, the home also notices silence.
+
+        Call it also when `run` failed or was cancelled: the home may have opened the session.
+        """
         standing = self._standing
-        if standing.over:
-            return
         standing.closing = True
-        with contextlib.suppress(DfsError):
-            await standing.homes.ask_any("vol.close", (self.volume, self.sid), timeout=ATTEMPT)
+        if standing.over:
+            await self._watcher.withdraw()
+        else:
+            await closing.close(standing.homes, self.volume, self.sid)
 
     def on_change(self, fn: OnChange) -> None:
         """Call `fn(keys)` after others' effects were applied; None = anything may differ."""

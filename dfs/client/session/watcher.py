@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.holder import NOBODY, Holder
 from dfs.client.session.homes import ATTEMPT, lives
@@ -56,8 +57,9 @@ class Watcher:
         self._standing = standing
         self._holder = holder
         self._name = name
+        self._mode = "rwx" if standing.exclusive else standing.mode
         self._clock = standing.clock
-        self._nonce = b""  # of the session that is opened now, or was last
+        self._nonce = b""  # of an open that was sent, as long as its outcome is not known
         self._plain_until = float("-inf")  # a home does not know `vol.follow`: ask as before
 
     # ------------------------------------------------------------------ opening
@@ -84,11 +86,13 @@ class Watcher:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, nursery.cancel_scope)
             nursery.start_soon(look, nursery.cancel_scope)
+        if isinstance(answer, NotFound | InUse | InvalidArgument | Forbidden | Fenced):
+            self._nonce = b""  # refused
         if isinstance(answer, DfsError):
             raise answer
         asked_at, (sid, seq, base, root, tail, owner, params, *outcomes) = answer
         standing.fates.update(zip(standing.succession.before, *outcomes or [()], strict=False))
-        standing.nonce, standing.doubtful = self._nonce, b""
+        standing.nonce, standing.doubtful, self._nonce = self._nonce, b"", b""
         standing.succession.opened(*outcomes or [()])
         standing.begin(sid, root, base, dict(params))
         # Before anything is waited for: the session is open, even if its tree cannot be read yet.
@@ -103,14 +107,23 @@ class Watcher:
         else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
             standing.homes.heard(owner)
 
+    async def withdraw(self) -> None:
+        """End the session that an open without an answer may have made.
+
+        Not if it succeeds a dead process: then it may hold what the next successor has to know.
+        """
+        standing = self._standing
+        if self._nonce and (standing.generation or not standing.succession.before):
+            await closing.withdraw(standing.homes, standing.volume, self._mode, self._nonce)
+
     async def _ask_open(self, give_up: float) -> tuple[float, Any]:
         """(when the question was asked that was answered, the answer)."""
         standing, homes = self._standing, self._standing.homes
-        nonce = entries.TELLS_LOCKS
-        nonce += standing.cluster.random.randbytes(16 - len(nonce))
-        mode = "rwx" if standing.exclusive else standing.mode
-        self._nonce = nonce
-        standing.succession.asking(nonce)
+        if not self._nonce:  # else the last open may have made a session: this one will find it
+            prefix = entries.TELLS_LOCKS
+            self._nonce = prefix + standing.cluster.random.randbytes(16 - len(prefix))
+            standing.succession.asking(self._nonce)
+        nonce, mode = self._nonce, self._mode
         if standing.doubtful and standing.over and not standing.succession.before:
             # What became of its last request is known as long as it is open.
             standing.succession.before = (standing.doubtful,)
@@ -125,7 +138,7 @@ class Watcher:
             asked_at = self._clock.monotonic()
             try:
                 return asked_at, await homes.ask_any(method, args, timeout=2 * ATTEMPT)
-            except (NotFound, InvalidArgument):
+            except (NotFound, InvalidArgument, Fenced):
                 raise
             except DfsError as e:
                 if isinstance(e, UnknownMethod) and method == "vol.succeed":
@@ -151,7 +164,7 @@ class Watcher:
         attempt = 0
         while True:
             if standing.over:
-                if standing.ended:
+                if standing.ended or standing.closing:
                     await trio.sleep_forever()
                 try:
                     await self.open()
