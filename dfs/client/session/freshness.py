@@ -1,7 +1,5 @@
 """Freshness: how old the newest confirmed answer is, and waiting or asking for a newer one."""
 
-from math import inf
-
 import trio
 
 from dfs.client.session.waiter import Waiter
@@ -78,11 +76,8 @@ class Freshness:
         """Until the next `confirm` or `wake`."""
         await self._news.park()
 
-    async def wait(self, give_up: float, began: float = inf) -> bool:
-        """Until the view `covers(began)`, we are refused, or the time `give_up`; whether it does.
-
-        Without `began` the view has to be fresh at the end of the wait.
-        """
+    async def wait(self, give_up: float, began: float) -> bool:
+        """Until the view `covers(began)`, we are refused, or the time `give_up`; whether it does."""
         with trio.move_on_at(give_up):
             while not (self.covers(began) or self._over or self.refused):
                 await self._news.park()

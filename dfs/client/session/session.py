@@ -23,7 +23,6 @@ import contextlib
 import errno
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -424,7 +423,7 @@ class Session:
                 give_up = give_up or self._clock.monotonic() + self.deadline
                 # The home judges what was read, but what is committed here needs a running lease.
                 await self._standing.wait_fresh(
-                    give_up, inf if held.held else give_up - self.deadline
+                    give_up, None if held.held else give_up - self.deadline
                 )
                 if held.held and not self._freshness.now:
                     continue

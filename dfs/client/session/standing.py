@@ -8,7 +8,6 @@ a session begins or is lost, or what others changed, adds a function to one of t
 import errno
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs import ids
@@ -151,11 +150,12 @@ class Standing:
         if self.ended:
             raise FsError(self.ended, errno.EIO) from self._deleted
 
-    async def wait_fresh(self, give_up: float, began: float = inf) -> None:
-        """Until the view may answer: now, or an operation that `began` at a monotonic time.
+    async def wait_fresh(self, give_up: float, began: float | None = None) -> None:
+        """Until the view may answer an operation that `began` at a monotonic time, or begins now.
 
         Raises `FsError`: EIO at the monotonic time `give_up`, EACCES if the homes refuse us.
         """
+        began = self.clock.monotonic() if began is None else began
         if not (self.over or self.freshness.refused or self.freshness.covers(began)):
             self.freshness.look()  # the watch under way may be older, and may wait for seconds
         if not await self.freshness.wait(give_up, began):

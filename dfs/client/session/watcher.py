@@ -21,6 +21,7 @@ from dfs.client.session.homes import ATTEMPT, lives
 from dfs.client.session.stall import wait_full
 from dfs.client.session.standing import Standing
 from dfs.errors import (
+    DeadlineExceeded,
     DfsError,
     Fenced,
     Forbidden,
@@ -161,7 +162,7 @@ class Watcher:
     async def watch(self) -> None:
         """Follow the volume, and open the next session when one is over; until cancelled."""
         standing = self._standing
-        attempt = 0
+        attempt, timed_out = 0, False
         while True:
             if standing.over:
                 if standing.ended or standing.closing:
@@ -177,13 +178,13 @@ class Watcher:
                 continue
             generation = standing.generation
             try:
-                await self._watch_once(long=attempt > 1)
+                await self._watch_once(long=timed_out and attempt > 1)
                 attempt = 0
             except Fenced as e:
                 standing.lose(str(e), generation)
             except DfsError as e:
                 log.debug("watch of volume %s: %s", standing.volume.hex(), e)
-                attempt += 1
+                attempt, timed_out = attempt + 1, isinstance(e, DeadlineExceeded)
                 if self._refused(e):
                     await trio.sleep(REFUSED)
                 await standing.homes.pause(attempt)

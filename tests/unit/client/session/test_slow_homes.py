@@ -9,7 +9,7 @@ from dfs.client.session.freshness import FRESH
 from dfs.client.session.session import open_session
 from dfs.errors import FsError
 from tests.unit.client.session.test_session import increment, size_of
-from tests.unit.client.support import VOLUME, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_home
 
 
 @pytest.mark.parametrize("delay", [2.0, 5.0])
@@ -61,3 +61,26 @@ async def test_an_idle_session_spares_a_slow_home_until_it_is_quick_again():
         await trio.sleep(20)
         assert await watches(20) >= usual - 1
         assert session.fresh
+
+
+async def test_a_slow_holder_goes_on_after_it_has_returned_the_delegation():
+    home = new_home()
+    home.delegates = True
+    async with filesystem(home, delegate=True) as fs:
+        session = fs.session
+        while not session.here:
+            await session.transact(increment(7))
+        session.cluster.rpc.delay = 2.0
+        async with trio.open_nursery() as nursery:
+
+            async def visit():
+                async with open_session(home.client(seed=2), VOLUME):
+                    await trio.sleep(40)
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(visit)
+            while True:
+                await session.transact(increment(7))
+                await trio.sleep(0.3)
+        session.cluster.rpc.delay = 0.0
+        assert session.generation == 1
