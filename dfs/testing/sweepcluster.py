@@ -255,8 +255,7 @@ class SweepCluster:
         self.latest = LATE
         self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
         self.made: dict[bytes, bytes] = {}  # every blob that somebody stored, by its name
-        # What else metadata nodes answer.
-        self.others: dict[str, Handler] = {"ping": _ping}
+        self.others: dict[str, Handler] = {}  # what else metadata nodes answer
         self.chunkservers = [Server(self, CHUNK, i + 1) for i in range(NODES)]
         self.metadata = [Server(self, METADATA, i + 1) for i in range(NODES)]
         self._at = {
@@ -423,10 +422,6 @@ class SweepCluster:
                 mine = server.up and not self._foreign(server, chunk_id)
                 if mine and other.holds(chunk_id) and self._lacks(server, chunk_id, other):
                     await server.catch_up._pull(other.number, chunk_id)
-
-
-async def _ping(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> tuple[Any, bytes]:
-    return (), b""
 
 
 def _joined(buffers: Buffers) -> bytes:

@@ -216,7 +216,7 @@ class Homes:
         self._reached: dict[bytes, tuple[frozenset[bytes], frozenset[bytes]]] = {}
         genesis = entries.encode(entries.GENESIS, 1, {"salt": b"system"}, 1, (1, 2, 3))
         self.system = self.volumes[SYSTEM_VOLUME] = VolumeState(self, SYSTEM_VOLUME, genesis)
-        cluster.others |= self.handlers()
+        cluster.others = self.handlers()
 
     def holds(self, root: bytes) -> dict[bytes, bytes]:
         """The items of a tree, wherever its nodes are."""

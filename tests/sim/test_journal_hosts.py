@@ -36,7 +36,7 @@ def test_a_seed_is_a_schedule():
     assert first.network.fingerprint == second.network.fingerprint
 
 
-LIKELY = {"later": 37}  # seeds that catch a mutant today which others seldom do
+LIKELY = {"later": 55}  # seeds that catch a mutant today which others seldom do
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ from dfs.rpc.silence import silence_of
 ATTEMPT = 3.0  # seconds one home is given to answer, unless it has been slow lately
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
 MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow"))
+PROBED = MEASURED | {"vol.open", "vol.succeed"}  # a timeout of these is followed by a ping
 PROBE = 5.0  # seconds between pings to a home that lets requests time out
 BUSY = 0.75  # seconds of latency; the estimate of a home that hangs is below that at the timeout
 ALIVE = 1.0  # seconds after we asked: a session heard of later than that has not just died
@@ -151,11 +152,11 @@ class HomeSelector:
                 address, method, args, timeout=timeout, priority=priority, epoch=epoch
             )
         except DfsError as e:
-            self._measure(address, due, e)
+            self._measure(method, address, due, e)
             self._failed(home, e)
             await self._learn(home, e)
             raise
-        self._measure(address, due, result)
+        self._measure(method, address, due, result)
         self._silence.answered(METADATA, home)
         self._refused.clear()
         return result
@@ -167,9 +168,9 @@ class HomeSelector:
         """
         return self._now() if home == self.owner and method in MEASURED else inf
 
-    def _measure(self, address: str, due: float, answer: object) -> None:
+    def _measure(self, method: str, address: str, due: float, answer: object) -> None:
         """Learn a home's latency from its answer, or from a ping if the request has timed out."""
-        if isinstance(answer, DeadlineExceeded):
+        if isinstance(answer, DeadlineExceeded) and method in PROBED:
             self._latencies.probe(self._cluster.rpc, address, every=PROBE)
         elif not isinstance(answer, DfsError):
             self._latencies.of(address).note(self._now() - due)
@@ -187,7 +188,7 @@ class HomeSelector:
         last = -1
 
         def answered(home: int, at: str, due: float, answer: tuple[Any, Any] | DfsError) -> None:
-            self._measure(at, due, answer)
+            self._measure(method, at, due, answer)
             if home == last or not isinstance(answer, Unreachable | DeadlineExceeded):
                 answers.append((home, answer))
                 news.unpark_all()
@@ -243,7 +244,7 @@ class HomeSelector:
         latency, due = self._latencies.of(address), self._due(method, home)
 
         def answered(answer: tuple[Any, Any] | DfsError) -> None:
-            self._measure(address, due, answer)
+            self._measure(method, address, due, answer)
             if not isinstance(answer, DfsError):
                 then(answer[0])
                 return
