@@ -41,6 +41,8 @@ _READS = _OPENS | {
     "vol.held",
     "vol.sync",
     "vol.close",
+    "vol.withdraw",
+    "vol.usage",
     "vol.flushed",
     "vol.lock",
     "vol.granted",
@@ -111,6 +113,9 @@ class Grants:
             copies = any(args[_OF_COPIES.get(method, len(args)) :])
             writes = any(writes for _, writes in self.volumes.values())
             return "" if writes and not copies else "no volume is granted for writing"
+        if method == "vol.usages":
+            refusals = (self.refuses("vol.usage", (volume,)) for volume in args[0])
+            return next(filter(None, refusals), "")
         if method in _READS or method in _CHANGES:
             if args[0] == SYSTEM_VOLUME:
                 return "the list of all volumes, and what they held before, are for operators"

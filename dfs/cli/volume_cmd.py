@@ -195,23 +195,37 @@ def clone(
 def list_(cluster_path: str | None, as_json: bool) -> None:
     """List the volumes with their contents and quotas; for a user those that were granted.
 
-    Sizes are what files hold, once: copies and compression are not in them.
+    Sizes are what files hold, once: copies and compression are not in them. A size that cannot be
+    found out is shown as `?`, and a warning gives the cause.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
-    from dfs.client.usage import usages
+    from dfs.client.usage import survey
+    from dfs.errors import DfsError
+
+    unknown: dict[str, str] = {}  # name -> why its size is not known
 
     async def work() -> "list[tuple[VolumeInfo, Usage | None]]":
         async with reached(cluster_file(cluster_path)) as cluster:
             found = await list_volumes(cluster, timeout=patience())
-            used = await usages(cluster, [v.volume_id for v in found if v.state == "created"])
-            return [(v, used.get(v.volume_id)) for v in found]
+            created = [v.volume_id for v in found if v.state == "created"]
+            answers = await survey(cluster, created, timeout=patience())
+        rows: list[tuple[VolumeInfo, Usage | None]] = []
+        for entry in found:
+            used = answers.get(entry.volume_id)
+            if isinstance(used, DfsError):
+                unknown[entry.name], used = str(used), None
+            rows.append((entry, used))
+        return rows
 
     found = run_async(work)
+    for name, why in unknown.items():
+        click.echo(f"dfs: the size of volume {name} is not known: {why}", err=True)
     if as_json:
         echo_json(
             [
                 {**entry_as_dict(entry), **usage_as_dict(used), "copies": copies_of(entry, used)}
+                | ({"usage_error": unknown[entry.name]} if entry.name in unknown else {})
                 for entry, used in found
             ]
         )

@@ -24,6 +24,8 @@ def test_volumes():
     ):
         assert may(ALICE, "vol.open", volume, "ro", b"", "") == reads
         assert may(ALICE, "vol.watch", volume, 1, 1, 0.0) == reads
+        assert may(ALICE, "vol.usages", (READ, volume)) == reads
+        assert may(ALICE, "vol.withdraw", volume, b"") == reads
         for mode in ("rw", "rwx"):
             assert may(ALICE, "vol.open", volume, mode, b"", "") == writes
             assert may(ALICE, "vol.succeed", volume, mode, b"", "", ()) == writes

@@ -77,7 +77,7 @@ class Freshness:
         await self._news.park()
 
     async def wait(self, give_up: float, began: float) -> bool:
-        """Until the view `covers(began)`, we are refused, or the time `give_up`; whether it does."""
+        """Until the view `covers(began)`, a refusal, or the time `give_up`; whether it does."""
         with trio.move_on_at(give_up):
             while not (self.covers(began) or self._over or self.refused):
                 await self._news.park()
