@@ -98,6 +98,8 @@ class Session:
         self._flusher = Flusher(standing, self._committer.settle)
         self.cluster = cluster
         self.volume = volume
+        self.name = name
+        self.homes = standing.homes  # COMPAT(eacc23f)
         self.mode = standing.mode
         self.exclusive = standing.exclusive
         self.deadline = deadline
@@ -139,6 +141,14 @@ class Session:
             await self._watcher.withdraw()
         else:
             await closing.close(standing.homes, self.volume, self.sid)
+
+    def lose(self, why: str, generation: int = 0) -> None:
+        """COMPAT(eacc23f): give the session up; see `Standing.lose`."""
+        self._standing.lose(why, generation)
+
+    async def wait_news(self) -> None:
+        """COMPAT(eacc23f): wait until the view has changed or was confirmed."""
+        await self._freshness.wait_news()
 
     def on_change(self, fn: OnChange) -> None:
         """Call `fn(keys)` after others' effects were applied; None = anything may differ."""
