@@ -15,6 +15,7 @@ by the next one.
 """
 
 import contextlib
+import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any, Protocol
@@ -59,6 +60,15 @@ def _ignore(_full: str, _full_of_data: str, /, *, coming: bool) -> None:
     """Nobody wants to know yet."""
 
 
+def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
+    """COMPAT(eacc23f): callbacks written for that release take only the two reasons."""
+    try:
+        inspect.signature(refuse).bind("", "", coming=False)
+    except TypeError:
+        return lambda full, full_of_data, /, *, coming: refuse(full, full_of_data)
+    return refuse
+
+
 class ClusterWatch:
     """Follows a cluster's map and capacity; `capacity()` is what `statfs` shows."""
 
@@ -97,7 +107,7 @@ class ClusterWatch:
 
     def tell(self, volume: bytes, refuse: Refuse) -> None:
         """Call `refuse` whenever it changes whether the volume, or file data, may grow."""
-        self._volume, self._refuse = volume, refuse
+        self._volume, self._refuse = volume, _accepting_coming(refuse)
         if self._statuses:
             self._judge(self._cluster.get_map())
 
