@@ -9,7 +9,7 @@ import trio
 from dfs.cli.client import naming
 from dfs.cli.context import STANDARD_OUTPUT, explain, patience, warn
 from dfs.cli.place import Place
-from dfs.client.session.homes import VolumeSilent
+from dfs.client.diagnosis import VolumeSilent
 from dfs.errors import (
     AlreadyExists,
     DeadlineExceeded,

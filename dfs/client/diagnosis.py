@@ -34,8 +34,24 @@ from dfs.rpc.users import UNKNOWN
 
 T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds
+# COMPAT(7bc1a43): its daemons name the two clusters only in the text of `WrongCluster`.
 _OTHER = re.compile(r"belongs to cluster (\w+), '[^']*' to (\w+)")
 _HINT = re.compile(r" \([^()]*\)$")
+
+
+class VolumeSilent(FsError):
+    """A majority of a volume's replicas does not answer, so every operation on it fails."""
+
+    volume = b""  # the volume's id
+
+
+def silent_volume(error: BaseException | None) -> bytes:
+    """The id of the volume whose missing quorum caused an I/O error; b"" for any other error."""
+    while isinstance(error, FsError) and error.errno == errno.EIO:
+        if isinstance(error, VolumeSilent):
+            return error.volume
+        error = error.__cause__
+    return b""
 
 
 @contextlib.asynccontextmanager
@@ -73,7 +89,7 @@ async def answered(
     except DfsError as e:
         if not entered and e.errno == errno.ENOSPC:
             raise FsError(f"{what}: {e}", e.errno) from e
-        if volume_id.hex() not in str(e) or "quorum" not in str(e):
+        if silent_volume(e) != volume_id:
             raise
         raise await explain_silence(cluster, what, volume_id, timeout) from e
     if not entered:
@@ -83,6 +99,9 @@ async def answered(
 def reason(error: DfsError, address: str) -> str:
     """What an error of a call to `address` says, without the address and without advice."""
     text = str(error)
+    if isinstance(error, WrongCluster) and len(error.details) == 2:
+        ours, theirs = (bytes(cluster_id).hex()[:8] or "(none)" for cluster_id in error.details)
+        return f"serves cluster {theirs}, not {ours}"
     if isinstance(error, WrongCluster) and (match := _OTHER.search(text)):
         return f"serves cluster {match[2][:8]}, not {match[1][:8]}"
     for start in ("cannot reach ", "closed the connection to ", "the connection to ", "ping to "):

@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from dfs.client.connect import Cluster
+from dfs.client.diagnosis import VolumeSilent
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Priority
 from dfs.errors import (
@@ -16,7 +17,6 @@ from dfs.errors import (
     DfsError,
     Fenced,
     Forbidden,
-    FsError,
     InUse,
     InvalidArgument,
     NotHome,
@@ -35,10 +35,6 @@ PROBED = MEASURED | {"vol.open", "vol.succeed"}  # a timeout of these is followe
 PROBE = 5.0  # seconds between pings to a home that lets requests time out
 BUSY = 0.75  # seconds of latency; the estimate of a home that hangs is below that at the timeout
 ALIVE = 1.0  # seconds after we asked: a session heard of later than that has not just died
-
-
-class VolumeSilent(FsError):
-    """No majority of a volume's homes answers: so it is with everything that is asked of it."""
 
 
 def lives(e: InUse, began: float, now: float) -> bool:
@@ -295,12 +291,14 @@ class HomeSelector:
             self._cluster.random.uniform(0.5, 1.0) * min(0.5, 0.01 * 2 ** min(attempt, 8))
         )
 
-    def no_quorum(self, deadline: float, last: DfsError | None = None) -> "VolumeSilent":
+    def no_quorum(self, deadline: float, last: DfsError | None = None) -> VolumeSilent:
         """What to tell when nobody gave a confirmed answer for `deadline` seconds."""
         homes = ", ".join(map(self._cluster.get_map().name_of, self.numbers()))
-        return VolumeSilent(
+        error = VolumeSilent(
             f"no quorum for volume {self._volume.hex()}: none of its homes ({homes}) gave a"
             f" confirmed answer for {deadline:g} s; `dfs cluster status` shows which are up"
             + (f"; last: {last}" if last else ""),
             errno.EIO,
         )
+        error.volume = self._volume
+        return error
