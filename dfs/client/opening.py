@@ -11,7 +11,7 @@ from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.data.redundancy import Wanted
-from dfs.client.diagnosis import answered, explain_silence, reached
+from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
 from dfs.client.lifetime import filesystem_of, open_filesystem
 from dfs.client.past.kept import When, kept
@@ -44,18 +44,19 @@ async def registry(
     """
     opening = open_registry(cluster, mode=mode, deadline=timeout)
     what = "the registry of volumes"
+    opened: Registry | None = None
     try:
         async with answered(cluster, what, SYSTEM_VOLUME, opening, timeout) as opened:
             try:
                 yield opened
             except DfsError as e:
-                for volume_id, name in opened.found.items():
-                    if volume_id.hex() in str(e) and "quorum" in str(e):
-                        what = f"volume {name}"
-                        raise await explain_silence(cluster, what, volume_id, timeout) from e
-                raise
+                volume_id = silent_volume(e)
+                if volume_id not in opened.found:
+                    raise
+                what = f"volume {opened.found[volume_id]}"
+                raise await explain_silence(cluster, what, volume_id, timeout) from e
     except VolumeNotFound as e:
-        if SYSTEM_VOLUME.hex() not in str(e):
+        if opened is not None:  # the error is about another volume
             raise
         raise VolumeNotFound(
             "the cluster has no system volume yet, in which all others are listed: `dfs cluster"
