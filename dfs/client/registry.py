@@ -13,6 +13,7 @@ two the name stands for a volume that nobody can open; deleting it again goes on
 is freed by garbage collection.
 """
 
+import builtins
 import contextlib
 import re
 from collections.abc import AsyncIterator, Callable
@@ -88,7 +89,7 @@ class Registry:
         self.session = session
         self.found: dict[bytes, str] = {}  # id -> name of what was asked for, to name it in errors
 
-    async def list(self) -> list[VolumeInfo]:
+    async def list(self) -> builtins.list[VolumeInfo]:
         """All volumes, by name."""
 
         def op(txn: Txn) -> list[VolumeInfo]:

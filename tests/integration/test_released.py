@@ -19,7 +19,6 @@ WITHDRAWN = {
     "dfs.client.connect Cluster.silent",
     *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
     "dfs.client.session Session.returned",
-    *(f"dfs.client.session Session.{name}" for name in ("homes", "lose", "name", "wait_news")),
     "dfs.client.chunkio ChunkClient.proven",
 }
 
@@ -100,6 +99,7 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
     from dfs.client.homes import Homes
 
     from dfs.client import chunkio
+    from dfs.client.capacity import ClusterWatch
     from dfs.client.connect import ClusterRef, connect
     from dfs.client.filesystem import open_filesystem
     from dfs.client.paths import read_path, remove_tree, write_path
@@ -124,7 +124,14 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
             assert await remove_tree(fs, b"/file") == 1
         async with open_session(c, volume, mode="ro", name="reader") as session:
             assert isinstance(session, Session)
+            assert session.name == "reader"
+            assert session.homes.numbers() == Homes(c, volume).numbers()
         assert Homes(c, volume).no_quorum(3).startswith("no quorum")
+
+        told, watch = [], ClusterWatch(c)
+        watch.tell(volume, lambda full, full_of_data: told.append((full, full_of_data)))
+        watch.freed()
+        assert told == [("", "")]
 
         encrypted = (await open_volume_by_name(c, "encrypted")).volume_id
         with pytest.raises(ConfigError, match="is encrypted"):
