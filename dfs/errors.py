@@ -10,6 +10,11 @@ import errno as _errno
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
+# A daemon that exits passes only text to `dfs cluster up`, which looks for these phrases to advise
+# replacing the node.  Messages must use the constants, so that both sides change together.
+LOST_DISK = "treat this data directory as a lost disk"
+MUST_NOT_VOTE = "this node must not vote"
+
 
 class DfsError(Exception):
     """Something went wrong in dfs; the base of every error that crosses a border."""

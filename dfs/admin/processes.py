@@ -24,7 +24,7 @@ from dfs.admin.unmount import unmount_all
 from dfs.client.diagnosis import reason
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, Node
 from dfs.datadir import AMNESIA
-from dfs.errors import ConfigError, DfsError, Unreachable
+from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
 from dfs.words import count
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,6 @@ Started = tuple[Node, str, Process, Child]
 Failure = tuple[str, str]  # the process or node, what is wrong with it
 
 LOCK_PATIENCE = 60.0  # seconds that `down` waits for an `up` at work
-LOSS = re.compile("lost disk|must not vote")  # what a daemon says whose data is worth nothing
 END_PATIENCE = 10.0  # seconds a process is given to notice that its port is taken
 
 
@@ -132,7 +131,7 @@ async def _wait_for_all(
 
 def after_loss(said: str, node: Node, role: str) -> str:
     """What to add to the last words of a daemon whose data cannot be trusted any more."""
-    if role == METADATA and LOSS.search(said):
+    if role == METADATA and (LOST_DISK in said or MUST_NOT_VOTE in said):
         return f": `dfs cluster node replace {node.name} NEW` stages a new node in its place"
     return ""
 

@@ -26,7 +26,7 @@ import trio
 
 from dfs.affirm import affirm
 from dfs.env import Disk
-from dfs.errors import Busy, Corrupt, DiskFull, StoreFailed
+from dfs.errors import MUST_NOT_VOTE, Busy, Corrupt, DiskFull, StoreFailed
 from dfs.groupsync import GroupSync
 from dfs.metadata.journal.format import (
     HEADER,
@@ -103,7 +103,7 @@ class JournalLog:
     def _fail(self, where: str, error: object) -> StoreFailed:
         path = self._disk.path(where)
         return StoreFailed(
-            f"journal log {path} {error}; promises may be lost, so this node must not vote: "
+            f"journal log {path} {error}; promises may be lost, so {MUST_NOT_VOTE}: "
             "keep the directory for inspection and replace the node under a new id"
         )
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from dfs.codec import pack, unpack
 from dfs.env import Disk
-from dfs.errors import Corrupt, DiskFull, RemoteProtocolError
+from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError
 from dfs.hashing import crc32
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.table import Meta
@@ -52,15 +52,15 @@ def encode(manifest: Manifest) -> bytes:
 def decode(data: bytes, path: str) -> Manifest:
     """Parse the file; raises `Corrupt`, naming `path`."""
     if len(data) < _HEADER.size:
-        raise Corrupt(f"{path} is cut short; treat this data directory as a lost disk")
+        raise Corrupt(f"{path} is cut short; {LOST_DISK}")
     magic, version, crc = _HEADER.unpack_from(data)
     payload = data[_HEADER.size :]
     if magic != MAGIC:
-        raise Corrupt(f"{path} is no manifest; treat this data directory as a lost disk")
+        raise Corrupt(f"{path} is no manifest; {LOST_DISK}")
     if version not in (1, VERSION):
         raise Corrupt(f"{path} has format version {version}, this is {VERSION}: wrong dfs version?")
     if crc != crc32(payload):
-        raise Corrupt(f"{path} is damaged; treat this data directory as a lost disk")
+        raise Corrupt(f"{path} is damaged; {LOST_DISK}")
     try:
         next_table, first_segment, first_base, runs, quarantined = unpack(payload)
     except (RemoteProtocolError, ValueError) as e:
@@ -95,14 +95,10 @@ def read(disk: Disk, prefix: str) -> Manifest | None:
     orphans = [n for n in disk.listdir(prefix) if n.endswith((".wal", ".sst"))]
     if orphans:
         raise Corrupt(
-            f"{disk.path(name)} is missing but {orphans[0]} is there; "
-            "restore it or treat this data directory as a lost disk"
+            f"{disk.path(name)} is missing but {orphans[0]} is there; restore it or {LOST_DISK}"
         )
     if disk.exists(made(prefix)):
-        raise Corrupt(
-            f"{disk.path(prefix)} is empty, but it was not;"
-            " restore it or treat this data directory as a lost disk"
-        )
+        raise Corrupt(f"{disk.path(prefix)} is empty, but it was not; restore it or {LOST_DISK}")
     return None
 
 

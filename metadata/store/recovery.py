@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dfs.env import Disk
-from dfs.errors import Corrupt
+from dfs.errors import LOST_DISK, Corrupt
 from dfs.metadata.store import manifest as manifests
 from dfs.metadata.store import wal
 from dfs.metadata.store.manifest import Manifest
@@ -68,7 +68,7 @@ def load(disk: Disk, prefix: str, options: StoreOptions) -> Loaded:
     ]:
         raise Corrupt(
             f"{disk.path(prefix)} has no log from segment {first} on, but it had;"
-            " restore it or treat this data directory as a lost disk"
+            f" restore it or {LOST_DISK}"
         )
     memtables = [Memtable([])]
     base = manifest.first_base

@@ -23,7 +23,7 @@ import trio
 from dfs.affirm import affirm
 from dfs.codec import Buffer, pack, unpack
 from dfs.env import Disk, DiskFile
-from dfs.errors import Corrupt, DiskFull, RemoteProtocolError, StoreFailed
+from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError, StoreFailed
 from dfs.groupsync import GroupSync
 from dfs.hashing import crc32
 from dfs.metadata.store.memtable import Value
@@ -323,8 +323,8 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
         if proof > found.end:
             raise Corrupt(
                 f"{disk.path(segment_name(prefix, number))}: {found.bad}, but later records prove "
-                "that it was acknowledged; acknowledged writes are lost. "
-                "Treat this data directory as a lost disk"
+                "that it was acknowledged; acknowledged writes are lost: "
+                f"{LOST_DISK}"
             )
         yield found
         return
