@@ -131,11 +131,12 @@ class Lineage:
         elif not self._refusal:
             name = self._keeper().name_of
             self._refusal = (
-                f"node {name(self._number)} must not run on {self._env.disk.path()}: this"
-                f" directory is an older copy, and has forgotten votes that {name(peer)} has seen."
-                " Start the node on its newest directory. If that is lost, replace the node with"
-                " `dfs cluster node replace`; if most nodes are lost, run `dfs cluster recover` on"
-                f" {name(peer)} ({GUIDE})"
+                f"node {name(self._number)} must not run on {self._env.disk.path()}: it has"
+                f" forgotten votes that {name(peer)} has seen. Either this directory is an older"
+                " copy, or another process runs as the same node. Run the node on its newest"
+                " directory only. If that is lost, replace the node with `dfs cluster node"
+                f" replace`; if most nodes are lost, run `dfs cluster recover` on {name(peer)}"
+                f" ({GUIDE})"
             )
             self._stop(self._refusal)
             self._save()

@@ -24,6 +24,19 @@ class TestRealDisk(DiskContract):
         disk.close()
 
 
+def test_a_restored_file_has_another_identity_and_a_changed_one_has_not(tmp_path):
+    disk = RealDisk(tmp_path)
+    disk.write_atomic("f", b"1")
+    before = disk.identity("f")
+    with (tmp_path / "f").open("ab") as file:
+        file.write(b"2")
+    (tmp_path / "f").chmod(0o640)
+    assert disk.identity("f") == before
+    subprocess.run(["cp", "-a", "f", "image"], cwd=tmp_path, check=True)
+    subprocess.run(["cp", "-a", "--remove-destination", "image", "f"], cwd=tmp_path, check=True)
+    assert disk.identity("f") != before
+
+
 def test_a_kernel_that_cannot_write_past_its_cache_writes_through_it(tmp_path, monkeypatch):
     calls = []
     real = os.pwritev
