@@ -16,10 +16,9 @@ from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
 from dfs.cluster.domains import beside, common_domains, split_hosts
 from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains
-from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
 from dfs.cluster.settings import Settings
-from dfs.errors import ConfigError, DfsError, NoQuorum, Unreachable
+from dfs.errors import ConfigError, DfsError, Unreachable
 from dfs.words import count
 
 
@@ -27,14 +26,7 @@ from dfs.words import count
 async def membership(file: Path, timeout: float) -> AsyncIterator[tuple[Cluster, Membership]]:
     """A connection that changes members; each of its steps ends within `timeout` seconds."""
     async with reached(file) as cluster:
-        try:
-            yield cluster, Membership(cluster, timeout=timeout)
-        except NoQuorum as e:
-            raise NoQuorum(
-                f"{e}. This needs a majority of the metadata nodes: start them, or see"
-                f" `dfs cluster recover` if they are lost for good ({GUIDE})",
-                *e.details,
-            ) from e
+        yield cluster, Membership(cluster, timeout=timeout)
 
 
 async def settings(file: Path, timeout: float, **changes: Any) -> Settings:

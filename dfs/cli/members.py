@@ -13,8 +13,9 @@ from dfs.admin.members import membership, transition_words, usage
 from dfs.admin.sharedfile import replace_file
 from dfs.cli.context import echo_json, patience
 from dfs.cluster.change import Edit, Plan, describe
+from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap, Node
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, NoQuorum
 from dfs.hashing import PARTITIONS
 from dfs.words import human_size
 
@@ -22,7 +23,14 @@ from dfs.words import human_size
 async def stage(file: Path, make: Any) -> None:
     """Stage what `make(newest map, staged edits)` returns, and say what is next."""
     async with membership(file, patience()) as (cluster, members):
-        before = await members.staged()
+        try:
+            before = await members.staged()
+        except NoQuorum as e:
+            raise NoQuorum(
+                f"{e}. Changing members needs a majority of the metadata nodes: start them, or see"
+                f" `dfs cluster recover` if they are lost for good ({GUIDE})",
+                *e.details,
+            ) from e
         edits = make(await members.newest(), before.edits)
         staged = await members.stage(edits)
         epoch = cluster.get_map().epoch + 1

@@ -5,7 +5,7 @@ import pytest
 from dfs.testing import scenario_maps
 
 SEEDS = 8  # in which each broken rule must show
-FIRST = {"no_boot_check": 1, "climbing": 1, "fork_accepted": 4}  # tried first: it shows there
+FIRST = {"no_boot_check": 1, "climbing": 1, "fork_accepted": 3}  # tried first: it shows there
 MISSED_CONFIG = 937201263482  # a member is away while both others are replaced
 
 
