@@ -34,6 +34,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.credentials import Credential
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.identity import Trust
+from dfs.rpc.latency import LONGEST, SLOW
 from dfs.volume.entries import GENESIS, encode
 
 log = logging.getLogger(__name__)
@@ -169,21 +170,31 @@ async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: Node) -> str:
 async def statuses(
     rpc: Rpc, cluster: ClusterMap, *, timeout: float = PING_TIMEOUT
 ) -> dict[tuple[int, str], dict[str, Any] | DfsError]:
-    """`node.status` of every daemon by (number, role), or why it did not answer."""
-    found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
+    """`node.status` of every daemon by (number, role), or why it did not answer.
 
-    async def ask(node: Node, role: str) -> None:
+    If answers were slow, the cluster is busy: the silent daemons then get a second, longer chance.
+    """
+    found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
+    slow = False
+
+    async def ask(node: Node, role: str, timeout: float) -> None:
+        nonlocal slow
+        began = trio.current_time()
         try:
             (answer,), _ = await rpc.call(node.address(role), "node.status", timeout=timeout)
             found[node.number, role] = dict(answer)
+            slow = slow or trio.current_time() - began > SLOW
         except DfsError as e:
             found[node.number, role] = e
 
+    daemons = [(node, role) for node in cluster.nodes for role in ROLES if node.address(role)]
     async with trio.open_nursery() as nursery:
-        for node in cluster.nodes:
-            for role in ROLES:
-                if node.address(role):
-                    nursery.start_soon(ask, node, role)
+        for node, role in daemons:
+            nursery.start_soon(ask, node, role, timeout)
+    async with trio.open_nursery() as nursery:
+        for node, role in daemons:
+            if slow and isinstance(found[node.number, role], DeadlineExceeded):
+                nursery.start_soon(ask, node, role, LONGEST)
     return found
 
 

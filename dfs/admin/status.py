@@ -22,7 +22,7 @@ from dfs.datadir import PROGRAMS
 from dfs.errors import DfsError
 from dfs.ids import SYSTEM_VOLUME
 
-REGISTRY_TIMEOUT = 5.0  # seconds
+REGISTRY_TIMEOUT = 20.0  # seconds; the registry is only read if a majority of its nodes answers
 Answers = dict[tuple[int, str], dict[str, Any] | DfsError]
 
 

@@ -36,6 +36,7 @@ log = logging.getLogger(__name__)
 MAP_INTERVAL = 5.0  # seconds between looks for a newer map
 SPACE_INTERVAL = 30.0
 NEAR_INTERVAL = 1.0  # the same while a disk is near its limit
+SELDOM = 4  # while nodes are slow, the first two intervals are up to so many times longer
 TIMEOUT = 5.0
 STALL_TIMEOUT = 0.5  # seconds that homes are given to say whether they can write
 LOOK_PATIENCE = 0.5  # seconds to wait for servers to say how full their disks are
@@ -141,11 +142,19 @@ class ClusterWatch:
             nursery.start_soon(self._follow_map)
             nursery.start_soon(self._follow_space)
 
+    async def _rest(self, seconds: float, wanted: trio.Event) -> None:
+        """Wait between two looks, or until one is `wanted`; longer while the nodes are slow."""
+        for _ in range(SELDOM):
+            with trio.move_on_after(seconds):
+                await wanted.wait()
+            if wanted.is_set() or not latencies_of(self._cluster.rpc, self._cluster.clock).slow:
+                return
+
     async def _follow_map(self) -> None:
         """Ask one node after the other for its epoch; fetch the map when it is newer."""
         turn = 0
         while True:
-            await trio.sleep(MAP_INTERVAL)
+            await self._rest(MAP_INTERVAL, trio.Event())
             known = self._cluster.get_map()
             nodes = [n.number for n in known.nodes if n.metadata_addr]
             turn += 1
@@ -171,8 +180,11 @@ class ClusterWatch:
             self._looked.set()
             await self._want_room(known)
             near = {s.get("disk_level", Level.OK.label) for s in found.values()} - {Level.OK.label}
-            with trio.move_on_after(NEAR_INTERVAL if near else SPACE_INTERVAL):
-                await self._wanted.wait()
+            if near:
+                with trio.move_on_after(NEAR_INTERVAL):
+                    await self._wanted.wait()
+            else:
+                await self._rest(SPACE_INTERVAL, self._wanted)
             self._wanted = trio.Event()
 
     async def _look(self, known: ClusterMap, node: Node, role: str, found: Statuses) -> None:

@@ -22,6 +22,7 @@ from dfs.env import Priority, Rpc
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 
 HALF_LIFE = 5.0  # seconds after which a slow answer counts half
+SLOW = 0.25  # seconds; with more, two watches in a row take longer than a view is fresh
 MARGIN = 4  # a timeout is so many times the estimate
 LONGEST = 10.0  # seconds that a timeout grows to; operations give up after twice as long or more
 PASSES = 3  # a ping waits in one queue; a commit at the leader, a follower, and the leader again
@@ -69,6 +70,11 @@ class Latencies:
         if found is None:
             found = self._nodes[address] = Latency(self._now)
         return found
+
+    @property
+    def slow(self) -> bool:
+        """Whether some node has been slow lately."""
+        return any(latency.seconds > SLOW for latency in self._nodes.values())
 
     def at_least(self, address: str) -> float:
         """The estimate for a node, or more if it has left pings unanswered for longer."""

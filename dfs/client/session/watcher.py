@@ -32,13 +32,15 @@ from dfs.errors import (
     UnknownMethod,
     VolumeDeleted,
 )
+from dfs.rpc.latency import SLOW
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)
 
 WATCH_WAIT = 0.5  # seconds the home may hold a watch
-SLOW = 0.25  # seconds of latency from which two watches in a row take longer than a view is fresh
-LONG_WAIT = 3.0  # seconds the home may hold a watch then; two of them fit well into a lease
+LONG_WAIT = (
+    3.0  # seconds the home may hold a watch while it is slow; two of them fit well into a lease
+)
 VERY_SLOW = 1.0  # seconds of latency from which there are pauses between watches without news
 FRAME = 0.02  # seconds between watches while there is news
 REFUSED = 3.0  # seconds until who was refused asks again

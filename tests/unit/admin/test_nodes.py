@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.admin.nodes import majority_runs, wait_for_ping, wait_until_serving
+from dfs.admin.nodes import majority_runs, statuses, wait_for_ping, wait_until_serving
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DeadlineExceeded
 from dfs.testing.chunkcluster import SimClock, cluster_map
@@ -15,7 +15,7 @@ MAP = cluster_map(3)
 NODE = MAP.nodes[0]
 
 
-async def serve(nursery, network, node, *, pings_at=0.0, serves_at=0.0):
+async def serve(nursery, network, node, *, pings_at=0.0, serves_at=0.0, delay=0.0):
     """A daemon that answers pings from one time on, and other requests from another."""
 
     async def ping(*_):
@@ -27,8 +27,12 @@ async def serve(nursery, network, node, *, pings_at=0.0, serves_at=0.0):
             raise Busy("starting")
         return ((),), b""
 
+    async def status(*_):
+        await trio.sleep(delay)
+        return ({},), b""
+
     bound = trio.Event()
-    handlers = {"ping": ping, "node.members": members}
+    handlers = {"node.status": status, "ping": ping, "node.members": members}
     endpoint = network.endpoint(node.name)
     nursery.start_soon(
         lambda: endpoint.serve(node.metadata_addr, handlers, started=lambda _: bound.set())
@@ -67,4 +71,14 @@ async def test_a_majority_is_counted_among_all_metadata_daemons():
         assert await majority_runs(rpc, MAP, MAP.nodes[:2])
         await serve(nursery, network, MAP.nodes[2])
         assert await majority_runs(rpc, MAP, [NODE])
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("others", "up"), [(0.0, False), (1.0, True)])
+async def test_a_late_daemon_counts_as_up_if_the_others_are_slow_too(others, up):
+    async with SimNetwork(Random(1), SimClock()) as network, trio.open_nursery() as nursery:
+        await serve(nursery, network, NODE, delay=4.0)
+        await serve(nursery, network, MAP.nodes[1], delay=others)
+        found = await statuses(network.endpoint("operator"), MAP)
+        assert isinstance(found[NODE.number, METADATA], dict) == up
         nursery.cancel_scope.cancel()
