@@ -6,7 +6,7 @@ import pytest
 
 from dfs.testing import scenario_intents
 
-FIRST = {"moving": 3, "unsynced": 2}  # tried first, because it shows there
+FIRST = {"moving": 4, "unsynced": 3}  # tried first, because it shows there
 
 
 @pytest.fixture(autouse=True)
