@@ -18,6 +18,7 @@ from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.client.session.session import DEADLINE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, to_wire
 from dfs.fuse.held import Held
+from dfs.fuse.keptkey import KeptKey
 from dfs.fuse.lineage import lineage
 from dfs.fuse.mount import MountOptions, check_system, serve
 from dfs.fuse.mountpoint import check_mountpoint
@@ -210,6 +211,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
                 succession=succession if held is None else held.succession(succession),
                 watch=True,
                 require_encryption=arguments.require_encryption,
+                key_cache=None if held is None else KeptKey(held.slate),
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,

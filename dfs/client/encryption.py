@@ -17,6 +17,7 @@ import hashlib
 import os
 import secrets
 import threading
+from typing import Protocol
 
 import trio
 from cryptography.exceptions import InvalidTag
@@ -85,20 +86,38 @@ def new_key(secret: bytes | None = None) -> bytes:
     return wrap(secrets.token_bytes(KEY_SIZE), read_secret(new=True) if secret is None else secret)
 
 
-async def unlock(session: Session, volume: str = "") -> Sealer | None:
+class KeyCache(Protocol):
+    """Keeps a volume's data key for the process that continues this one's work."""
+
+    def get(self, volume_id: bytes) -> bytes | None:
+        """The data key that was put for this volume."""
+
+    def put(self, volume_id: bytes, key: bytes) -> None:
+        """Keep a data key."""
+
+
+async def unlock(
+    session: Session, volume: str = "", cache: KeyCache | None = None
+) -> Sealer | None:
     """What seals the data of a volume, None if it is not encrypted; raises `DfsError`.
 
     A past state opens with the key that the volume has now.  `volume`: its name, for errors.
+    If `cache` has the data key, which a rekey does not change, the user's secret is not needed.
     """
     value = await session.read(lambda txn: txn.get(items.SECRET_KEY))
     if value is None:
         return None
+    if cache is not None and (key := cache.get(session.volume)):
+        return Sealer(key)
     if isinstance(session, FixedSession):
         value = (await read_present(session)).settings.secret or value
     try:
-        return Sealer(await trio.to_thread.run_sync(lambda: unwrap(value, read_secret())))
+        key = await trio.to_thread.run_sync(lambda: unwrap(value, read_secret()))
     except Forbidden as e:
         raise Forbidden(with_hint(f"volume {volume}: {e}" if volume else str(e))) from e
+    if cache is not None:
+        cache.put(session.volume, key)
+    return Sealer(key)
 
 
 async def change_secret(session: Session, new: bytes) -> None:

@@ -5,7 +5,7 @@ import os
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
@@ -28,6 +28,9 @@ from dfs.ids import SYSTEM_VOLUME
 from dfs.rpc.asking import first_answer
 from dfs.usertext import switched_on
 from dfs.volume import items
+
+if TYPE_CHECKING:
+    from dfs.client.encryption import KeyCache
 
 TIMEOUT = 20.0  # seconds; a client that was killed holds others up for 15
 REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
@@ -132,6 +135,7 @@ async def open_volume(
     chunks: type[ChunkClient] = ChunkClient,
     succession: Succession | None = None,
     require_encryption: bool = False,
+    key_cache: "KeyCache | None" = None,
     **options: Any,
 ) -> AsyncIterator[Volume]:
     """A volume for the length of the block; at its end everything written is committed.
@@ -142,7 +146,8 @@ async def open_volume(
     `user`: what the volume is told to be used by.  `watch`: follow how full the cluster is, and
     refuse in time what it could not keep (default: unless "ro").  `succession`: whose sessions this
     one replaces.  `require_encryption`: raise `Forbidden` unless the volume is encrypted, as
-    `DFS_REQUIRE_ENCRYPTION=1` does for all volumes.  `options` go to `open_filesystem`.
+    `DFS_REQUIRE_ENCRYPTION=1` does for all volumes.  `key_cache`: keeps an encrypted volume's data
+    key for a successor.  `options` go to `open_filesystem`.
 
     Raises `ConfigError`, `Unreachable`, `VolumeNotFound`, `InUse`, and `NoQuorum` that names who is
     silent; `InvalidArgument` and `NotFound` for what `at` does not find.
@@ -183,7 +188,7 @@ async def open_volume(
                 deadline=timeout,
             )
             fs = await stack.enter_async_context(filesystem_of(fixed, client, **options))
-            await _unlock(fs, made[0], info, required=required)
+            await _unlock(fs, made[0], info, key_cache, required=required)
             yield Volume(fs, made[0])
             return
         opening = open_filesystem(
@@ -198,7 +203,7 @@ async def open_volume(
         fs = await stack.enter_async_context(
             answered(cluster, what, info.volume_id, opening, timeout)
         )
-        await _unlock(fs, made[0], info, required=required)
+        await _unlock(fs, made[0], info, key_cache, required=required)
         for copies in wanted:
             await copies.read()
         if follows is not None:
@@ -208,7 +213,14 @@ async def open_volume(
         yield Volume(fs, made[0])
 
 
-async def _unlock(fs: FileSystem, chunks: ChunkClient, info: VolumeInfo, *, required: bool) -> None:
+async def _unlock(
+    fs: FileSystem,
+    chunks: ChunkClient,
+    info: VolumeInfo,
+    cache: "KeyCache | None",
+    *,
+    required: bool,
+) -> None:
     """Have an encrypted volume read and written with its key; raises `ConfigError`, `Forbidden`.
 
     Everything that says whether a volume is encrypted comes from the servers, so only `required`
@@ -229,6 +241,6 @@ async def _unlock(fs: FileSystem, chunks: ChunkClient, info: VolumeInfo, *, requ
         return
     from dfs.client.encryption import unlock  # what few need takes time to import
 
-    if (sealer := await unlock(fs.session, info.name)) is not None:
+    if (sealer := await unlock(fs.session, info.name, cache)) is not None:
         chunks.encrypt(sealer)
         fs.files.commits.inline = False

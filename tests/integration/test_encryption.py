@@ -1,10 +1,14 @@
 """An encrypted volume on a real cluster: what is on the disks, and who can read it."""
 
 import json
+import os
 import random
+import signal
 
 import pytest
 from localcluster import LocalCluster
+
+from dfs.admin.mounts import servers_of
 
 pytestmark = pytest.mark.mount
 PHRASE = b"the cat sat on the mat and nobody else may know. "
@@ -115,3 +119,22 @@ def test_the_grant_of_a_deleted_volume_is_not_listed_as_one(cluster, tmp_path):
     assert granted() == ({}, {"shared": "rw"})
     cluster.dfs("user", "grant", "alice", "shared:ro")
     assert granted() == ({"shared": "ro"}, {})
+
+
+@pytest.mark.mount
+def test_a_surviving_mount_needs_no_key_after_a_kill(cluster, tmp_path, monkeypatch):
+    old, new, pid_file = tmp_path / "old.key", tmp_path / "new.key", tmp_path / "pid"
+    old.write_text("old")
+    new.write_text("new")
+    monkeypatch.delitem(cluster.env, "DFS_KEY_COMMAND", raising=False)
+    monkeypatch.setitem(cluster.env, "DFS_KEY_FILE", str(old))
+    cluster.dfs("volume", "create", "--encrypt", "surviving")
+    mount = cluster.mount("surviving", tmp_path / "mount", "--survive", "--pid-file", pid_file)
+    cluster.dfs("volume", "rekey", "--new-key-file", new, "surviving")
+    old.unlink()
+    (server,) = servers_of(int(pid_file.read_text()))
+    os.kill(server, signal.SIGKILL)
+    (mount / "file").write_text("written after the kill")
+    cluster.umount(mount)
+    monkeypatch.setitem(cluster.env, "DFS_KEY_FILE", str(new))
+    assert cluster.dfs("cat", "surviving:/file").stdout == "written after the kill"
