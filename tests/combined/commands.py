@@ -11,6 +11,7 @@ import pkgutil
 import traceback
 from typing import NamedTuple
 
+from dfs import linux
 from dfs.cli.main import main
 
 CRASHED = 70  # exit status of a command that ended with a traceback
@@ -52,8 +53,8 @@ class Commands:
 
 def _fork_command(arguments, environment):
     with (
-        open(os.memfd_create("stdout"), "rb") as stdout,
-        open(os.memfd_create("stderr"), errors="replace") as stderr,
+        open(linux.memfd_create("stdout"), "rb") as stdout,
+        open(linux.memfd_create("stderr"), errors="replace") as stderr,
     ):
         if (pid := os.fork()) == 0:
             status = CRASHED

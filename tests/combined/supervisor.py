@@ -9,7 +9,6 @@ import ctypes
 import faulthandler
 import multiprocessing
 import os
-import select
 import shutil
 import signal
 import sys
@@ -114,21 +113,19 @@ def _reap():
 
 def _watch(worker, pipe):
     """The worker sends the number of steps done after each step, and finally its result."""
-    done, ended = 0, os.pidfd_open(worker)
-    try:
-        while ready := select.select([pipe, ended], [], [], STEP_TIMEOUT)[0]:
-            if pipe not in ready:
-                status = os.waitstatus_to_exitcode(os.waitpid(worker, 0)[1])
-                return Failure(done, f"the worker died with status {status}", "")
+    done = 0
+    while pipe.poll(STEP_TIMEOUT):
+        try:
             report = pipe.recv()
-            if not isinstance(report, int):
-                return report
-            done = report
-        os.kill(worker, signal.SIGUSR1)  # it prints its stack, unless it is blocked in the kernel
-        place = Path(f"/proc/{worker}/wchan").read_text()
-        return Failure(done, f"no progress for {STEP_TIMEOUT} s; the worker waits in {place}", "")
-    finally:
-        os.close(ended)
+        except EOFError:
+            status = os.waitstatus_to_exitcode(os.waitpid(worker, 0)[1])
+            return Failure(done, f"the worker died with status {status}", "")
+        if not isinstance(report, int):
+            return report
+        done = report
+    os.kill(worker, signal.SIGUSR1)  # it prints its stack, unless it is blocked in the kernel
+    place = Path(f"/proc/{worker}/wchan").read_text()
+    return Failure(done, f"no progress for {STEP_TIMEOUT} s; the worker waits in {place}", "")
 
 
 def _work(cluster, directory, features, steps, pipe):

@@ -2,6 +2,7 @@
 
 import os
 
+from dfs import linux
 from tests.combined.actions import Action, Pick, rule
 from tests.combined.compare import Mismatch, expect, read_all
 from tests.combined.features.files import SIZES, Unlink, any_path, existing_path, write
@@ -44,7 +45,7 @@ def _expect_handle(rig, handle, how, what):
         return
     rig.visibility.before_reading(handle)
     if how == "sendfile":  # it trusts the size that the kernel has cached
-        with open(os.memfd_create("copy"), "rb") as copy:
+        with open(linux.memfd_create("copy"), "rb") as copy:
             offset = 0
             while sent := os.sendfile(copy.fileno(), fd, offset, 1 << 20):
                 offset += sent
