@@ -13,7 +13,9 @@ from typing import NamedTuple
 
 from dfs import linux
 from dfs.cli.main import main
+from dfs.client import encryption
 
+KEY_COST = 8  # log2 of the parameter n of scrypt
 CRASHED = 70  # exit status of a command that ended with a traceback
 
 
@@ -29,6 +31,9 @@ def preload():
         for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
             if module.name != "dfs.cli.bashcompletion":  # importing it changes click
                 importlib.import_module(module.name)
+    # Key derivation would take half of the commands' CPU time.  A volume stores its cost with its key.
+    assert encryption._COST > KEY_COST
+    encryption._COST = KEY_COST
     gc.freeze()
 
 

@@ -52,7 +52,10 @@ def _expect_handle(rig, handle, how, what):
             expect(what, read_all(copy.fileno()), handle.file.data)
     else:
         expect(what, read_all(fd), handle.file.data)
-    expect(f"size of handle {handle.name}", os.fstat(fd).st_size, len(handle.file.data))
+    found = os.fstat(fd)
+    expect(f"size of handle {handle.name}", found.st_size, len(handle.file.data))
+    if not found.st_blocks and any(handle.file.data):  # `tar --sparse` would archive zeros
+        raise Mismatch(f"handle {handle.name}: st_blocks is 0, but the file has data")
 
 
 class Open(Action):

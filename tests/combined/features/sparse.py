@@ -5,7 +5,7 @@ import errno
 import os
 
 from tests.combined.actions import Action, Pick
-from tests.combined.compare import Mismatch, expect, read_all
+from tests.combined.compare import expect, read_all
 from tests.combined.features.files import SIZES, write
 from tests.combined.features.handles import OFFSETS, READABLE, WRITABLE, handle_of_kind
 from tests.combined.features.mounts import writable_mount
@@ -44,7 +44,7 @@ class PunchHole(Action):
 
 
 class ReadSparse(Action):
-    """Reads as `tar --sparse` and `cp` do: they skip what the file system calls a hole."""
+    """Reads as `cp` does: it skips what the file system calls a hole."""
 
     weight = 3
     handle = Pick(handle_of_kind(*READABLE))
@@ -52,10 +52,7 @@ class ReadSparse(Action):
     def perform(self, rig, model):
         handle, fd = model.handles[self.handle], rig.fds[self.handle]
         rig.visibility.before_reading(handle)
-        found = os.fstat(fd)
-        if not found.st_blocks and any(handle.file.data):
-            raise Mismatch(f"handle {self.handle}: st_blocks is 0, but the file has data")
-        data, end = bytearray(found.st_size), 0
+        data, end = bytearray(os.fstat(fd).st_size), 0
         while True:
             try:
                 start = os.lseek(fd, end, os.SEEK_DATA)

@@ -1,0 +1,64 @@
+"""A short run of the combination test (`tests/combined`), and that it can fail."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from dfs.mountinfo import mounts
+
+ROOT = Path(__file__).resolve().parents[2]
+SHORT_RUN = ("--features", "all", "--seeds", "15,100", "--steps", "150")
+
+# The model loses the last byte of each append.
+MUTANT = """
+import sys
+from tests.combined import run
+from tests.combined.features.handles import Append
+
+def update(self, model):
+    model.handles[self.handle].file.data += self.data(self.size)[:-1]
+
+Append.update = update
+sys.exit(run.main(sys.argv[1:]))
+"""
+
+
+def run(*arguments, program=("-m", "tests.combined.run"), **variables):
+    command = [sys.executable, *program, *map(str, arguments)]
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, **options) as process:
+        try:
+            output, _ = process.communicate()
+        finally:
+            process.terminate()  # unlike SIGKILL, this lets it clean up
+    return process.returncode, output
+
+
+@pytest.mark.mount
+def test_combined_features_behave_as_the_model_says(tmp_path):
+    status, output = run(*SHORT_RUN, "--dir", tmp_path)
+    assert status == 0, output
+    assert "actions not exercised: none" in output
+
+
+@pytest.mark.mount
+def test_a_difference_is_reported_with_a_replay_command_and_nothing_is_left(tmp_path):
+    arguments = ("--features", "files", "--seeds", 1, "--dir", tmp_path)
+    status, output = run(*arguments, program=("-c", MUTANT))
+    assert status == 1, output
+    assert "seed 1 FAILED in step" in output
+    assert "expected the end, got" in output
+    assert "replay: python -m tests.combined.run --seeds 1 --steps" in output
+    assert not list(tmp_path.iterdir())
+    assert not [mount for mount in mounts() if Path(mount.point).is_relative_to(tmp_path)]
+
+
+def test_a_seed_always_gives_the_same_steps():
+    arguments = ("--list", "--features", "all", "--seeds", 1, "--steps", 100)
+    first, second = (run(*arguments, PYTHONHASHSEED=value) for value in "12")
+    assert first == second
+    assert first[0] == 0
+    assert " 100 " in first[1]
