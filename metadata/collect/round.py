@@ -279,7 +279,7 @@ class Round:
     def _surplus(self, info: VolumeInfo, kept: Sequence[State], now: int) -> list[State]:
         times = [state.time for state in kept]
         gone = {*surplus(times, now, policy_of(info.params))}
-        if self.report.need:
+        if self.report.need and not self._dry:  # a dry round would free no space by it
             left = [i for i in range(len(kept)) if i not in gone]
             most = -(-len(left) // SHARE)
             gone |= {left[i] for i in least_useful([times[i] for i in left], now, most)}

@@ -196,6 +196,8 @@ async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills(
         report = await stand.round(5, urgent=True)  # which takes no history
         assert (stand.chunks(), report.states) == ([1, 1, 1], 2)
         stand.world.nodes("chunk")[0].store.room.level = lambda: 1
+        report = await stand.round(5, dry=True)  # as during a fork: it would free no space
+        assert (stand.chunks(), report.states) == ([1, 1, 1], 2)
         report = await stand.round(5)
         assert report.need
         assert (stand.chunks(), report.states) == ([0, 0, 0], 0)
