@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dfs.cluster.eras import era_of
 from dfs.cluster.forks import ANY_JOURNAL, GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.codec import pack, unpack
@@ -73,6 +74,7 @@ class Lineage:
         self._env = env
         self._number = number
         self._keeper = keeper
+        self._first_epoch = keeper().epoch  # its era is the one that this process belongs to
         self._store = store
         self._journals = journals
         self._stop = stop
@@ -161,6 +163,7 @@ class Lineage:
                     (self._number, peer, *points, self._open_forks()),
                     timeout=TIMEOUT,
                     priority=Priority.HIGH,
+                    epoch=self._first_epoch,
                 )
             except UnknownMethod:  # release 7bc1a43 and older store no positions
                 return True
@@ -220,12 +223,14 @@ class Lineage:
         row = self._store.get(self._row(peer))
         return NOTHING if row is None else Point(*unpack(row))
 
-    async def _on_exchange(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_exchange(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         peer, callee, *points, forks = args
         theirs, checked, about_me = (Point(*point) for point in points)
         current = self._keeper()
         if callee != self._number or any(peer == number for number, _ in current.removed):
             return (tuple(NOTHING), ()), b""  # the caller's map is old; `node.boot` says so
+        if era_of(ctx.epoch) != era_of(self._first_epoch):
+            return (tuple(NOTHING), ()), b""  # one of the two knows forks that a recovery settled
         self._journals.forks.add(Fork(*fork) for fork in forks)
         self._judge(peer, about_me)
         self._stop_if_refused()

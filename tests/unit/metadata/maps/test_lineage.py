@@ -3,12 +3,14 @@
 import contextlib
 import copy
 import random
+from dataclasses import replace
 
 import pytest
 import trio
 
 from dfs.clock import SystemClock
 from dfs.cluster.forks import ANY_JOURNAL, Fork
+from dfs.cluster.recovery import recovered
 from dfs.codec import pack
 from dfs.errors import Corrupt, NoQuorum, leaves
 from dfs.metadata.maps import lineage
@@ -141,6 +143,25 @@ async def test_after_a_snapshot_has_voted_the_witness_preserves_its_side():
         assert "may exist only on node1" in refusal(one)
         for machine in (two, three):
             assert machine.node.journals.forks.open() == (Fork(ANY_JOURNAL, 2, 1),)
+
+
+async def test_a_daemon_from_before_a_recovery_cannot_reopen_the_fork_that_it_settled():
+    async with reverted() as (one, two, three):
+        await start(two, three)
+        await write(three, 3)
+        await start(one)
+        assert "may exist only on node1" in refusal(one)
+        old = two.node.life.maps.keeper()
+        two.crash()
+        three.crash()
+        # Node 2 keeps its chunkserver, so it is not banned.
+        nodes = [replace(x, chunk_addr=f"tcp://chunks{x.number}:1") for x in old.nodes]
+        new = recovered(replace(old, nodes=tuple(nodes)), 1, chunks_of=[2])
+        one.disk.write_atomic("map", new.encode())
+        await start(one)
+        await start(two)
+        assert serves(one)
+        assert one.node.journals.forks.open() == ()
 
 
 @pytest.mark.parametrize("writes", [1, 3])
