@@ -295,7 +295,8 @@ class Journal:
                                 on_reset(effect[1])
                     else:
                         host.report(f"volume {self.volume.hex()}: {effect[1]}")
-                        host.forks.add([Fork(self.volume, *sorted((host.number, effect[2])))])
+                        if effect[2] is not None:
+                            host.forks.add([Fork(self.volume, *sorted((host.number, effect[2])))])
                 effects, self._queue = self._queue, []
         finally:
             self._busy = False

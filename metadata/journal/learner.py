@@ -48,7 +48,10 @@ class Learner:
         """Raise the alarm if the sender's chosen entry `seq` is not ours; whether that is so."""
         if not self.held.contradicts(seq, chain_hash):
             return False
-        self.turn.out.append((ALARM, f"node {sender} has another history at seq {seq}", sender))
+        # The genesis is not voted on.  Two differ if a failed creation was repeated with another
+        # map; that is no fork, since nothing was committed on top of the first.
+        peer = sender if seq > 1 else None
+        self.turn.out.append((ALARM, f"node {sender} has another history at seq {seq}", peer))
         return True
 
     def hear(self, sender: int, seq: int, head: bytes) -> bool:

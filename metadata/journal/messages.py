@@ -16,7 +16,7 @@ Effects, in the order they have to happen (tuples, first field is the kind):
     (CHOSEN, seq, payload)    the next entry of the journal, in order, once
     (RESET, seq)              everything up to seq came as a snapshot; CHOSEN goes on after it
     (OUTCOME, ticket, result) a verb ended: seq or None, or the `DfsError` to raise
-    (ALARM, text, peer)       the journal has forked: that replica has chosen other entries
+    (ALARM, text, peer)       that peer has chosen other entries; None: it has another genesis
 """
 
 from typing import Any

@@ -15,7 +15,7 @@ from dfs.codec import pack
 from dfs.errors import Corrupt, NoQuorum, leaves
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.lineage import Lineage
-from dfs.testing.mapcluster import MapCluster
+from dfs.testing.mapcluster import SALT, MapCluster
 from dfs.testing.network import SimNetwork
 from dfs.volume import entries
 
@@ -162,6 +162,28 @@ async def test_a_daemon_from_before_a_recovery_cannot_reopen_the_fork_that_it_se
         await start(two)
         assert serves(one)
         assert one.node.journals.forks.open() == ()
+
+
+async def test_a_genesis_left_by_a_failed_creation_is_no_fork():
+    async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
+        cluster = MapCluster(1, network, n)
+        cluster.observe_entry = lambda *_: None
+        one, two, three = machines = cluster.machines.values()
+        await start(*machines)
+        # Only node 1 got the first attempt; the map had changed when it was repeated.
+        for machine, homes in ((one, (1, 2, 3)), (two, (3, 2, 1)), (three, (3, 2, 1))):
+            genesis = entries.encode(entries.GENESIS, 1, {"salt": SALT}, 1, homes)
+            machine.node.journals.begin(VOLUME, genesis)
+        await write(three, 1)
+        await trio.sleep(5)
+        assert any("another history" in text for text in one.node.journals.errors)
+        assert not any(machine.node.journals.forks.open() for machine in machines)
+        await three.node.journals.get(VOLUME).trim(3)
+        await two.node.journals.get(VOLUME).trim(3)
+        await write(three, 2)
+        await trio.sleep(40)
+        assert one.node.journals.get(VOLUME).chosen == three.node.journals.get(VOLUME).chosen
+        n.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("writes", [1, 3])
