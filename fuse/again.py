@@ -4,7 +4,7 @@ To do most of them again changes nothing.  Of an append the slate says whether i
 Of those that change names the volume's home mostly says whether they were done (`dfs.fuse.held`).
 Else, where it does not work a second time, what is there tells: the file has the inode number that
 was meant for it, or the name is gone.  Others may have given that name to another file since, which
-is left alone.
+is left alone.  Changes of extended attributes are traced like those of names.
 """
 
 import errno
@@ -37,6 +37,7 @@ _REMOVES = {  # the same, for those that take a name away
     Opcode.RENAME: wire.RENAME_IN.size,
     Opcode.RENAME2: wire.RENAME2_IN.size,
 }
+_XATTRS = (Opcode.SETXATTR, Opcode.REMOVEXATTR)
 _EXCHANGE = 2  # flag of RENAME2: done twice it is undone
 
 
@@ -55,7 +56,7 @@ async def repeat(
     nobody knows.
     """
     opcode = head[1]
-    if done and opcode in _REMOVES:
+    if done and (opcode in _REMOVES or opcode in _XATTRS):
         return b""
     if done and opcode in _CREATES:
         return await _made_for_sure(operations, head, body, minted)
@@ -74,6 +75,11 @@ async def repeat(
                 return b""
         return await handler(head, body)
     except FUSEError as e:
+        if minted and done is None:  # the first attempt may be the cause of the error
+            if (opcode, e.errno) == (Opcode.REMOVEXATTR, errno.ENODATA):
+                return b""
+            if (opcode, e.errno) == (Opcode.SETXATTR, errno.EEXIST):
+                raise FUSEError(errno.EIO) from None
         if opcode in _CREATES and e.errno in _THERE:
             wanted = wire.LINK_IN.unpack_from(body)[0] if opcode == Opcode.LINK else minted
             answer = await _made(operations, head, body, wanted) if wanted else None

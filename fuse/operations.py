@@ -129,7 +129,7 @@ class Operations(Parts, binding.Operations):
             fs, invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._time_ns = fs.session.cluster.clock.time_ns
-        # Told of the inode whose name a request is to take away: it may have to be done again.
+        # Called with the inode of which a request removes a name or changes an extended attribute.
         self.meant: Callable[[int], None] = lambda _ino: None
         if not self._alone:
             fs.session.on_change(self._changed_elsewhere)
@@ -496,6 +496,7 @@ class Operations(Parts, binding.Operations):
             raise FUSEError(errno.EOPNOTSUPP)
         limited = name == ACCESS and not self._capable(ctx, CAP_FSETID)
         groups = self._groups_of(ctx) if limited else None
+        self.meant(ino)
         await self._fs.setxattr(ino, name, value, flags, groups=groups)
         self._privileges.plain.discard(ino)
 
@@ -503,6 +504,7 @@ class Operations(Parts, binding.Operations):
         """REMOVEXATTR."""
         if not self.xattrs:
             raise _ENOSYS
+        self.meant(ino)
         await self._fs.removexattr(ino, name)
         self._privileges.removed(ino, name)
 

@@ -225,6 +225,35 @@ async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
             assert e.value.errno == errno.ENOENT
 
 
+@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("ours", [True, False])
+async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(file, ours, delegate):
+    home = new_home()
+    home.delegates = delegate
+
+    async def create(operations):
+        operations.xattrs = True
+        await operations.setxattr(1, b"user.lock", b"held", CALLER, os.XATTR_CREATE)
+        return b""
+
+    async with process(home, file, 1, delegate=delegate) as (desk, operations):
+        if not ours:
+            await operations._fs.setxattr(1, b"user.lock", b"held")
+            await operations._fs.session.sync()
+        arrive(desk, 4, Opcode.SETXATTR)
+        with contextlib.suppress(FUSEError):  # the process is killed before it answers
+            await create(operations)
+    async with process(home, file, 2, delegate=delegate) as (desk, operations):
+        head = wire.Head(0, Opcode.SETXATTR, 4, 1, 0, 0, 7, 0)
+        work = desk.repeat(lambda *_: create(operations), head, memoryview(b""))
+        if ours:
+            assert await work == b""
+        else:
+            with pytest.raises(FUSEError) as e:
+                await work
+            assert e.value.errno == errno.EEXIST
+
+
 async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file):
     """The kernel tries once more only: if the file is gone by then, programs are told ESTALE."""
     home = new_home()
