@@ -34,7 +34,7 @@ from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import Ranges
 from dfs.client.data.removal import Removal, Removals
 from dfs.client.data.untold import Untold
-from dfs.client.posix import attributes, listing, namespace
+from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
@@ -70,8 +70,8 @@ class FsStats(NamedTuple):
 class FileSystem:
     """The file system of one volume; see the module's docstring.
 
-    `clear_privileges`: whether a write clears set-user-ID bits here; a FUSE mount leaves that to
-    the kernel, which knows who writes.  `kernel_times`: whether a write leaves the times of its
+    `clear_privileges`: whether a change clears set-ID bits and file capabilities here; a FUSE mount
+    decides that by the caller.  `kernel_times`: whether a write leaves the times of its
     file alone; a kernel with a writeback cache writes later than the program did, and sets them.
     `copy_writes`: whether `write` and `append` copy mutable buffers.  A caller that turns this off
     must pass flat byte buffers and must never change them afterwards.
@@ -109,6 +109,7 @@ class FileSystem:
         self.locks = FileLocks(session, self.files, self.handles)
         self._capacity = capacity
         self._copy_writes = copy_writes
+        self._clear_privileges = clear_privileges
         self._removals = removals = Removals(session, self.files.is_open)
         self._leaving = removals.leaving  # inodes that are gone once a commit is answered
         self._orphans = None if self.read_only else Orphans(session, self.namespace, self.files)
@@ -216,8 +217,9 @@ class FileSystem:
             if mtime is not None or mode is not None:
                 await self.files.commit(ino)
             now = self._time_ns()
-            inode = await self.session.transact(
-                lambda txn: attributes.set_attr(
+
+            def change(txn: Txn) -> items.Inode:
+                inode = attributes.set_attr(
                     txn,
                     ino,
                     now,
@@ -228,7 +230,11 @@ class FileSystem:
                     mtime=mtime,
                     ctime=ctime,
                 )
-            )
+                if self._clear_privileges and (uid is not None or gid is not None):
+                    privileges.drop_capabilities(txn, ino, inode)
+                return inode
+
+            inode = await self.session.transact(change)
             if mtime is not None:
                 self.files.timed(ino)
             return self.files.overlay(Attr(ino, inode))
@@ -273,6 +279,8 @@ class FileSystem:
         """
         self._writable(ino)
         now, value = self._time_ns(), bytes(immutable(value))
+        if self._clear_privileges and name == privileges.CAPABILITY:
+            await self.files.commit(ino)  # or earlier writes would remove it
         await self.session.transact(
             lambda txn: attributes.set_xattr(txn, ino, name, value, now, flags, groups)
         )

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dfs.client.data.writebuffer import Segment, Upload
 from dfs.client.posix.attributes import fs_error, get_inode, patch_inode, without_privileges
 from dfs.client.posix.namespace import Namespace
+from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
 from dfs.volume import extents, holes, items
 from dfs.volume.floor import Stretch, last_before
@@ -26,7 +27,7 @@ STEP = 256  # extents that a copy or a new hole handles in one transaction; each
 class Contents:
     """The operations, bound to the volume's namespace (for its usage and quota).
 
-    `clear_privileges`: whether changing content clears set-user-ID bits here, or the kernel does.
+    `clear_privileges`: whether changing content clears set-ID bits and file capabilities here.
     """
 
     def __init__(self, namespace: Namespace, *, clear_privileges: bool) -> None:
@@ -183,6 +184,8 @@ class Contents:
         mode = self.mode_after(inode.mode)
         if mode != inode.mode:
             changes.append((items.F_MODE, fx.SET, mode))
+        if self._clear_privileges:
+            drop_capabilities(txn, ino, inode)
         patch_inode(txn, ino, *changes)
         self._namespace.charge(txn, size - inode.size, 0, admitted=admitted)
 

@@ -32,6 +32,14 @@ def find(txn: Txn, ino: int) -> tuple[bool, bool]:
     return bool(inode.mode & (S_ISUID | S_ISGID)), bool(capable)
 
 
+def drop_capabilities(txn: Txn, ino: int, inode: items.Inode) -> None:
+    """Remove a file's capabilities, as a part of a change that sets its ctime."""
+    if inode.flags & FLAG_XATTRS and inode.kind != items.DIR:
+        key = items.xattr_key(ino, CAPABILITY)
+        if txn.get(key) is not None:
+            txn.delete(key)
+
+
 def drop(
     txn: Txn,
     ino: int,
