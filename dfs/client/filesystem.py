@@ -108,6 +108,8 @@ class FileSystem:
         self.ranges = Ranges(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._capacity = capacity
+        self._chunks = chunks
+        self._encrypted = False  # known once it runs, unless it is read-only
         self._copy_writes = copy_writes
         self._clear_privileges = clear_privileges
         self._removals = removals = Removals(session, self.files.is_open)
@@ -126,6 +128,10 @@ class FileSystem:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Background work (write-back, read-ahead, orphans); until cancelled."""
+        if not self.read_only:
+            secret = await self.session.read(lambda txn: txn.get(items.SECRET_KEY))
+            if secret is not None:
+                self._encrypted, self.files.commits.inline = True, False
         async with trio.open_nursery() as nursery:
             await nursery.start(self.files.run)
             if not self.read_only:
@@ -183,6 +189,16 @@ class FileSystem:
         """Raise EROFS if the volume is read-only, or one of the inodes is of a past state."""
         if self.read_only or max(inodes) >= PAST_INO:
             raise fs_error(errno.EROFS)
+
+    def _may_write_data(self, ino: int) -> None:
+        """`_writable`, and raise ENOKEY if file data would be stored as plain text by mistake."""
+        self._writable(ino)
+        if self._encrypted and not self._chunks.encrypts:
+            raise FsError(
+                "the volume is encrypted, and this file system does not have its key: open the"
+                " volume with `dfs.open_volume`, whose result has the file system as `fs`",
+                errno.ENOKEY,
+            )
 
     # ------------------------------------------------------------------ attributes
 
@@ -488,7 +504,7 @@ class FileSystem:
 
         Not `exclusive`: an existing regular file is opened instead, and truncated if asked.
         """
-        self._writable(parent)
+        self._may_write_data(parent)
         ino = self.session.mint_ino()
         file = self.files.open(ino)  # from now on: others may remove it before we know it is there
         try:
@@ -515,7 +531,7 @@ class FileSystem:
 
         It gets its group and access list from a directory, and counts in the quota.
         """
-        self._writable(parent)
+        self._may_write_data(parent)
         ino, now = self.session.mint_ino(), self._time_ns()
         file = self.files.open_unnamed(ino)
         create = self.namespace.create_unnamed
@@ -544,7 +560,7 @@ class FileSystem:
         `refreshed`: somebody did that for this open already.
         """
         if writable or truncate:
-            self._writable(ino)
+            self._may_write_data(ino)
         if not refreshed:
             await self.session.refresh()
         while True:

@@ -34,6 +34,7 @@ class FakeChunks:
     def __init__(self, store: FakeChunkStore) -> None:
         """One client of the store."""
         self.store = store
+        self.encrypts = False
         self._mine: set[bytes] = set()
         self._prepared: WeakValueDictionary[bytes, Prepared] = WeakValueDictionary()
 

@@ -119,6 +119,11 @@ class ChunkClient:
         self._background = False
         self._puts = self._put_bytes = self._syncs = self._reputs = 0
 
+    @property
+    def encrypts(self) -> bool:
+        """Whether `encrypt` was called."""
+        return self._sealer is not None
+
     def encrypt(self, sealer: "Sealer") -> None:
         """Seal what is written from now on, and open what is read; before the first of either."""
         self._sealer = self._reader.sealer = self._reader.shortcut.sealer = sealer

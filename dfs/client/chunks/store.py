@@ -54,6 +54,11 @@ class Prepared:
 class ChunkStore(Protocol):
     """Chunks by id; see `dfs.client.chunks.client.ChunkClient`."""
 
+    @property
+    def encrypts(self) -> bool:
+        """Whether it has the key of an encrypted volume."""
+        ...
+
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...  # noqa: D102
 
     async def prepare(self, data: Buffers) -> Prepared:
