@@ -31,6 +31,7 @@ class _OwnerToo:
 
     def __init__(self, fields: Any) -> None:
         self._fields = fields
+        self.only_chmod = not (fields.update_uid or fields.update_gid)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._fields, name)

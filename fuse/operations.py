@@ -439,8 +439,9 @@ class Operations(Parts, binding.Operations):
             "mtime": attr.st_mtime_ns if fields.update_mtime else None,
             "ctime": attr.st_ctime_ns if fields.update_ctime else None,
         }
+        only_chmod = getattr(fields, "only_chmod", False)  # `dfs.fuse.grouped` has added the group
         try:
-            if fields.update_uid or fields.update_gid:
+            if (fields.update_uid or fields.update_gid) and not only_chmod:
                 await self._privileges.drop(ino, ctx, forced=True)
             elif fields.update_size:
                 forced = getattr(fields, "kill_privileges", False)  # pyfuse3 has no such field

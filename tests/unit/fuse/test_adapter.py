@@ -15,7 +15,11 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.errors import ConfigError, FsError, NoQuorum
 from dfs.fuse.answering import answering
+from dfs.fuse.grouped import GroupedOperations
 from dfs.fuse.invalidate import Invalidator
+from dfs.fuse.kernel import answers
+from dfs.fuse.kernel import protocol as wire
+from dfs.fuse.kernel.requests import _Fields
 from dfs.fuse.mount import MountOptions, check_system
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.operations import HANDLERS, Operations
@@ -363,3 +367,15 @@ async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_a
         with pytest.raises(pyfuse3.FUSEError) as caught:
             await operations.unlink(1, b"none", ctx)
         assert caught.value.errno == errno.ENOENT
+
+
+@pytest.mark.parametrize(("change", "left"), [(wire.SET_MODE, 1), (wire.SET_UID, 0)])
+async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does_not(change, left):
+    async with filesystem(new_home(), clear_privileges=False) as fs:
+        operations = GroupedOperations(fs, Told())
+        ino = await write_file(fs, 1, b"f", b"x")
+        await fs.setxattr(ino, b"security.capability", b"all")
+        new = answers.Attributes()
+        new.st_mode, new.st_uid = 0o755, 7
+        await operations.setattr(ino, new, _Fields(change), None, SimpleNamespace(pid=0, uid=0))
+        assert len(await fs.listxattr(ino)) == left
