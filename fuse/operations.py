@@ -55,6 +55,7 @@ log = logging.getLogger(__name__)
 BLOCK_SIZE = 4096  # of statfs
 REMOVED = 0  # handle of a directory that was opened after it was removed
 NO_LIMIT = 1 << 60  # bytes that statfs shows when nobody knows a limit
+EXTEND_WAIT = 1.0  # seconds that an open waits for the kernel to take a larger size
 MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
 
 _ENOSYS = FUSEError(errno.ENOSYS)
@@ -558,7 +559,10 @@ class Operations(Parts, binding.Operations):
                 self._sizes.behind.add(ino)
                 with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                     if size := (await self._fs.getattr(ino)).size:
-                        await self._invalidator.extend(ino, size)
+                        # The kernel sets the size, then waits for the last page.  The READ of that
+                        # page may get no worker while all of them are waiting here.
+                        with trio.move_on_after(EXTEND_WAIT):
+                            await self._invalidator.extend(ino, size)
         self._opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of pages that the kernel has do not arrive here, so this counts as one.

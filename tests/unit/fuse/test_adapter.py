@@ -379,3 +379,23 @@ async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does
         new.st_mode, new.st_uid = 0o755, 7
         await operations.setattr(ino, new, _Fields(change), None, SimpleNamespace(pid=0, uid=0))
         assert len(await fs.listxattr(ino)) == left
+
+
+async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
+    class Busy(Told):
+        async def forgotten(self, ino):
+            return True
+
+        async def extend(self, ino, size):
+            self.size = size
+            await trio.sleep_forever()
+
+    async with filesystem(new_home()) as fs:
+        told, who = Busy(), SimpleNamespace(pid=7, uid=0)
+        operations = Operations(fs, told)
+        ino = await write_file(fs, 1, b"f", b"abc")
+        operations.sizes.changed(ino)
+        operations.has_looked(who)
+        with trio.fail_after(10):
+            await operations.release((await operations.open(ino, os.O_RDONLY, who)).fh)
+        assert told.size == 3
