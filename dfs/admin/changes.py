@@ -18,7 +18,9 @@ from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local
+from dfs.cluster.edits import Add, Edit, Replace, SetWeight
 from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.datadir import MARKER
 from dfs.errors import ConfigError, DfsError
 from dfs.words import count
 
@@ -39,6 +41,11 @@ async def apply(
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):
+        present, edits = await members.newest(), (await members.staged()).edits
+        _check_directories(directory, present, edits)
+        # An earlier run may have ended after its nodes joined and before they started.
+        if present.epoch + 1 == epoch and (empty := _first_share(present, edits)):
+            await _wait_for_nodes(cluster, empty, epoch, start_timeout or START_TIMEOUT)
         names = await members.join(epoch)
         if names:
             newest = cluster.get_map()
@@ -61,6 +68,29 @@ async def apply(
             await _wait(cluster, members, wait)
         else:
             log.info("it goes on by itself; progress: dfs cluster status")
+
+
+def _check_directories(directory: ClusterDir, present: ClusterMap, edits: Sequence[Edit]) -> None:
+    """Raise `ConfigError` if a new node of this machine would get another node's directory."""
+    members = {node.name for node in present.nodes}
+    for new in (edit.node for edit in edits if isinstance(edit, Add | Replace)):
+        data = directory.path / new.name
+        local = is_local(new.metadata_addr or new.chunk_addr)
+        if local and new.name not in members and any(data.glob(f"*/{MARKER}")):
+            raise ConfigError(
+                f"{data} holds the data of an earlier node {new.name}, and a new node needs an"
+                " empty directory. Nothing was changed: move it away and repeat the command"
+            )
+
+
+def _first_share(present: ClusterMap, edits: Sequence[Edit]) -> list[str]:
+    """The names of the members whose weight the edits raise from 0."""
+    raised = {(e.name, e.role) for e in edits if isinstance(e, SetWeight) and e.weight}
+    return [
+        node.name
+        for node in present.nodes
+        if any((node.name, role) in raised and not node.weight(role) for role in ROLES)
+    ]
 
 
 def _keep(directory: ClusterDir, newest: ClusterMap) -> None:

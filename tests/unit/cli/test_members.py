@@ -345,9 +345,21 @@ def test_nothing_moves_to_a_node_that_does_not_answer(cluster):
     )
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     assert not any(5 in row for table in cluster.map.tables for row in table)
+    assert run("cluster", "apply", "--epoch", 3, "--start-timeout", 0.2, fails=DfsError) == told
+    assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     cluster.down.clear()
     assert run("cluster", "apply", "--epoch", 3).startswith("epoch 3: the change has begun\n")
     assert any(5 in row for row in cluster.map.tables[1])
+
+
+def test_a_node_does_not_join_while_its_directory_holds_an_earlier_node(cluster, local):
+    (local.path / "node1").rename(local.path / "node5")
+    node("add", "node5")
+    assert "move it away" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
+    assert cluster.map.epoch == 1
+    (local.path / "node5").rename(local.path / "node1")
+    run("cluster", "apply", "--epoch", 2)
+    assert local.started == [("node5",)]
 
 
 def test_a_node_of_weight_0_joins_and_that_is_all(cluster):
