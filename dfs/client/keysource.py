@@ -59,8 +59,16 @@ def _run(command: str, *, new: bool) -> bytes:
         return subprocess.run(  # noqa: S603 - it is the user's
             shlex.split(command), stdout=subprocess.PIPE, check=True, timeout=COMMAND_TIMEOUT
         ).stdout
-    except (OSError, ValueError, subprocess.SubprocessError) as e:
-        raise ConfigError(with_hint(f"the command in {COMMAND} gave no key: {e}")) from e
+    except subprocess.CalledProcessError as e:
+        cause = f"it exited with status {e.returncode}"
+    except subprocess.TimeoutExpired:
+        cause = f"it did not finish in {COMMAND_TIMEOUT:g} s"
+    except OSError as e:
+        cause = f"{e.filename} cannot be run: {e.strerror}"
+    except ValueError as e:
+        cause = str(e)
+    # The exceptions of `subprocess` are not chained: they show the arguments, which may be secret.
+    raise ConfigError(with_hint(f"the command in {COMMAND} gave no key: {cause}"))
 
 
 def with_hint(message: str) -> str:

@@ -1,10 +1,11 @@
 """Keys as users supply them, and clients that refuse to fall back to plain text."""
 
+import traceback
 from random import Random
 
 import pytest
 
-from dfs.client import encryption, opening
+from dfs.client import encryption, keysource, opening
 from dfs.client.encryption import new_key, unwrap, wrap
 from dfs.client.keysource import canonical, read_secret, shell_syntax
 from dfs.client.opening import open_volume
@@ -89,6 +90,19 @@ def test_a_command_for_a_shell_makes_no_new_key_but_opens_an_old_volume(monkeypa
     assert unwrap(wrapped_as_given(b"$PASS\n", monkeypatch), read_secret()) == KEY
     monkeypatch.setenv("DFS_KEY_COMMAND", "sh -c 'echo $PASS'\r")
     assert unwrap(new_key(), b"real")
+
+
+@pytest.mark.parametrize(
+    ("program", "cause"),
+    [("false", "status 1"), ("sh -c 'exec sleep 60'", "did not finish"), ("/no/such", "be run")],
+)
+def test_a_failed_key_command_does_not_reveal_its_arguments(program, cause, monkeypatch):
+    if cause == "did not finish":
+        monkeypatch.setattr(keysource, "COMMAND_TIMEOUT", 0.01)
+    monkeypatch.setenv("DFS_KEY_COMMAND", f"{program} --token=hunter2")
+    with pytest.raises(ConfigError, match=cause) as raised:
+        read_secret()
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
 def test_a_key_file_with_only_a_byte_order_mark_is_empty(monkeypatch, tmp_path):
