@@ -98,7 +98,7 @@ def _print_role(found: Plan, role: str) -> None:
     Console().print(table)
     spread = next(s for s in found.spreads if s.role == role)
     click.echo(
-        f"  moves {spread.moved:.1%} of the copies (the least that would do: {spread.ideal:.1%})"
+        f"  moves {spread.moved:.1%} of the copies (the new shares alone need {spread.ideal:.1%})"
     )
     shared = [
         f"{number} in one {what}"
