@@ -124,7 +124,10 @@ async def change_secret(session: Session, new: bytes) -> None:
     """Seal a volume's key with another secret; raises `ConfigError`, `Forbidden`."""
     value = await session.read(lambda txn: txn.get(items.SECRET_KEY))
     if value is None:
-        raise ConfigError("this volume is not encrypted, and cannot be any more")
+        raise ConfigError(
+            "this volume is not encrypted, so it has no key to replace: create a new volume with"
+            " --encrypt and copy the files"
+        )
     sealed = await trio.to_thread.run_sync(lambda: wrap(unwrap(value, read_secret()), new))
     await session.transact(lambda txn: txn.put(items.SECRET_KEY, sealed))
 
