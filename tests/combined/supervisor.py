@@ -123,8 +123,8 @@ def _watch(worker, pipe):
         if not isinstance(report, int):
             return report
         done = report
-    os.kill(worker, signal.SIGUSR1)  # it prints its stack, unless it is blocked in the kernel
     place = Path(f"/proc/{worker}/wchan").read_text()
+    os.kill(worker, signal.SIGUSR1)  # it prints its stack, unless it is blocked in the kernel
     return Failure(done, f"no progress for {STEP_TIMEOUT} s; the worker waits in {place}", "")
 
 
