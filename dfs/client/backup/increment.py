@@ -118,6 +118,9 @@ async def _is_due(
     """Whether a volume still has to be rolled to a snapshot that has arrived before."""
     if PENDING in info.params:
         return bool(info.params[PENDING] == state.name)
+    record = Record.of(info.params)
+    if (record.snapshot, record.root) == (state.name, state.root) or record.is_ahead_of(head):
+        return False
     # A receiver of 7bc1a43 has left no note.  Moving on from the base loses nothing, provided that
     # no later snapshot shows that the volume has been further already.
     if any(other.seq > state.seq and until(other.name) is None for other in there.snapshots):

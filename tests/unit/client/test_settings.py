@@ -223,6 +223,16 @@ async def test_no_repeated_increment_changes_the_copy():
         assert await site.snapshots("copy") == ["d1", "d2", "d3"]
 
 
+async def test_a_repeated_empty_increment_leaves_a_copy_alone_that_is_in_use():
+    async with new_site() as site:
+        await site.copy("d1")
+        await create_snapshot(site.volumes, "v", "d2")
+        empty = await site.stream("d2", "d1")
+        assert (await take(site.world, "copy", empty)).applied
+        async with await site.session("copy"):
+            assert not (await take(site.world, "copy", empty)).applied
+
+
 async def test_of_two_increments_that_had_to_wait_the_newer_is_applied():
     async with new_site() as site:
         await site.copy("d1")
