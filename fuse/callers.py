@@ -1,4 +1,4 @@
-"""Who makes a request: what it says of him, and what /proc does.
+"""The caller of a request, as the request and /proc describe it.
 
 A mount that allows idmapped mounts (Linux 6.12) gets user and group IDs only with requests that
 create an inode, whichever mount they come through. Other requests have `UNKNOWN` instead, and /proc

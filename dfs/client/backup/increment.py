@@ -154,7 +154,8 @@ async def _apply(
     except InUse as e:
         raise InUse(
             f"{e}; everything has arrived, as snapshot {state.name}: when nobody uses the volume,"
-            f" `dfs snapshot rollback {name} {state.name}` brings it forward",
+            " receive the stream again, which also applies the source's key and quotas"
+            f" (`dfs snapshot rollback {name} {state.name}` brings only the files forward)",
             *e.details,
         ) from e
 

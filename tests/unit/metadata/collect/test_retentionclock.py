@@ -7,7 +7,7 @@ import trio
 from dfs.client import states
 from dfs.client.pins import pin
 from dfs.client.registry import open_registry
-from dfs.client.snapshots import list_snapshots
+from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.metadata.collect import retentionclock
 from dfs.metadata.collect.job import run_round
 from dfs.metadata.collect.retentionclock import Reading
@@ -76,6 +76,7 @@ async def test_history_and_pins_survive_a_round_with_all_clocks_a_month_ahead():
         assert (await one_round(stand)).held_up == []
         assert before in await history()
         assert pinned.state in await list_snapshots(volumes, "v")
+        assert (await create_snapshot(volumes, "v", "later")).time <= clock.time_ns()
 
 
 async def test_one_clock_that_stays_ahead_is_outvoted(monkeypatch):
