@@ -364,6 +364,7 @@ class Held:
         self.desk.on_answered = self.inodes.answered
         self._references = KeptInodes(self.slate)
         self._awaited: list[File] = []
+        self._restored = trio.Event()
         self._heir: _Heir
         self._transport: KernelTransport
         self._locks: KeptLocks | None = None
@@ -383,6 +384,7 @@ class Held:
             fs = make(*args, **options)
             fs.files.dirty.unsaved = self.changes
             fs.session.keep(self.changes)
+            fs.purge_after = self._restored
             self.inodes.reopen(fs)
             self._references.reopen(fs)
             self._awaited = self.desk.awaited(fs)
@@ -451,6 +453,7 @@ class Held:
         await self._references.linger(fs, operations.lingering)
         await self.desk.hold_again(self._awaited, fs)
         self._awaited.clear()
+        self._restored.set()
 
     def _own(self, known: bool) -> None:
         self.desk.judge(self._heir.outcome, known=known, redone=self.changes.redone)

@@ -115,6 +115,7 @@ class FileSystem:
         self._removals = removals = Removals(session, self.files.is_open)
         self._leaving = removals.leaving  # inodes that are gone once a commit is answered
         self._orphans = None if self.read_only else Orphans(session, self.namespace, self.files)
+        self.purge_after: trio.Event | None = None  # see `Orphans.run`; set it before `run`
         session.holds(self._holding)
         self.files.commits.lost = self.handles.lose
         self._untold = Untold(session, self.files, quota)
@@ -138,7 +139,7 @@ class FileSystem:
                 self.session.on_flush(self.files.commit_all)
             if self._orphans is not None:
                 self.quota.make_room = self._orphans.make_room
-                nursery.start_soon(self._orphans.run)
+                nursery.start_soon(self._orphans.run, self.purge_after)
             task_status.started()
 
     async def shut_down(self) -> None:

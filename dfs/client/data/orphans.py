@@ -93,8 +93,14 @@ class Orphans:
             self._ask_at = now + MOMENT
             self._changed.set()
 
-    async def run(self) -> None:
-        """Until cancelled."""
+    async def run(self, after: trio.Event | None = None) -> None:
+        """Until cancelled; begins when `after` is set.
+
+        A client that redoes the uncommitted work of a killed one must do that first: the work may
+        give a name to a file that is an orphan in the journal.
+        """
+        if after is not None:
+            await after.wait()
         while True:
             now = self._clock.monotonic()
             due = min(self._look_at, self._ask_at)

@@ -29,6 +29,7 @@ async def filesystem(
     flush=True,
     delegate=False,
     succession=None,
+    purge_after=None,
     **options,
 ):
     """A FileSystem with `.rpc` (the knobs of its network) and `.chunks`."""
@@ -47,7 +48,7 @@ async def filesystem(
         if mode != "ro":
             await session.transact(lambda txn: make_root(txn, 1))
         fs = FileSystem(session, home.chunk_client(), **options)
-        fs.rpc = cluster.rpc
+        fs.rpc, fs.purge_after = cluster.rpc, purge_after
         await nursery.start(fs.run)
         yield fs
         if flush:

@@ -82,6 +82,31 @@ async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_
         assert await read_file(other, ino) == b"one two"
 
 
+@pytest.mark.parametrize(("waits", "content"), [(True, b"content"), (False, bytes(7))])
+async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(slate, waits, content):
+    """The journal still has it as an orphan.  Without `purge_after`, its data is lost."""
+    home, nonces = new_home(), []
+    home.delegates = True
+    heir = Heir(nonces)
+    async with filesystem(home, seed=1, succession=heir, delegate=True, flush=False) as fs:
+        await restored(fs, slate, heir)
+        attr, handle = await fs.create_unnamed(1, 0o644)
+        await fs.write(handle, 0, b"content")
+        await fs.fsync(handle)
+        await trio.sleep(2)
+        fs.rpc.lose_request = 1.0
+        await fs.link(attr.ino, 1, b"named")
+        await fs.release(handle)
+    heir, done = Heir(nonces), trio.Event()
+    options = {"delegate": True, "purge_after": done if waits else None}
+    async with filesystem(home, seed=2, succession=heir, **options) as fs:
+        await trio.sleep(1)  # a busy machine
+        assert await restored(fs, slate, heir)
+        done.set()
+        await trio.sleep(10)
+        assert await read_file(fs, (await fs.lookup(1, b"named")).ino) == content
+
+
 class Killed(Exception):
     pass
 
