@@ -190,12 +190,18 @@ def test_no_quorum_is_an_error_in_time_and_heals(cluster, tmp_path):
     (mnt / "before").write_text("x")
     cluster.kill("node1")
     cluster.kill("node2")
+
+    def write_durably():  # a mount that has the delegation needs no quorum before that
+        with (mnt / "during").open("wb", buffering=0) as file:
+            file.write(b"y")
+            os.fsync(file.fileno())
+
     with ThreadPoolExecutor() as pool:  # both are patient, at the same time
         put = pool.submit(cluster.dfs, "put", "/etc/hostname", "v:/no", check=False)
         t = time.monotonic()
         with pytest.raises(OSError, match=r"Input/output|timed out|Timeout"):
-            (mnt / "during").write_text("y")
-        assert time.monotonic() - t < 60
+            write_durably()
+        assert time.monotonic() - t < 90  # fsync, and then close, may each wait for 30 s
         bad = put.result()
     status = cluster.dfs("cluster", "status", "--json", check=False)
     assert status.returncode == 1

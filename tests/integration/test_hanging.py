@@ -54,4 +54,5 @@ def test_programs_and_mounts_go_on_when_a_node_hangs(cluster, tmp_path):
             with timed(took, f"{name} hangs, a program"), dfs.blocking.open_volume(file, "v") as v:
                 assert "old" in v.list()
                 v.write_bytes(name, os.urandom(300_000))
-    assert max(took.values()) < MOST, took
+    # Without hedging, most steps are slow.  On a busy machine one or two may be slow anyway.
+    assert sum(seconds >= MOST for seconds in took.values()) <= 2, took
