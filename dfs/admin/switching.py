@@ -24,7 +24,7 @@ from dfs.authority import Authority
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.cluster.address import is_local
-from dfs.cluster.map import ROLES, Node
+from dfs.cluster.map import CHUNK, ROLES, Node
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 START = 60.0  # seconds that a daemon is given to start again
 TIMEOUT = 10.0
 LEAVING = 5.0  # seconds in which connections of a program that has just ended are gone
+RECONNECT = 1.2  # seconds; after a refused connection a client waits for up to one
 _POLL = 0.2
 
 
@@ -68,6 +69,7 @@ async def begin(file: Path) -> None:
                 certificates = made.certify(public, Peer(NODE, node.node_id.hex()).uri())
                 await cluster.rpc.call(address, "auth.adopt", (certificates,), timeout=TIMEOUT)
             await _restarted(cluster, address, name, lenient=True)
+            await _let_clients_reconnect(role)
             log.info(f"{name} has a credential")
         operator = papers.operator(cluster.get_map())
     if not (place / FILE).exists():
@@ -110,9 +112,16 @@ async def finish(file: Path) -> None:
             with _going_on(f"{node.name} {role}"):
                 await cluster.rpc.call(address, "auth.strict", timeout=TIMEOUT)
             await _restarted(cluster, address, f"{node.name} {role}", lenient=False)
+            await _let_clients_reconnect(role)
     if (file.parent / LENIENT).exists():
         (file.parent / LENIENT).unlink()
     log.info("who comes from another machine needs a credential now")
+
+
+async def _let_clients_reconnect(role: str) -> None:
+    """Wait until no client takes a restarted chunkserver for down; two down would fail writes."""
+    if role == CHUNK:
+        await trio.sleep(RECONNECT)
 
 
 @asynccontextmanager
