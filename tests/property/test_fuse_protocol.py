@@ -101,7 +101,14 @@ CALLS = {
         *(NAMES[0], lambda b, c: ("tmpfile", 7, b.mode, b.flags, (*c[:3], b.umask))),
     ),
     "READ": (RwIn, b"", lambda b, c: ("read", b.fh, b.offset, b.size)),
-    "WRITE": (RwIn, b"data", lambda b, c: ("write", b.fh, b.offset, b"data")),
+    "WRITE": (  # bit 0: write-back, which has no caller; bit 2: drop privileges
+        RwIn,
+        b"data",
+        lambda b, c: (
+            *("write", b.fh, b.offset, b"data"),
+            *(None if b.x_flags & 1 else c, bool(b.x_flags & 4)),
+        ),
+    ),
     "STATFS": (None, b"", lambda b, c: ("statfs", c)),
     "FLUSH": (struct("flush", fh=u64, _1=u64, owner=u64), b"", lambda b, c: ("flush", b.fh)),
     "RELEASE": (
@@ -122,7 +129,7 @@ CALLS = {
     "ACCESS": (struct("access", mask=u32, _1=u32), b"", lambda b, c: ("access", 7, b.mask, c)),
     "FALLOCATE": (
         struct("fallocate", fh=u64, offset=u64, length=u64, mode=u32, _1=u32),
-        *(b"", lambda b, c: ("fallocate", b.fh, b.mode, b.offset, b.length)),
+        *(b"", lambda b, c: ("fallocate", b.fh, b.mode, b.offset, b.length, c)),
     ),
     "LSEEK": (
         struct("lseek", fh=u64, offset=u64, whence=u32, _1=u32),
@@ -133,7 +140,8 @@ CALLS = {
             "fuse_copy_file_range_in",
             **dict.fromkeys(("fh", "off", "nodeid_out", "fh_out", "off_out", "len", "flags"), u64),
         ),
-        *(b"", copied := lambda b, c: ("copy_file_range", b.fh, b.off, b.fh_out, b.off_out, b.len)),
+        b"",
+        copied := lambda b, c: ("copy_file_range", b.fh, b.off, b.fh_out, b.off_out, b.len, c),
     ),
     "COPY_FILE_RANGE_64": (CopyIn, b"", copied),
     "REMOVEXATTR": (None, NAMES[0], lambda b, c: ("removexattr", 7, NAME, c)),
@@ -375,13 +383,9 @@ def test_extended_attributes_fit_or_not():
 def test_an_extended_attribute_is_made_or_replaced_as_asked():
     operations = Operations()
     kind = struct("setxattr", size=u32, flags=u32)
-    call(operations, Opcode.SETXATTR, bytes(kind(5, 0)) + NAMES[0] + b"v\0lue")
-    assert operations.called == ("setxattr", 7, NAME, b"v\0lue", (1, 2, 3, 0))
-    call(operations, Opcode.SETXATTR, bytes(kind(0, 2)) + NAMES[0])
-    assert operations.called[0] == "setxattr"
-    with pytest.raises(FUSEError) as caught:  # it exists
-        call(operations, Opcode.SETXATTR, bytes(kind(0, 1)) + NAMES[0])
-    assert (caught.value.errno, operations.called[0]) == (errno.EEXIST, "getxattr")
+    for flags in (0, 1, 2):  # the commit checks them
+        call(operations, Opcode.SETXATTR, bytes(kind(5, flags)) + NAMES[0] + b"v\0lue")
+        assert operations.called == ("setxattr", 7, NAME, b"v\0lue", (1, 2, 3, 0), flags)
 
 
 class Table:

@@ -8,7 +8,6 @@ from dfs.testing import scenario_sweep
 
 FIRST = {
     "late_commit": 8,
-    "unaware": 30593,
     "no_day": 7,
     "given_up": 47,
 }  # seeds that find them soon
@@ -24,12 +23,8 @@ def test_no_run_goes_wrong_and_all_of_it_happens():
     assert counts["collected"] > 500
 
 
-def test_a_collector_that_was_overtaken_deletes_nothing_where_rounds_were_missed():
-    """A server that was told of the newer round first had stamped with an old one until then."""
-    assert scenario_sweep.run(30593) == []
-
-
-@pytest.mark.parametrize("mutant", scenario_sweep.MUTANTS)
+# Fewer than one seed in ten thousand finds "unaware": see `test_missed_rounds.py` for that rule.
+@pytest.mark.parametrize("mutant", [name for name in scenario_sweep.MUTANTS if name != "unaware"])
 def test_each_broken_rule_is_found(mutant):
     first = FIRST.get(mutant, 0)
     assert any(scenario_sweep.run(seed, mutant=mutant) for seed in range(first, first + ENOUGH))
