@@ -88,7 +88,7 @@ class _TrustingNode(ChunkNode):
 
 
 class _IgnoresBoot(ChunkClient):
-    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
+    def provers(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
         """Take any answer to a sync as a proof."""
         return [node for node in acks if node in runs]
 

@@ -343,7 +343,7 @@ class ChunkClient:
             )
         while True:
             left = {
-                p.chunk_id for p in puts if not p.is_quorum(self.proven(acks[p.chunk_id], runs))
+                p.chunk_id for p in puts if not p.is_quorum(self.provers(acks[p.chunk_id], runs))
             }
             if not left or not waiting:
                 return left
@@ -353,9 +353,13 @@ class ChunkClient:
                 return left
             changed = trio.Event()
 
-    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
+    def provers(self, acks: dict[int, int], runs: dict[int, int]) -> list[int]:
         """The servers that proved a chunk durable: they synced in the run that acknowledged it."""
         return [node for node, run_id in acks.items() if runs.get(node) == run_id]
+
+    def proven(self, acks: dict[int, int], runs: dict[int, int]) -> int:
+        """COMPAT(7bc1a43): the number of `provers`."""
+        return len(self.provers(acks, runs))
 
     async def _put_all_again(self, puts: list[Put]) -> None:
         """Servers restarted or vanished since they acknowledged: send the kept buffers again.
