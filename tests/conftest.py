@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
+from cputime import CpuTimes
 from hypothesis import HealthCheck, settings
 from localcluster import LocalCluster
 from watchdog import LIMIT, SOAK_LIMIT, Watchdog
@@ -36,10 +37,13 @@ settings.load_profile("dfs")
 
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also run the soak tests")
+    parser.addoption("--cpu-times", metavar="FILE", help="append each test's CPU time to FILE")
 
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
+    if report := config.getoption("--cpu-times"):
+        config.pluginmanager.register(CpuTimes(report), "cputime-recorder")
     if not config.getoption("usepdb"):
         limit = SOAK_LIMIT if config.getoption("--slow") else LIMIT
         config.pluginmanager.register(Watchdog(limit), "watchdog")
