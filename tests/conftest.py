@@ -36,6 +36,7 @@ settings.load_profile("dfs")
 
 
 def pytest_addoption(parser):
+    parser.addoption("--quick", action="store_true", help="leave out the tests marked `full`")
     parser.addoption("--slow", action="store_true", help="also run the soak tests")
     parser.addoption("--cpu-times", metavar="FILE", help="append each test's CPU time to FILE")
 
@@ -50,12 +51,15 @@ def pytest_configure(config):
 
 
 def pytest_collection_modifyitems(config, items):
-    if config.getoption("--slow"):
-        return
-    soak = [i for i in items if i.get_closest_marker("slow")]
-    if soak:
-        config.hook.pytest_deselected(items=soak)
-        items[:] = [i for i in items if not i.get_closest_marker("slow")]
+    excluded = set() if config.getoption("--slow") else {"slow"}
+    if config.getoption("--quick"):
+        excluded.add("full")
+    kept, dropped = [], []
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        (dropped if marks & excluded else kept).append(item)
+    config.hook.pytest_deselected(items=dropped)
+    items[:] = kept
 
 
 def run_seeded(fn, *args, seed=0):
