@@ -1,1 +1,1 @@
-"""The only package with sockets: transport, client, server, pool, retry."""
+"""RPC between clients and daemons: transport, client, server, connection pool and retries."""
