@@ -31,6 +31,7 @@ from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
 from dfs.chunkserver.segments import Segments, StoreOptions, room_for
 from dfs.cluster.map import CHUNK, ClusterMap
+from dfs.commit import COMMIT
 from dfs.env import Context, Env, Handler, Priority, Reply
 from dfs.errors import Corrupt, DfsError, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.grants import Grants, status_for
@@ -536,6 +537,7 @@ class ChunkNode:
             "name": node_map.node(self._number).name,
             "map_epoch": node_map.epoch,
             "version": VERSION,
+            "commit": COMMIT,
             "uptime": self._env.clock.monotonic() - self._started,
             "disk_total": total,
             "disk_free": free,

@@ -59,6 +59,7 @@ _TOLD = frozenset(
         "map_epoch",
         "forks",
         "version",
+        "commit",
         "used",
         "reclaimable",
         "gives_back",

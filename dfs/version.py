@@ -1,3 +1,8 @@
-"""The version of the product; nothing else says it."""
+"""The release number.  `dfs.commit` finds the commit."""
 
-VERSION = "0.1.0"
+VERSION = "0.3.0"
+
+
+def describe(version: str, commit: str | None) -> str:
+    """A release number and a commit as commands print them: `0.3.0 (commit 0123456789ab)`."""
+    return f"{version} (commit {commit[:12] if commit else 'unknown'})"

@@ -59,7 +59,7 @@ NONCE, MOUNT, STARTS, AGREED, OWNER, PATH = range(13, 19)
 ROOT = 19  # the inode that is the mount's root, and the ID of its volume
 ASTRAY = 22  # threads that were told to look their path up again, which they do once
 AWAITED = 25  # inodes that are held for who was told to look again, and found them
-OLD_AWAITED = 24  # COMPAT(7bc1a43): the same, with the inode as the number of the record
+OLD_AWAITED = 24  # COMPAT(0.2): the same, with the inode as the number of the record
 DID = 23  # requests that changed names, or appended: by which commit, and where in that
 # Instead of a commit: under the delegation; it is in the journal; nobody knows.
 HERE, SURE, DOUBT = 0, (1 << 64) - 1, (1 << 64) - 2

@@ -14,6 +14,7 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.commit import COMMIT
 from dfs.env import Context, Env, Handler, Reply
 from dfs.errors import DfsError, DiskFull
 from dfs.grants import status_for
@@ -370,6 +371,7 @@ class MetadataNode:
             "name": node_map.node(self._number).name,
             "map_epoch": node_map.epoch,
             "version": VERSION,
+            "commit": COMMIT,
             "uptime": self._env.clock.monotonic() - self._started,
             "time_ns": self._env.clock.time_ns(),
             "disk_total": total,

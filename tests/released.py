@@ -94,7 +94,7 @@ def command_lines():
     """The commands and flags of `dfs`, hidden ones included, and the flags of the daemons."""
     try:
         from dfs.cli.commands import cli
-    except ImportError:  # COMPAT(eacc23f)
+    except ImportError:  # COMPAT(0.1)
         from dfs.cli.main import cli
 
     def walk(command, words, parent):

@@ -1,5 +1,5 @@
 # One image for the daemons, the mount and the command line.
-#   docker build -f deploy/docker/Dockerfile -t dfs:0.1 .
+#   docker build -f deploy/docker/Dockerfile -t dfs:0.3 .
 # The daemons run as user dfs (uid 7400); only a FUSE mount needs root and /dev/fuse.
 # BASE is exactly one image of Debian 12; `docker buildx imagetools inspect debian:bookworm-slim` tells the newest.
 ARG BASE=debian:bookworm-slim@sha256:734a72b3d6142a71993b4bc580ca01d8ca687f77a2c422d96a961d3376b179bc
@@ -19,6 +19,11 @@ COPY dfs dfs
 COPY metadata metadata
 COPY chunkserver chunkserver
 COPY fuse fuse
+COPY deploy/build_hook.py deploy/
+# The build reads the commit from git's HEAD and branches. COPY needs one source that always exists.
+# In a linked work tree they are outside the context: pass --build-arg DFS_COMMIT=$(git rev-parse HEAD).
+COPY LICENSE .gi[t] .git/
+ARG DFS_COMMIT
 RUN python3 -m venv --without-pip /opt/dfs \
  && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,csi]"
 RUN find /opt/dfs -name "*.so" -exec strip --strip-unneeded {} +

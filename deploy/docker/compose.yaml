@@ -5,7 +5,7 @@
 name: dfs
 
 x-daemon: &daemon
-  image: dfs:0.1
+  image: dfs:0.3
   restart: unless-stopped  # `docker compose ps` shows whether a daemon can do its work: the image asks /healthz
   stop_grace_period: 30s
   networks: [storage]
@@ -19,7 +19,7 @@ x-daemon: &daemon
 
 services:
   init:
-    image: dfs:0.1
+    image: dfs:0.3
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile}
     user: "0:0"  # gives the fresh volumes to user dfs
     network_mode: none

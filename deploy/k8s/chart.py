@@ -20,7 +20,7 @@ GENERATED = {  # of `dfs cluster init`, by the object that has it
     "dfs-credential": ("credential.pem",),
     "dfs-authority": ("authority.pem",),
 }
-IMAGE = "dfs:0.1"
+IMAGE = "dfs:0.3"
 ROLES = ("metadata", "chunkserver")
 HEAD = "# Made by ../../chart.py from the manifests in ../../base: change those.\n"
 ABOUT = """\

@@ -110,6 +110,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
                 entry["error"] = reason(answer, node.address(role))
             else:
                 entry.update(_numbers(answer))
+                entry["commit"], entry["release"] = answer.get("commit"), _release(answer)
                 entry["full"] = is_full(role, answer)
                 asks = answer.get("lenient") is False
                 entry["open"] = not (asks or is_local(node.address(role)))
@@ -186,6 +187,14 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
         "back": named(told.get("back", ())),
         "waits": list(told["waits"]),
     }
+
+
+def _release(answer: dict[str, Any]) -> str | None:
+    """The release of a daemon, such as `0.3`."""
+    version = answer.get("version")
+    if version == "0.1.0":  # COMPAT(0.2): it reports the version of 0.1, but more status fields
+        return "0.2" if "lenient" in answer else "0.1"
+    return ".".join(version.split(".")[:2]) if version else None
 
 
 def _numbers(answer: dict[str, Any]) -> dict[str, Any]:

@@ -59,7 +59,7 @@ COMMANDS = {
     "fsck": ("dfs.cli.check_cmd", "fsck", "Check a volume: tree, links, usage, chunk copies."),
     "sim": ("dfs.cli.check_cmd", "sim", "Run a simulation of the protocols from seeds."),
     "config": ("dfs.cli.config_cmd", "config", "Check the options in dfs.toml."),
-    "version": ("dfs.cli.commands", "version", "Show the version."),
+    "version": ("dfs.cli.commands", "version", "Show the release number and the commit."),
 }
 
 
@@ -108,8 +108,28 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, _, text) in COMMANDS.items()])
 
 
+def _print_version() -> None:
+    from dfs.commit import COMMIT
+    from dfs.version import VERSION, describe
+
+    click.echo(f"dfs {describe(VERSION, COMMIT)}")
+
+
+def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -> None:
+    if given and not ctx.resilient_parsing:
+        _print_version()
+        ctx.exit()
+
+
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="dfs", message="dfs %(version)s")
+@click.option(
+    "--version",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_version_option,
+    help="Show the release number and the commit, and exit.",
+)
 @click.option(
     "--cluster",
     "cluster_path",
@@ -143,7 +163,5 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
 
 @click.command()
 def version() -> None:
-    """Show the version."""
-    from importlib.metadata import version as version_of
-
-    click.echo(f"dfs {version_of('dfs')}")
+    """Show the release number and the commit."""
+    _print_version()

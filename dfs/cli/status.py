@@ -16,6 +16,7 @@ from dfs.cluster.map import METADATA
 from dfs.datadir import PROGRAMS
 from dfs.hashing import PARTITIONS
 from dfs.limits import Level
+from dfs.version import describe
 from dfs.words import count, human_size
 
 WAITS = 5  # reasons shown
@@ -46,6 +47,7 @@ def _print(report: dict[str, Any]) -> None:
             click.echo(f"  waits: {text}")
         click.echo()
     _print_nodes(report["nodes"])
+    _print_versions(report["nodes"])
     _print_volumes(report)
     _print_metrics(report["nodes"])
     problems = _problems(report)
@@ -77,6 +79,26 @@ def _print_nodes(nodes: list[dict[str, Any]]) -> None:
             ]
         )
     print_table(rows)
+
+
+def _print_versions(nodes: list[dict[str, Any]]) -> None:
+    """One line for each version that is running, so that a rolling upgrade can be followed."""
+    daemons: dict[str, list[str]] = {}
+    for node in nodes:
+        for program, role in node["roles"].items():
+            if role["up"]:
+                daemons.setdefault(_version(role), []).append(f"{node['name']} {program}")
+    if daemons:
+        click.echo()
+    for version, names in sorted(daemons.items()):
+        which = ", ".join(names) if len(daemons) > 1 else "all daemons that are up"
+        click.echo(f"version {version}: {which}")
+
+
+def _version(role: dict[str, Any]) -> str:
+    if role.get("version") in (None, "0.1.0"):  # COMPAT(0.2): no true number, and no commit
+        return str(role["release"] or "unknown")
+    return describe(role["version"], role["commit"])
 
 
 def _print_metrics(nodes: list[dict[str, Any]]) -> None:

@@ -62,7 +62,7 @@ def _ignore(_full: str, _full_of_data: str, /, *, coming: bool) -> None:
 
 
 def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
-    """COMPAT(eacc23f): callbacks written for that release take only the two reasons."""
+    """COMPAT(0.1): callbacks written for that release take only the two reasons."""
     try:
         inspect.signature(refuse).bind("", "", coming=False)
     except TypeError:

@@ -246,5 +246,5 @@ async def connect(
         raise error
 
 
-if not TYPE_CHECKING:  # COMPAT(eacc23f)
+if not TYPE_CHECKING:  # COMPAT(0.1)
     __getattr__ = moved_names(__name__)

@@ -34,7 +34,7 @@ from dfs.rpc.users import UNKNOWN
 
 T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds
-# COMPAT(7bc1a43): its daemons name the two clusters only in the text of `WrongCluster`.
+# COMPAT(0.2): its daemons name the two clusters only in the text of `WrongCluster`.
 _OTHER = re.compile(r"belongs to cluster (\w+), '[^']*' to (\w+)")
 _HINT = re.compile(r" \([^()]*\)$")
 

@@ -854,6 +854,6 @@ class FileSystem:
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]
 
 
-if not TYPE_CHECKING:  # COMPAT(eacc23f)
+if not TYPE_CHECKING:  # COMPAT(0.1)
     __getattr__ = moved_names(__name__)
     __all__ += ["open_filesystem"]  # noqa: F822 - `__getattr__` provides it

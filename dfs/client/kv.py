@@ -276,5 +276,5 @@ class KV:
         return sorted(nodes, key=partial(self._silence.avoids, METADATA))
 
 
-if not TYPE_CHECKING:  # COMPAT(eacc23f)
+if not TYPE_CHECKING:  # COMPAT(0.1)
     __getattr__ = moved_names(__name__)

@@ -293,5 +293,5 @@ def _named(txn: Txn, ino: int) -> tuple[int, bytes] | None:
     return None
 
 
-if not TYPE_CHECKING:  # COMPAT(eacc23f)
+if not TYPE_CHECKING:  # COMPAT(0.1)
     __getattr__ = moved_names(__name__)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-# COMPAT(eacc23f): old module -> the module that has its names today.
+# COMPAT(0.1): old module -> the module that has its names today.
 MOVED_MODULES = {
     "dfs.client.acl": "dfs.client.posix.acl",
     "dfs.client.atimes": "dfs.client.data.atimes",
@@ -46,7 +46,7 @@ MOVED_MODULES = {
     "dfs.cluster.membership": "dfs.cluster.swimcore",
 }
 
-# COMPAT(eacc23f): old module -> old name -> the full dotted name of today.
+# COMPAT(0.1): old module -> old name -> the full dotted name of today.
 MOVED_NAMES = {
     "dfs.client.chunkio": {"PUT_TIMEOUT": "dfs.client.chunks.put.TIMEOUT"},
     "dfs.client.chunkread": {"AVOID": "dfs.rpc.silence.AVOIDED"},

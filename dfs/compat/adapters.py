@@ -1,4 +1,4 @@
-"""COMPAT(eacc23f): functions and classes whose successors have other arguments or results."""
+"""COMPAT(0.1): functions and classes whose successors have other arguments or results."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable

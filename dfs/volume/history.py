@@ -53,7 +53,7 @@ def _tier(word: str) -> Tier:
 def storable(text: str) -> str:
     """A policy in the form in which it is stored; raises `InvalidArgument`.
 
-    COMPAT(7bc1a43): older collectors read one number of up to six digits and one letter only.
+    COMPAT(0.2): older collectors read one number of up to six digits and one letter only.
     """
     tiers = parse(text)
     if not tiers or all(map(_STORED.fullmatch, text.split())):

@@ -90,7 +90,7 @@ async def _time_of_majority(cluster: Cluster) -> int:
 
     async def ask(address: str) -> int | None:
         (status,), _ = await cluster.rpc.call(address, "node.status", timeout=ASK)
-        reported: int | None = status.get("time_ns")  # COMPAT(7bc1a43): older nodes report none
+        reported: int | None = status.get("time_ns")  # COMPAT(0.2): older nodes report none
         return reported
 
     addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]

@@ -132,6 +132,11 @@ def test_the_wheel_has_every_module_once(wheel):
         assert sorted(n for n in archive.namelist() if n.endswith(".py")) == sorted(sources())
 
 
+def test_the_wheel_records_the_commit(wheel):
+    with zipfile.ZipFile(wheel) as archive:
+        assert archive.read("dfs/COMMIT").decode() == run("git", "rev-parse", "HEAD", cwd=ROOT)
+
+
 def test_no_module_uses_a_name_that_portable_pythons_lack():
     """Use `dfs.linux` instead."""
     used = {

@@ -22,7 +22,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mounts
-          image: dfs:0.1
+          image: dfs:0.3
           # Mounts outlive the service, but not the container: so another service is started in it. When the
           # pod ends, each mount is told to, and commits what was written before the container is gone.
           args:
@@ -96,7 +96,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: driver
-          image: dfs:0.1
+          image: dfs:0.3
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
           env:
             - name: NODE_NAME

@@ -24,7 +24,7 @@ generatorOptions:
 images:
   - name: dfs
     newName: dfs  # your registry's name of the image
-    newTag: "0.1"
+    newTag: "0.3"
 replicas:  # fewer: see "More pods, or fewer" in ../README.md first
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}

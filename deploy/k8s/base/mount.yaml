@@ -24,7 +24,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mount
-          image: dfs:0.1
+          image: dfs:0.3
           # With --survive pods go on when the process that serves is killed, their files open. A container that is
           # killed as a whole, as for want of memory, leaves a dead mount behind, and a restarted container runs no init container:
           # so it is cleared here. Mode 0 keeps pods from writing to the bare folder.

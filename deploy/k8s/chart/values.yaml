@@ -3,7 +3,7 @@
 # storageClass: null is the default one of the cluster
 # monitoringNamespace: whence Prometheus may read the numbers
 # snapshots: the cluster has VolumeSnapshots, see ../snapshots
-image: dfs:0.1
+image: dfs:0.3
 chunkserver:
   replicas: 3
   resources:

@@ -138,7 +138,7 @@ class ChunkClient:
     def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
         """How many servers must have a chunk before it counts as written.
 
-        COMPAT(eacc23f): without `chunk_id`, for a chunk with the cluster's number of copies.
+        COMPAT(0.1): without `chunk_id`, for a chunk with the cluster's number of copies.
         """
         return chunkhomes.quorum(cluster, chunk_id)
 
@@ -358,7 +358,7 @@ class ChunkClient:
         return [node for node, run_id in acks.items() if runs.get(node) == run_id]
 
     def proven(self, acks: dict[int, int], runs: dict[int, int]) -> int:
-        """COMPAT(7bc1a43): the number of `provers`."""
+        """COMPAT(0.2): the number of `provers`."""
         return len(self.provers(acks, runs))
 
     async def _put_all_again(self, puts: list[Put]) -> None:

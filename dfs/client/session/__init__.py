@@ -4,5 +4,5 @@ from typing import TYPE_CHECKING
 
 from dfs.compat import moved_names
 
-if not TYPE_CHECKING:  # COMPAT(eacc23f)
+if not TYPE_CHECKING:  # COMPAT(0.1)
     __getattr__ = moved_names(__name__)

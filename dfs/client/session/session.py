@@ -99,7 +99,7 @@ class Session:
         self.cluster = cluster
         self.volume = volume
         self.name = name
-        self.homes = standing.homes  # COMPAT(eacc23f)
+        self.homes = standing.homes  # COMPAT(0.1)
         self.mode = standing.mode
         self.exclusive = standing.exclusive
         self.deadline = deadline
@@ -143,11 +143,11 @@ class Session:
             await closing.close(standing.homes, self.volume, self.sid)
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """COMPAT(eacc23f): give the session up; see `Standing.lose`."""
+        """COMPAT(0.1): give the session up; see `Standing.lose`."""
         self._standing.lose(why, generation)
 
     async def wait_news(self) -> None:
-        """COMPAT(eacc23f): wait until the view has changed or was confirmed."""
+        """COMPAT(0.1): wait until the view has changed or was confirmed."""
         await self._freshness.wait_news()
 
     def on_change(self, fn: OnChange) -> None:

@@ -17,6 +17,7 @@ from dfs.cli import check_cmd, context
 from dfs.cli.commands import COMMANDS, cli
 from dfs.cli.ending import run as run_to_end
 from dfs.cli.plan import words
+from dfs.cli.status import _print_versions as print_versions
 from dfs.cli.status import _redundancy as redundancy_lines
 from dfs.client import opening
 from dfs.cluster.absence import with_out
@@ -351,3 +352,31 @@ def test_human_size():
 def test_commands_outlast_a_client_that_was_killed():
     """It holds a volume until it was silent for so long."""
     assert min(context.PATIENCE, opening.TIMEOUT) > SILENCE + 3
+
+
+def test_status_follows_a_rolling_upgrade(capsys):
+    def shown():
+        nodes = summarise(CLUSTER, told)["nodes"]
+        print_versions(nodes)
+        roles = [node["roles"]["metadata"] for node in nodes]
+        return [(r["release"], r["commit"]) for r in roles], capsys.readouterr().out.split("\n")[
+            1:-1
+        ]
+
+    told, commit = answers({(3, CHUNK)}), "ab" * 20
+    up = [answer for answer in told.values() if isinstance(answer, dict)]
+    for answer in up:
+        answer["version"] = "0.1.0"
+    told[1, METADATA].update(version="0.3.0", commit=commit, lenient=False)
+    told[2, METADATA].update(lenient=False)
+    assert shown() == (
+        [("0.3", commit), ("0.2", None), ("0.1", None)],
+        [
+            "version 0.1: node1 chunkserver, node2 chunkserver, node3 metadata",
+            "version 0.2: node2 metadata",
+            "version 0.3.0 (commit abababababab): node1 metadata",
+        ],
+    )
+    for answer in up:
+        answer.update(version="0.3.0", commit=None)
+    assert shown()[1] == ["version 0.3.0 (commit unknown): all daemons that are up"]

@@ -27,7 +27,7 @@ def test_the_chart_is_up_to_date(made):
 
 def test_values_are_used_and_are_those_of_the_manifests(made):
     values = yaml.safe_load(made["values.yaml"])
-    assert values["image"] == "dfs:0.1"
+    assert values["image"] == "dfs:0.3"
     assert values["metadata"]["storage"] == "10Gi"
     templates = "".join(text for name, text in made.items() if name != "values.yaml")
     for name, value in values.items():

@@ -12,6 +12,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCKERFILE = (ROOT / "deploy/docker/Dockerfile").read_text().replace("\\\n", " ")
+GIT, COMMIT = ".gi[t]", "0123456789" * 4
 
 
 def instructions(name):
@@ -37,10 +38,16 @@ def image(tmp_path_factory):
         if line.startswith("--from"):
             continue
         *names, where = line.split()
+        (source / where).mkdir(exist_ok=True)
         for name in names:
-            if (ROOT / name).is_dir():
+            if name == GIT:
+                (source / where / "HEAD").write_text("ref: refs/heads/main\n")
+                (source / where / "packed-refs").write_text(f"{COMMIT} refs/heads/main\n")
+            elif (ROOT / name).is_dir():
                 ignore = shutil.ignore_patterns("__pycache__")
-                shutil.copytree(ROOT / name, source / where, symlinks=True, ignore=ignore)
+                shutil.copytree(
+                    ROOT / name, source / where, symlinks=True, ignore=ignore, dirs_exist_ok=True
+                )
             else:
                 shutil.copy(ROOT / name, source / where)
     (build,) = [line for line in instructions("RUN") if "-m pip" in line]
@@ -57,6 +64,10 @@ def test_programs_run_outside_the_checkout(image):
     run(image / "mount.dfs", "photos", "/mnt", "-f")
     for program in ("metadata", "chunkserver", "fuse"):
         assert f"python -m {program}" in run(image / "python", "-m", program, "--help")
+
+
+def test_the_image_knows_its_commit(image):
+    assert run(image / "dfs", "--version").endswith(f" (commit {COMMIT[:12]})\n")
 
 
 def test_every_module_is_in_the_wheel(image):
@@ -118,5 +129,6 @@ def test_the_context_holds_what_is_copied():
     ignore = (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().splitlines()
     allowed = {line[1:] for line in ignore if line.startswith("!")}
     copied = [line.split()[:-1] for line in instructions("COPY") if not line.startswith("--from")]
-    assert allowed == {name for names in copied for name in names}
-    assert all((ROOT / name).exists() for name in allowed)
+    references = {".git/HEAD", ".git/packed-refs", ".git/refs/heads"}  # never .git/config
+    assert allowed == {name for names in copied for name in names} - {GIT} | references
+    assert all((ROOT / name).exists() for name in allowed - references)
