@@ -32,8 +32,8 @@ class InodeTable:
     """
 
     __slots__ = (
-        "_also", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget", "displaced",
-        "on_past", "partial", "root", "used",
+        "_also", "_awaited", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget",
+        "displaced", "on_past", "partial", "root", "used",
     )  # fmt: skip
 
     def __init__(
@@ -54,6 +54,7 @@ class InodeTable:
         self.on_past: Callable[[int, bool], None] = lambda _ino, _held: None
         self._prune = prune
         self._prune_at = budget
+        self._awaited = 0  # inodes that the kernel must forget before `forget` offers more
         self._places: dict[int, bytes] = {}  # inode -> its last known place
         self._counts: dict[int, int] = {}  # inode -> lookup count, if that is more than 1
         self._by_key: dict[bytes, int] = {}  # ENTRY key -> inode
@@ -109,8 +110,13 @@ class InodeTable:
         place = self._places.pop(ino, None)
         if place is not None:
             self._leave(ino, place)
+            self._awaited -= 1
             if self.used <= self.budget:
                 self._prune_at = self.budget
+            elif self._awaited <= 0:
+                # Lookups alone do not bring the table back to its budget: they may have stopped,
+                # or `_prune_at` rose while the kernel lagged behind.
+                self._crowded()
         return True
 
     def _enter(self, ino: int, key: bytes, place: bytes) -> None:
@@ -141,6 +147,7 @@ class InodeTable:
             places[ino] = places.pop(ino)
         # What is refused shall not be asked for with each lookup: some room until the next time.
         self._prune_at = self.used + (self.budget >> 5)
+        self._awaited = len(oldest) // 2  # the kernel keeps the inodes that are in use
         self._prune(oldest)
 
     def _held(self, key: bytes) -> Iterator[int]:

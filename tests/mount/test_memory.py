@@ -50,23 +50,19 @@ def test_the_kernel_forgets_what_nobody_uses_and_nothing_else(mount):
     sub = m.path / "sub"
     sub.mkdir()
     files(sub, 0, 1, "make")
-    watcher = subprocess.Popen(
+    with subprocess.Popen(
         ["sh", "-c", "exec 3< f000000; read line; pwd -P; readlink /proc/self/fd/3; cat <&3"],
         cwd=sub,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-    )
-    try:
+    ) as watcher:
         files(m.path, 0, 800, "make")
         wait_until(lambda: held(m)[0] <= 1.2 * held(m)[1], 30, "the kernel forgets")
         assert held(m)[2] > 400
-        # Who stands in a directory, or has a file open, notices nothing.
+        # A process keeps its working directory and its open file.
         said, _ = watcher.communicate("go\n", timeout=20)
         assert said.split() == [os.fspath(sub), os.fspath(sub / "f000000"), "0"]
-    finally:
-        watcher.kill()
-        watcher.wait()
     files(m.path, 0, 800, "read")
     assert len(os.listdir(m.path)) == 801
     assert m.unmount() == 0

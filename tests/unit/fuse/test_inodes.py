@@ -3,6 +3,8 @@
 import random
 import tracemalloc
 
+import pytest
+
 from dfs.fuse.inodes import PER_INODE, InodeTable
 from dfs.volume.items import entry_key
 
@@ -164,3 +166,25 @@ def test_the_budget_is_what_the_table_takes():
     finally:
         tracemalloc.stop()
     assert 0.6 * took < table.used - used < 1.4 * took
+
+
+@pytest.mark.parametrize("lookups", range(400, 1000, 75))
+def test_the_table_returns_to_its_budget_after_the_kernel_has_lagged(lookups):
+    """The kernel forgets nothing during 300 lookups, and then two inodes per lookup."""
+    pending = {}
+    table = InodeTable(
+        100 * (PER_INODE + len(A) + 6), lambda inos: pending.update(dict.fromkeys(inos))
+    )
+
+    def kernel_forgets(count):
+        for ino in list(pending)[:count]:
+            del pending[ino]
+            if ino % 50:  # the others are open files
+                table.forget(ino, 1)
+
+    for n in range(lookups):
+        fill(table, [n])
+        kernel_forgets(2 if n >= 300 else 0)
+    while pending:
+        kernel_forgets(1)
+    assert table.used <= table.budget * 1.04
