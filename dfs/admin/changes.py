@@ -55,7 +55,7 @@ async def apply(
             patience = start_timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
             await _wait_for_nodes(cluster, names, epoch, patience)
             if not (await members.staged()).edits:
-                log.info("done: they take no data as long as their weight is 0")
+                log.info("done: the new nodes receive no data while their weight is 0")
                 return
         before = cluster.get_map()
         new = await members.begin(epoch)
@@ -67,7 +67,9 @@ async def apply(
         if wait:
             await _wait(cluster, members, wait)
         else:
-            log.info("it goes on by itself; progress: dfs cluster status")
+            log.info(
+                "the change continues in the background; `dfs cluster status` shows its progress"
+            )
 
 
 def _check_directories(directory: ClusterDir, present: ClusterMap, edits: Sequence[Edit]) -> None:
@@ -101,12 +103,14 @@ def _keep(directory: ClusterDir, newest: ClusterMap) -> None:
         directory.adopt(newest)
     except ConfigError as e:
         if isinstance(e.__cause__, OSError) and e.__cause__.errno == errno.EROFS:
-            log.info(f"{e}. In a container that is so on purpose, and nothing has to be done")
+            log.info(
+                f"{e}. In a container the directory is read-only by design, and no action is needed"
+            )
             return
         log.warning(
-            f"{e}. Nothing is wrong with the change: what runs knows the map of epoch "
-            f"{newest.epoch} by itself. For what starts here later, mend that and run: "
-            "dfs cluster map --update"
+            f"{e}. The change is not affected: running daemons and clients fetch the map of epoch "
+            f"{newest.epoch} themselves. For programs that start here later, fix the error and "
+            "run: dfs cluster map --update"
         )
 
 
@@ -116,7 +120,7 @@ async def update_files(file: Path, timeout: float) -> None:
         newest = await members.newest()
     directory = ClusterDir.of_file(file)
     directory.adopt(newest)
-    log.info(f"{directory.path}: map and cluster.json are those of epoch {newest.epoch}")
+    log.info(f"{directory.path}: updated map and cluster.json to epoch {newest.epoch}")
 
 
 async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Node]) -> bool:
@@ -167,8 +171,8 @@ async def _wait_for_nodes(
                 silent = f"{node.name} does not answer: {e}"
     if silent:
         raise DfsError(
-            f"{silent}. Nothing moved yet; once the new nodes run: "
-            f"dfs cluster apply --epoch {epoch}"
+            f"{silent}. No data has moved yet; when the new nodes are running, run: dfs cluster "
+            f"apply --epoch {epoch}"
         )
 
 
@@ -188,8 +192,8 @@ async def _wait_for_moved(
             except DfsError as e:
                 log.warning(
                     f"{node.name} does not answer at {node.address(role)} yet: "
-                    f"{reason(e, node.address(role))}. Once its machine has that address, start "
-                    "its daemons there: they learn of it from the others"
+                    f"{reason(e, node.address(role))}. When its machine has that address, start "
+                    "its daemons; they get the new address from the other nodes"
                 )
             else:
                 log.info(f"{node.name} answers at {node.address(role)}")
@@ -213,10 +217,11 @@ async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
                 await tell_lost(cluster, newest)
                 return
         if trio.current_time() > end:
-            why = comparing or await missing(cluster) or ["nobody says why"]
+            why = comparing or await missing(cluster) or ["no node reports a cause"]
             raise DfsError(
                 f"after {seconds:g} s the change is still under way (epoch {newest.epoch}): "
-                f"{'; '.join(why)}. It goes on by itself; `dfs cluster status` shows it"
+                f"{'; '.join(why)}. It continues in the background; `dfs cluster status` shows "
+                "its progress"
             )
         await trio.sleep(_POLL)
 
@@ -231,5 +236,7 @@ async def _comparing(cluster: Cluster, newest: ClusterMap) -> list[str]:
         )
         if waiting:
             name = newest.node(number).name
-            found.append(f"{name} compares {count(waiting, 'partition')} with the other homes")
+            found.append(
+                f"{name} is comparing {count(waiting, 'partition')} with the other replicas"
+            )
     return found

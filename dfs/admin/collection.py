@@ -31,7 +31,9 @@ async def _ask_all(cluster: Cluster, method: str, args: tuple[Any, ...] = ()) ->
     found: Answers = await all_answers(addresses, ask)
     if all(isinstance(answer, DfsError) for answer in found.values()):
         if _all(found, UnknownMethod):
-            raise UnknownMethod(f"the metadata daemons are of a version without {method}")
+            raise UnknownMethod(
+                f"the metadata daemons run a release that does not support {method}: upgrade them"
+            )
         if _all(found, Forbidden):
             raise next(iter(found.values()))
         told = grouped((name, _why(cluster, name, e)) for name, e in found.items())
@@ -99,7 +101,8 @@ async def run(cluster: Cluster, *, dry: bool = False) -> None:
     found = await status(cluster)
     if found["state"] == PAUSED:
         raise InvalidArgument(
-            f"garbage collection is paused at {', '.join(found['paused'])}: `dfs gc resume` first"
+            f"garbage collection is paused at {', '.join(found['paused'])}: run `dfs gc resume` "
+            "first"
         )
     await _ask_all(cluster, "gc.run", (dry,))
 
@@ -142,4 +145,6 @@ async def _known(cluster: Cluster, prefix: bytes) -> list[dict[str, Any]]:
     for answer in (await _ask_all(cluster, "gc.why", (prefix,))).values():
         if not isinstance(answer, DfsError) and answer[0] is not None:
             return [dict(row) for row in answer[0]]
-    raise NoQuorum("no metadata node that answers collects now: try again in a minute")
+    raise NoQuorum(
+        "no reachable metadata node is running garbage collection: try again in a minute"
+    )

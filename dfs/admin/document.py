@@ -31,19 +31,19 @@ def read_document(path: Path) -> Any:
         return yaml.load(text, _TextLoader)  # noqa: S506 - a safe loader
     except yaml.MarkedYAMLError as e:
         line = e.problem_mark.line + 1 if e.problem_mark else 1
-        raise ConfigError(f"{path} is no YAML: line {line}: {e.problem or e.context}") from e
+        raise ConfigError(f"{path} is not valid YAML: line {line}: {e.problem or e.context}") from e
     except yaml.YAMLError as e:
-        raise ConfigError(f"{path} is no YAML: {e}") from e
+        raise ConfigError(f"{path} is not valid YAML: {e}") from e
     except RecursionError:
         raise ConfigError(f"{path} is nested too deeply") from None
     except ValueError as e:
-        raise ConfigError(f"{path} is no JSON: {e}") from e
+        raise ConfigError(f"{path} is not valid JSON: {e}") from e
 
 
 def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     twice = _repeated(key for key, _ in pairs)
     if twice is not None:
-        raise ValueError(f"{twice!r} is there twice in one object")
+        raise ValueError(f"the key {twice!r} occurs twice in one object")
     return dict(pairs)
 
 
@@ -67,5 +67,5 @@ class _TextLoader(yaml.SafeLoader):
         twice = _repeated(key.value for key in keys)
         if twice is not None:
             mark = next(k.start_mark for k in reversed(keys) if k.value == twice)
-            raise yaml.MarkedYAMLError(problem=f"{twice!r} is there twice", problem_mark=mark)
+            raise yaml.MarkedYAMLError(problem=f"the key {twice!r} occurs twice", problem_mark=mark)
         return node

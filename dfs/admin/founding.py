@@ -34,8 +34,8 @@ def members(machines: list[str]) -> list[Node]:
         at = f"tcp://[{host}]" if ":" in host else f"tcp://{host}"
         if not host or "/" in host or host.count(":") == 1 or is_local(f"{at}:{METADATA_PORT}"):
             raise ConfigError(
-                f"{text!r} is no machine: write the address or name at which the others reach it, "
-                "after ZONE= if several are in one zone"
+                f"{text!r} is not a valid machine: give HOST or ZONE=HOST, where HOST is the "
+                "address or name at which the other machines reach it"
             )
         name = f"node{number}"
         nodes.append(
@@ -64,7 +64,9 @@ async def found(nodes: list[Node]) -> list[str]:
     own = await _find_own(nodes)
     here = ClusterDir(machine.ETC)
     if here.has_map() and _places(here.load_map().nodes) != _places(nodes):
-        raise ConfigError(f"{here.path} is of another cluster: remove it if that is not needed")
+        raise ConfigError(
+            f"{here.path} belongs to another cluster: remove it if that cluster is no longer needed"
+        )
     await machine.prepare()
     if not here.file.exists():
         here.create(ClusterMap.create(secrets.token_bytes(16), nodes), [], secure=True)
@@ -90,7 +92,7 @@ async def _find_own(nodes: list[Node]) -> Node:
         try:
             found = await trio.socket.getaddrinfo(node.host, 0, type=socket.SOCK_STREAM)
         except OSError as e:
-            raise ConfigError(f"nobody knows a machine {node.host}: {e.strerror}") from e
+            raise ConfigError(f"cannot resolve the host name {node.host}: {e.strerror}") from e
         for family, kind, protocol, _, address in found:
             with trio.socket.socket(family, kind, protocol) as trial:
                 try:
@@ -99,4 +101,6 @@ async def _find_own(nodes: list[Node]) -> Node:
                     continue
                 return node
     hosts = ", ".join(node.host for node in nodes)
-    raise ConfigError(f"this machine has none of the addresses {hosts}: run it on one that has")
+    raise ConfigError(
+        f"this machine has none of the addresses {hosts}: run the command on one of those machines"
+    )

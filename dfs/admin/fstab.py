@@ -30,8 +30,10 @@ def program_arguments(options: list[str]) -> list[str]:
         if name in (VALUES if equals else FLAGS):
             found.append(f"--{name}{equals}{value}")
         elif name in FLAGS | VALUES:
-            raise InvalidArgument(f"option {name} {'has no value' if equals else 'needs a value'}")
+            raise InvalidArgument(
+                f"option {name} {'takes no value' if equals else 'needs a value'}"
+            )
         elif not OTHERS.fullmatch(option):
             known = ", ".join(sorted(["ro", *FLAGS - {"read-only", "survive"}, *VALUES]))
-            raise InvalidArgument(f"there is no option {option}; there are {known}")
+            raise InvalidArgument(f"there is no option {option}; the options are {known}")
     return found

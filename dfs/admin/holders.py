@@ -12,7 +12,11 @@ from typing import NamedTuple
 
 from dfs.mountinfo import Mount, mounts
 
-LINKS = {"cwd": "is in", "root": "has its root in", "exe": "runs a program of"}
+LINKS = {
+    "cwd": "has its working directory in",
+    "root": "has its root directory in",
+    "exe": "runs a program from",
+}
 MOST = 5  # are named
 
 
@@ -127,7 +131,7 @@ def _use(pid: int, mount: Mount, *, here: bool) -> str | None:
             return f"has {file if _within(file, mount.point) else mount.point + file} open"
     major, minor = map(int, mount.device.split(":"))
     if b" %02x:%02x " % (major, minor) in _read(Path(f"/proc/{pid}/maps")):
-        return "has a file of it in memory"
+        return "has one of its files mapped into memory"
     return None
 
 

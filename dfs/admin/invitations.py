@@ -56,7 +56,7 @@ class Invitation(NamedTuple):
         except ValueError:
             parts = b""
         if len(parts) != 3 * _PART or not address:
-            raise ConfigError(f"{text} is no invitation: copy the whole of it")
+            raise ConfigError(f"{text} is not a valid invitation: check that you copied all of it")
         return cls(f"tcp://{address}", *(parts[i : i + _PART] for i in range(0, 3 * _PART, _PART)))
 
 
@@ -96,12 +96,13 @@ async def invitation_for(file: Path, name: str, seconds: float) -> Invitation:
         node = next((node for node in cluster.get_map().nodes if node.name == name), None)
         if node is None:
             raise ConfigError(
-                f"the cluster has no node {name}: `dfs cluster node add {name}` stages it, "
-                "`dfs cluster apply` takes it in"
+                f"the cluster has no node {name}: add it with `dfs cluster node add {name}` and "
+                "`dfs cluster apply`"
             )
         if (given := await invite(cluster, node, seconds)) is None:
             raise ConfigError(
-                "this cluster asks for no credentials: `dfs cluster apply` prints how to join"
+                "this cluster does not use credentials, so it issues no invitations: `dfs "
+                "cluster apply` prints the command to join"
             )
         return given
 
@@ -113,7 +114,8 @@ async def accept(invitation: Invitation) -> Papers:
         (certificate,), _ = await rpc.call(address, "auth.authority", timeout=TIMEOUT)
     if digest(certificate)[:_PART] != invitation.authority:
         raise Forbidden(
-            f"who answers at {address} is not who invited you: is the address still the cluster's?"
+            f"the server at {address} is not the one that issued the invitation: check that the "
+            "address still belongs to the cluster"
         )
     private, public = new_key()
     async with _asking(invitation, Guest(certificate.decode())) as rpc:

@@ -46,8 +46,8 @@ def reference(cluster_id: str, seeds: tuple[str, ...], directory: Path | None) -
         given = b""
     if len(given) != CLUSTER_ID_SIZE or not seeds:
         raise ConfigError(
-            f"there is no {file}, so say which cluster: --cluster-id (32 hex digits) and the "
-            "ADDRESS of a metadata node, as `dfs cluster apply` prints them"
+            f"there is no {file}, so the cluster is unknown: give --cluster-id (32 hex digits) "
+            "and the ADDRESS of a metadata node, as `dfs cluster apply` prints them"
         )
     addresses = tuple(seed if "://" in seed else f"tcp://{seed}" for seed in seeds)
     return ClusterRef(addresses, given)
@@ -94,7 +94,9 @@ def _check_machine(directory: Path | None) -> None:
     path = directory.absolute()
     there = next(around for around in (path, *path.parents) if around.exists())
     if not os.access(there, os.W_OK):
-        raise ConfigError(f"{there} cannot be written: be root, or choose a directory with --dir")
+        raise ConfigError(
+            f"{there} cannot be written: run the command as root, or choose a directory with --dir"
+        )
 
 
 async def join_directory(
@@ -105,8 +107,9 @@ async def join_directory(
     newest, node = await _find(name, ref, here.path / name, papers)
     if papers is None and not all(map(is_local, _addresses(node))):
         raise ConfigError(
-            f"{name} is to listen at {' and '.join(_addresses(node))}: without --dir systemd runs "
-            "it; `dfs node format` is for everything else that may start its daemons"
+            f"{name} must listen at {' and '.join(_addresses(node))}, which --dir supports only "
+            "with an invitation: leave out --dir to run it under systemd, or use `dfs node "
+            "format` with another service manager"
         )
     here.become_owner(newest)
     _write_files(here, newest)
@@ -151,14 +154,14 @@ async def serve_here(newest: ClusterMap, node: Node, papers: Papers | None) -> N
         await machine.call("systemctl", "enable", "--now", *units)
     except DfsError as e:
         told = " ".join(f"-u {unit}" for unit in units)
-        raise DfsError(f"{e}: `journalctl {told}` says why") from e
+        raise DfsError(f"{e}: see `journalctl {told}` for the cause") from e
     async with endpoint(newest, here) as rpc:
         for unit, role in zip(units, roles, strict=True):
             try:
                 await wait_for_ping(rpc, node, role, timeout=START_TIMEOUT)
             except DfsError as e:
                 raise DfsError(
-                    f"{unit} does not answer ({e}): `journalctl -u {unit}` says why"
+                    f"{unit} does not answer ({e}): see `journalctl -u {unit}` for the cause"
                 ) from e
     log.info(f"up: {node.name} ({', '.join(units)})")
 
@@ -179,7 +182,7 @@ async def _complete(newest: ClusterMap) -> None:
             return
         if len(answers) == len(homes):
             await bootstrap(rpc, newest, timeout=START_TIMEOUT)
-            log.info("the cluster is complete: `dfs volume create NAME` makes a file system")
+            log.info("the cluster is complete: create a file system with `dfs volume create NAME`")
         else:
             missing = ", ".join(newest.node(n).name for n in homes if n not in answers)
             log.info(f"the cluster can be used once {missing} has joined")
@@ -195,14 +198,14 @@ async def _find(
         node = next((node for node in newest.nodes if node.name == name), None)
         if node is None:
             raise ConfigError(
-                f"the cluster has no node {name}: `dfs cluster node add {name}` stages it, "
-                "`dfs cluster apply` takes it in"
+                f"the cluster has no node {name}: add it with `dfs cluster node add {name}` and "
+                "`dfs cluster apply`"
             )
         if papers is not None and (given := holder(papers).name) != node.node_id.hex():
             invited = next((n.name for n in newest.nodes if n.node_id.hex() == given), "another")
             raise ConfigError(
-                f"this invitation was for {invited}, not for {name}, and is used up:"
-                f" `dfs cluster invite {name}` gives another"
+                f"this invitation was for {invited}, not for {name}, and is now used up: get a "
+                f"new one with `dfs cluster invite {name}`"
             )
         blank = node.metadata_addr and not (data / DIRECTORIES[METADATA] / MARKER).exists()
         if blank and await served_before(cluster.rpc, newest, node):
@@ -221,8 +224,9 @@ def _write_files(here: ClusterDir, newest: ClusterMap) -> None:
     """Keep the map and the members' addresses; raises `ConfigError` over another cluster's."""
     if here.has_map() and here.load_map().cluster_id != newest.cluster_id:
         raise ConfigError(
-            f"{here.path} is of cluster {here.load_map().cluster_id.hex()[:8]}, not of "
-            f"{newest.cluster_id.hex()[:8]}, which answers: remove it if it is not needed any more"
+            f"{here.path} belongs to cluster {here.load_map().cluster_id.hex()[:8]}, but cluster "
+            f"{newest.cluster_id.hex()[:8]} answered: remove the directory if it is no longer "
+            "needed"
         )
     machine.make_directory(here.path)
     here.adopt(newest)
@@ -239,9 +243,12 @@ def _allow_address(node: Node, *, allow: bool) -> None:
     line = f"DFS_DAEMON_OPTIONS={ALLOW}"
     if not allow or "DFS_DAEMON_OPTIONS" in text:
         raise ConfigError(
-            f"whoever reaches {_addresses(node)[0]} can read and change everything, so it must be "
-            f"allowed: read deploy/SECURITY.md, then "
-            + (f"add {ALLOW} to DFS_DAEMON_OPTIONS in {file}" if allow else f"say {ALLOW}")
+            (
+                "this cluster has no authentication, so any client that reaches "
+                f"{_addresses(node)[0]} can read and change all data. To accept that, read "
+                "docs/security.md, then "
+            )
+            + (f"add {ALLOW} to DFS_DAEMON_OPTIONS in {file}" if allow else f"pass {ALLOW}")
         )
     machine.make_directory(machine.ETC)
     replace_file(file, f"{text}{line}\n".encode())

@@ -59,7 +59,7 @@ def check_name(name: str) -> str:
     """The name of a node, which is also that of its directory; raises `ConfigError`."""
     if "/" in name or name in RESERVED or not name.isprintable():
         raise ConfigError(
-            f"{name!r} cannot be the name of a node: it must do as that of a directory"
+            f"{name!r} cannot be the name of a node: it must be a valid directory name"
         )
     return name
 
@@ -178,7 +178,7 @@ class ClusterDir:
         if not maps:
             if damage:
                 raise ConfigError("; ".join(damage))
-            how = f"`dfs cluster init --dir {self.path}` makes one"
+            how = f"create one with `dfs cluster init --dir {self.path}`"
             raise ConfigError(f"there is no cluster in {self.path}: {how}")
         for text in damage:
             log.warning(f"{text}")
@@ -277,8 +277,8 @@ class ClusterDir:
         os.setuid(uid)
         if not os.access(sys.executable, os.X_OK):
             raise ConfigError(
-                f"the daemons in {self.path} are those of user {uid}, who cannot run "
-                f"{sys.executable}: use a dfs that is installed where he can"
+                f"the daemons in {self.path} run as user {uid}, which cannot execute "
+                f"{sys.executable}: install dfs in a location that this user can access"
             )
 
     def start(self, node: Node, role: str) -> subprocess.Popen[bytes] | None:
@@ -323,7 +323,7 @@ def locked(directory: Path, timeout: float, what: str) -> Iterator[None]:
             except BlockingIOError:
                 if time.monotonic() > end:
                     raise ConfigError(
-                        f"another {what} is at work in {directory}: wait for it, or stop it"
+                        f"another {what} is running in {directory}: wait for it, or stop it"
                     ) from None
                 time.sleep(_POLL)
         yield
@@ -388,7 +388,8 @@ def stop(processes: Iterable[Process], *, timeout: float = STOP_TIMEOUT) -> list
                 _send(fd, signal.SIGTERM)
             except PermissionError:
                 raise ConfigError(
-                    f"{process.name} (pid {process.pid()}) is another user's: stop it as he or root"
+                    f"{process.name} (pid {process.pid()}) belongs to another user: stop it as "
+                    "that user or as root"
                 ) from None
             _send(fd, signal.SIGCONT)  # a stopped one could not even hear it
         end = time.monotonic() + timeout
@@ -398,8 +399,8 @@ def stop(processes: Iterable[Process], *, timeout: float = STOP_TIMEOUT) -> list
                 _send(fd, signal.SIGKILL)
                 if not _wait_ended(fd, STOP_TIMEOUT):
                     raise DfsError(
-                        f"{process.name} (pid {process.pid_file.read_text().strip()}) does not die:"
-                        " it hangs in the kernel; look at its disk or mount"
+                        f"{process.name} (pid {process.pid_file.read_text().strip()}) cannot be "
+                        "killed because it is blocked in the kernel: check its disk or mount"
                     )
             process.pid_file.unlink(missing_ok=True)
     return killed

@@ -14,12 +14,12 @@ async def tell_lost(cluster: Cluster, newest: ClusterMap) -> None:
     """Say what no change of members could bring along."""
     answers = await statuses(cluster.rpc, newest)
     lost = [
-        f"{newest.node(number).name} misses {count(answer['lost'], 'chunk')}"
+        f"{newest.node(number).name} is missing {count(answer['lost'], 'chunk')}"
         for (number, _), answer in sorted(answers.items())
         if isinstance(answer, dict) and answer.get("lost")
     ]
     if lost:
         log.warning(
-            f"no server has a good copy of some data ({', '.join(lost)}): it was lost before; "
-            "`dfs fsck --lost` names the files"
+            f"no server has an intact replica of some data ({', '.join(lost)}); it was lost "
+            "before this change: `dfs fsck --lost` lists the files"
         )

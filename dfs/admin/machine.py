@@ -37,10 +37,15 @@ def check() -> None:
     """Raise `ConfigError` unless a node can be made here, before anything is changed."""
     missing = [name for name in ("systemctl", "runuser") if shutil.which(name) is None]
     if missing:
-        raise ConfigError(f"there is no {missing[0]} here: --dir DIR starts the node without it")
+        raise ConfigError(
+            f"{missing[0]} is not available on this machine: use --dir DIR to start the node "
+            "without it"
+        )
     there = next(around for around in (ETC, *ETC.parents) if around.exists())
     if not os.access(there, os.W_OK):
-        raise ConfigError(f"{there} cannot be written: be root, or choose a directory with --dir")
+        raise ConfigError(
+            f"{there} cannot be written: run the command as root, or choose a directory with --dir"
+        )
 
 
 async def prepare(*, renew: bool = False) -> None:
@@ -95,7 +100,7 @@ def _link_helpers(ours: Path, *, renew: bool) -> None:
 
 async def _check_program() -> None:
     """The daemons are not root's, and their units close /home and /root to them."""
-    why = "their units close it to them"
+    why = "their systemd units deny access to /home and /root"
     if not any(Path(sys.prefix).is_relative_to(place) for place in ("/root", "/home")):
         words = ["runuser", "-u", USER, "--", sys.executable, "-P", "-c", "import dfs"]
         done = await trio.run_process(words, check=False, cwd="/", capture_stderr=True)
@@ -103,8 +108,8 @@ async def _check_program() -> None:
             return
         why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
     raise ConfigError(
-        f"the daemons, which user {USER} runs, cannot use {sys.prefix} ({why}): install dfs below "
-        "/opt or /usr/local, with pipx by PIPX_HOME=/opt/pipx PIPX_BIN_DIR=/usr/local/bin"
+        f"the daemons run as user {USER} and cannot use {sys.prefix} ({why}): install dfs under "
+        "/opt or /usr/local; with pipx, set PIPX_HOME=/opt/pipx PIPX_BIN_DIR=/usr/local/bin"
     )
 
 

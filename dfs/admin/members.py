@@ -61,7 +61,8 @@ def new_node(
     if metadata is None and chunk is None:
         if not ClusterDir.of_file(file).local_nodes(cluster):
             raise ConfigError(
-                f"where will {name} listen? give --metadata ADDRESS, --chunk ADDRESS, or both"
+                f"{name} needs an address to listen at: give --metadata ADDRESS, --chunk ADDRESS, "
+                "or both"
             )
         taken = {a for node in cluster.nodes for role in ROLES if (a := node.address(role))}
         taken |= {a for new in coming for a in (new.metadata_addr, new.chunk_addr)}
@@ -172,14 +173,14 @@ def transition_words(cluster: ClusterMap) -> str:
     parts = []
     if cluster.phase(METADATA):
         parts.append(
-            f"metadata homes move, phase {cluster.phase(METADATA)} of 2, "
+            f"moving metadata replicas, phase {cluster.phase(METADATA)} of 2, "
             f"{count(len(cluster.changed(METADATA)), 'partition')}"
         )
     if cluster.phase(CHUNK):
-        parts.append(f"chunks move, {count(len(cluster.changed(CHUNK)), 'partition')}")
+        parts.append(f"moving chunks, {count(len(cluster.changed(CHUNK)), 'partition')}")
     leaving = [cluster.node(number).name for number in cluster.transition.leaving]
     if leaving:
-        parts.append(f"{', '.join(leaving)} to leave")
+        parts.append(f"removing {', '.join(leaving)}")
     return "; ".join(parts)
 
 
@@ -194,4 +195,4 @@ async def history(cluster: Cluster, newest: ClusterMap) -> Any:
             failures.append((newest.node(number).name, reason(e, address)))
         else:
             return entries
-    raise Unreachable(f"no voter tells the history of the map: {grouped(failures)}")
+    raise Unreachable(f"no voter returned the history of the cluster map: {grouped(failures)}")

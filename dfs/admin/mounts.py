@@ -105,7 +105,7 @@ def renew(where: Path) -> None:
                     return
             break
         time.sleep(0.05)
-    raise DfsError(f"no new process serves {path}: its log says why")
+    raise DfsError(f"no new process took over {path}: see the log of the mount for the cause")
 
 
 def servers_of(holder: int) -> list[int]:
@@ -130,13 +130,13 @@ def check_mount_point(where: Path) -> Path:
             )
         how = "dfs umount" if mounted[-1].kind == KIND else "umount"
         raise ConfigError(
-            f"{path} has {mounted[-1]} mounted on it already: "
-            f"`{how} {path}` first, or choose another directory"
+            f"{path} has {mounted[-1]} mounted on it already: run `{how} {path}` first, or choose "
+            "another directory"
         )
     if not path.exists():
         raise ConfigError(f"mount point {path} does not exist: mkdir {path}")
     if not path.is_dir():
-        raise ConfigError(f"mount point {path} is no directory")
+        raise ConfigError(f"mount point {path} is not a directory")
     if any(path.iterdir()):
         raise ConfigError(
             f"mount point {path} is not empty, and a mount would hide what is in it: "
@@ -214,7 +214,7 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Proce
         if process.pid() is None and (pid_file is not None or name not in taken):
             return process
         if pid_file is not None:
-            raise ConfigError(f"the process of {pid_file} runs already")
+            raise ConfigError(f"the process in {pid_file} is already running")
         number += 1
 
 

@@ -77,7 +77,9 @@ async def find_map(given: Path, data: Path, who: Newcomer) -> ClusterMap:
     except DfsError as e:
         if not _has(first, who.name):
             raise
-        log.info(f"{who.name} is made by the first map, since the cluster does not answer: {e}")
+        log.info(
+            f"formatting {who.name} from the initial map, because the cluster does not answer: {e}"
+        )
         return first
 
 
@@ -91,9 +93,10 @@ async def _take_in(file: Path, who: Newcomer) -> ClusterMap:
             if newest.transition is None:
                 new = who.node(newest)
                 with contextlib.suppress(StaleEpoch):  # somebody else was first
-                    await members.propose(let_in(newest, new), f"{who.name} has come")
+                    await members.propose(let_in(newest, new), f"{who.name} joined")
                     log.info(
-                        f"{who.name} has joined, in zone {new.zone}: it gets its share once it runs"
+                        f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
+                        "data once it is running"
                     )
                     continue
             elif not waits:

@@ -268,8 +268,9 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
     if silent:
         told = grouped((cluster.node(x).name, _why(cluster, why, x)) for x in silent)
         raise NoQuorum(
-            "too few nodes answer to tell whether the cluster has its system volume; to make it, "
-            f"all of {', '.join(cluster.node(x).name for x in homes)} must run ({told})"
+            "too few nodes answer to determine whether the cluster has its system volume; to "
+            f"create it, all of {', '.join(cluster.node(x).name for x in homes)} must be "
+            f"running ({told})"
         )
     entry = system_genesis(cluster)
     for number in homes:

@@ -82,7 +82,11 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
 def _refuse_blank(directory: ClusterDir, nodes: list[Node]) -> list[Failure]:
     """Say so where data is missing; the rest of such a node is started all the same."""
     missing = [(node.name, " and ".join(map(str, directory.missing(node)))) for node in nodes]
-    return [(name, f"{gone}: gone, or without MARKER. {AMNESIA}") for name, gone in missing if gone]
+    return [
+        (name, f"{gone}: the directory or its MARKER file is missing. {AMNESIA}")
+        for name, gone in missing
+        if gone
+    ]
 
 
 async def _wait_for_all(
@@ -174,8 +178,8 @@ def _choose(directory: ClusterDir, cluster: ClusterMap, names: tuple[str, ...]) 
     if not names:
         if not local:
             raise ConfigError(
-                f"no node of the cluster has its data in {directory.path}: "
-                "`dfs node format` makes a node's directories"
+                f"no node of the cluster has its data in {directory.path}: create the directories "
+                "of a node with `dfs node format`"
             )
         return local
     known = {node.name: node for node in local}

@@ -101,9 +101,9 @@ def _check_survivors(
     if alive := sorted(answering - kept):
         names = ", ".join(_name(before, daemon) for daemon in alive)
         raise ConfigError(
-            f"{names} still answer{'s' * (len(alive) == 1)} and would be excluded for ever: name"
-            " each such node as a survivor (with --chunks-of if only its chunkserver is intact),"
-            " or stop its daemons"
+            f"{names} still answer{'s' * (len(alive) == 1)} and would be excluded permanently: "
+            "name each such node as a survivor (with --chunks-of if only its chunkserver is "
+            "intact), or stop its daemons"
         )
     silent = [d for d in sorted(kept - answering) if d[1] == METADATA and d[0] != here.number]
     if silent:
@@ -133,8 +133,8 @@ async def order(found: RecoveryPlan, timeout: float) -> None:
                         return
                 await trio.sleep(_POLL)
     raise DfsError(
-        f"the recovery is ordered, but the metadata daemon of {found.node.name} has not begun it"
-        f" within {timeout:g} s: restart the daemon with this version of dfs, and read its log"
+        f"the recovery was requested, but the metadata daemon of {found.node.name} has not begun "
+        f"it within {timeout:g} s: restart the daemon with this version of dfs, and read its log"
     )
 
 

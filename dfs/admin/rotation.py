@@ -23,7 +23,7 @@ from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
 from dfs.rpc.credentials import OPERATOR
 from dfs.usertext import read_pem, split_pem
 
-NOTE = "another credential for the operator"
+NOTE = "operator credential rotated"
 PATIENCE = 30.0  # seconds in which nodes learn of the new one
 _POLL = 0.5
 
@@ -37,13 +37,14 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
     if own is not None and not os.access(own.parent, os.W_OK):  # in a container, for example
         if output is None:
             raise ConfigError(
-                f"{own} cannot be replaced from here: say with --output where the new one is to go"
+                f"{own} cannot be replaced from here: use --output to name a file for the new "
+                "credential"
             )
         own = None
     elif own is None and output is None:
         raise ConfigError(
-            f"{file} is used without the operator's credential: say with --output where the new one"
-            " is to go"
+            f"{file} does not use the operator credential: use --output to name a file for the "
+            "new credential"
         )
     new = secrets.token_bytes(16)
     async with membership(file, timeout) as (cluster, members):
@@ -91,6 +92,6 @@ async def _finish(file: Path, new: bytes, timeout: float) -> None:
                 return
             await trio.sleep(_POLL)
     raise DfsError(
-        f"there is a new credential, but the one before is good still ({failure}): repeat the"
-        " command"
+        f"the new credential was written, but the old one is still valid ({failure}): repeat the "
+        "command"
     )

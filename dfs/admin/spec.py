@@ -56,7 +56,9 @@ def local_nodes(count: int, zones: int, base_port: int, address: str | None = No
     to behave like one of many machines.
     """
     if not (base_port >= 1 and base_port + 2 * count <= 65536):
-        raise ConfigError(f"{2 * count} ports from {base_port} on do not exist")
+        raise ConfigError(
+            f"{2 * count} ports starting at {base_port} are outside the valid port range"
+        )
     at = f"tcp://{address or '127.0.0.1'}"
     if address and ":" in address:
         at = f"tcp://[{address.strip('[]')}]"
@@ -85,7 +87,9 @@ def read_spec(path: Path) -> tuple[list[Node], Params | None]:
         raise ConfigError(f"{path}: there must be a list `nodes`")
     unknown = set(spec) - {"nodes", "replication"}
     if unknown:
-        raise ConfigError(f"{path}: unknown {_words(unknown)}; known are nodes, replication")
+        raise ConfigError(
+            f"{path}: unknown {_words(unknown)}; the known keys are nodes, replication"
+        )
     params = None
     if spec.get("replication") is not None:
         params = _params(f"{path}: replication", spec["replication"])
@@ -125,7 +129,9 @@ def _node(path: Path, position: int, fields: Any) -> Node:
         raise ConfigError(f"{where}: a node needs a name")
     unknown = set(fields) - _FIELDS
     if unknown:
-        raise ConfigError(f"{where}: unknown {_words(unknown)}; known are {_words(_FIELDS)}")
+        raise ConfigError(
+            f"{where}: unknown {_words(unknown)}; the known keys are {_words(_FIELDS)}"
+        )
     given = {name: value for name, value in fields.items() if value is not None}
 
     def text(field: str, default: str) -> str:

@@ -50,14 +50,17 @@ async def begin(file: Path) -> None:
     place = file.parent
     if not os.access(place, os.W_OK):  # as a container may have it
         raise ConfigError(
-            f"{place} cannot be written, and the operator's credential is to go there: copy"
-            f" {file.name} to where one can write, and name the copy with --cluster"
+            f"{place} cannot be written, but the operator credential must be stored there: copy "
+            f"{file.name} to a writable directory, and pass the copy with --cluster"
         )
     async with _cluster(file) as cluster:
         begun = any(lenient is not None for lenient in (await _states(cluster)).values())
         made = await _authority(cluster, place, begun=begun)
         if made is None:
-            log.info("the cluster has credentials; `dfs cluster secure --finish` ends plain ones")
+            log.info(
+                "the cluster has credentials; run `dfs cluster secure --finish` to refuse "
+                "unauthenticated connections"
+            )
             return
         for node, role, address in _daemons(cluster):
             name = f"{node.name} {role}"
@@ -84,9 +87,8 @@ async def begin(file: Path) -> None:
                     )
     (place / authority.FILE).unlink(missing_ok=True)
     log.info(
-        f"all daemons encrypt. Give everybody who uses the cluster from elsewhere a credential"
-        f" (`dfs user add`, or {place / FILE}), mount anew with it, then:"
-        " dfs cluster secure --finish"
+        "all daemons now support TLS. Give every client on another machine a credential (`dfs "
+        f"user add`, or {place / FILE}), remount with it, then run: dfs cluster secure --finish"
     )
 
 
@@ -97,7 +99,7 @@ async def finish(file: Path) -> None:
         without = [name for name, lenient in (await _states(cluster)).items() if lenient is None]
         if without:
             raise ConfigError(
-                f"{', '.join(without)} have no credential yet: `dfs cluster secure` comes first"
+                f"{', '.join(without)} have no credential yet: run `dfs cluster secure` first"
             )
         found = await _plain(cluster)
         if found:
@@ -105,8 +107,8 @@ async def finish(file: Path) -> None:
             found = await _plain(cluster)
         if found:
             raise InUse(
-                f"still connected without a credential: {', '.join(sorted(found))}; give them one"
-                " (`dfs user add`) and start them anew"
+                f"still connected without a credential: {', '.join(sorted(found))}; give these "
+                "clients one (`dfs user add`) and restart them"
             )
         for node, role, address in daemons:
             with _going_on(f"{node.name} {role}"):
@@ -115,7 +117,7 @@ async def finish(file: Path) -> None:
             await _let_clients_reconnect(role)
     if (file.parent / LENIENT).exists():
         (file.parent / LENIENT).unlink()
-    log.info("who comes from another machine needs a credential now")
+    log.info("connections from other machines now need a credential")
 
 
 async def _let_clients_reconnect(role: str) -> None:
@@ -137,11 +139,11 @@ def _going_on(name: str) -> Iterator[None]:
     try:
         yield
     except UnknownMethod:
-        raise ConfigError(f"{name} is of an older version: upgrade it first") from None
+        raise ConfigError(f"{name} runs an older release: upgrade it first") from None
     except (Unreachable, DeadlineExceeded) as e:
         raise Unreachable(
-            f"{name} does not answer ({e}): start it, then repeat the command, which goes on where"
-            " it stopped"
+            f"{name} does not answer ({e}): start it, then repeat the command, which resumes "
+            "where it stopped"
         ) from e
 
 
@@ -190,11 +192,14 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Authority
                 return None
     if begun:
         raise ConfigError(
-            "this was begun with another cluster file: repeat it with that one, beside which is"
-            f" {authority.FILE}"
+            "`dfs cluster secure` was started with another cluster file: repeat it with the "
+            f"cluster file whose directory contains {authority.FILE}"
         )
     if all(is_local(address) for *_, address in _daemons(cluster)):
-        raise ConfigError("all daemons listen on loopback: the kernel says who comes, see SECURITY")
+        raise ConfigError(
+            "all daemons listen on loopback, where the kernel identifies each client, so no "
+            "credentials are needed: see docs/security.md"
+        )
     made = Authority.create(cluster.get_map().cluster_id)
     replace_file(path, made.pem, secret=True)
     return made
@@ -213,5 +218,7 @@ async def _restarted(cluster: Cluster, address: str, name: str, *, lenient: bool
             else:
                 if status.get("lenient") is lenient and not status["unhealthy"]:
                     return
-                failure = DfsError(status["unhealthy"] or "it has not started again yet")
-    raise DfsError(f"{name} does not come back: {failure}; its log says why")
+                failure = DfsError(status["unhealthy"] or "it has not restarted yet")
+    raise DfsError(
+        f"{name} did not come back after its restart: {failure}; see its log for the cause"
+    )

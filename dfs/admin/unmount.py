@@ -46,8 +46,8 @@ def unmount(path: Path, *, lazy: bool = False) -> None:
         said = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
         if said.startswith("error: "):
             raise DfsError(
-                f"{path} is unmounted, but what was written there last is not in the cluster:"
-                f" {said.removeprefix('error: ')}"
+                f"{path} is unmounted, but its last writes did not reach the cluster: "
+                f"{said.removeprefix('error: ')}"
             )
 
 
@@ -82,8 +82,8 @@ def _ours(path: Path) -> Mount:
         raise ConfigError(f"nothing is mounted on {path}")
     if mounted[-1].kind != KIND:
         raise ConfigError(
-            f"what is mounted on {path} is not of dfs, but {mounted[-1]}: "
-            f"`umount {path}` unmounts it"
+            f"the mount on {path} is not a dfs volume, but {mounted[-1]}: unmount it with `umount "
+            f"{path}`"
         )
     return mounted[-1]
 
@@ -118,22 +118,22 @@ def _take_away(mount: Mount, servers: list[int], *, lazy: bool) -> None:
         _, said = process.communicate(timeout=TELL)
     except subprocess.TimeoutExpired:
         _refuse_stopped(f"{mount.point} is not unmounted yet", servers)
-        log.warning(f"{mount.point}: the kernel hands over what was written")
+        log.warning(f"{mount.point}: waiting for the kernel to flush cached writes")
         try:
             _, said = process.communicate(timeout=TIMEOUT)
         except subprocess.TimeoutExpired:
             raise DfsError(
-                f"{mount.point} is not unmounted after {TIMEOUT:g} s: process {_list(servers)} does"
-                " not take what the kernel hands over; look at its log"
+                f"{mount.point} is not unmounted after {TIMEOUT:g} s: process {_list(servers)} "
+                "does not accept the writes that the kernel is flushing; see its log"
             ) from None
     if process.returncode == 0:
         return
     text = " ".join(said.decode(errors="replace").split())
     # The unmount programs report EBUSY only in words.  The path may contain the same word.
     if "busy" in text.replace(" ".join(mount.point.split()), ""):
-        found = listed(users(mount)) or f"`fuser -vm {mount.point}` shows, as root, what uses it"
+        found = listed(users(mount)) or f"run `fuser -vm {mount.point}` as root to see what uses it"
         raise InUse(
-            f"{mount.point} is busy: {found}; end that, or detach it with `dfs umount --lazy`"
+            f"{mount.point} is busy: {found}; stop using it, or detach it with `dfs umount --lazy`"
         )
     raise DfsError(text or f"{command[0]} {mount.point} failed with status {process.returncode}")
 
@@ -155,19 +155,19 @@ def _ends(mount: Mount, servers: list[int], *, lazy: bool) -> bool:
         if lazy and waited > LAZY_PATIENCE:
             who = listed(users(mount))
             log.warning(
-                f"{mount.point} is detached; process {_list(servers)} commits what is still"
-                f" written and ends when the last file is closed{who and f': {who}'}"
+                f"{mount.point} is detached; process {_list(servers)} keeps committing writes and "
+                f"exits when the last file is closed{who and f': {who}'}"
             )
             return False
         if waited > TELL and not told:
             told = True
             log.warning(
-                f"{mount.point} is unmounted; process {_list(servers)} commits what was"
-                f" written there, for {TIMEOUT:g} s at most; `dfs cluster status` shows the nodes"
+                f"{mount.point} is unmounted; waiting up to {TIMEOUT:g} s for process "
+                f"{_list(servers)} to commit its writes; check the nodes with `dfs cluster status`"
             )
         if waited > TIMEOUT:
             raise DfsError(
-                f"{mount.point} is unmounted, but its process {_list(servers)} does not end"
+                f"{mount.point} is unmounted, but its process {_list(servers)} does not exit"
             )
         time.sleep(0.02)
     return True
@@ -177,14 +177,17 @@ def _refuse_stopped(state: str, servers: list[int]) -> None:
     for pid in [*servers, *(pid for holder in servers for pid in servers_of(holder))]:
         if stopped(pid):
             raise DfsError(
-                f"{state}, but its process {named(pid)} is stopped and cannot commit what was"
-                f" written there: `kill -CONT {pid}` lets it"
+                f"{state}, but its process {named(pid)} is stopped and cannot commit its writes: "
+                f"resume it with `kill -CONT {pid}`"
             )
 
 
 def _leave(mount: Mount, servers: list[int], elsewhere: list[Copy]) -> None:
     """Others have the file system mounted: commit through them, and say who they are."""
-    told = f"{mount.point} is unmounted; process {_list(servers)} goes on, since the file system is"
+    told = (
+        f"{mount.point} is unmounted; process {_list(servers)} keeps running, since the file "
+        "system is"
+    )
     told += f" mounted elsewhere, too: {listed(list(map(str, elsewhere)))}"
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
         ["sync", elsewhere[0].path],  # noqa: S607
@@ -198,7 +201,7 @@ def _leave(mount: Mount, servers: list[int], elsewhere: list[Copy]) -> None:
     except subprocess.TimeoutExpired:
         why = f"no answer in {SYNC_TIMEOUT:g} s"
     if sync.returncode != 0:
-        raise DfsError(f"{told}; what was written last may not be in the cluster yet: {why}")
+        raise DfsError(f"{told}; the last writes may not be in the cluster yet: {why}")
     log.warning(f"{told}")
 
 

@@ -61,8 +61,8 @@ class Users:
         def begin(there: Grants | None) -> Grants:
             if there is not None and there.credential != new.credential:
                 raise AlreadyExists(
-                    f"there is a user {name}: `dfs user grant` changes what he may do,"
-                    " `dfs user rotate` gives him a new credential"
+                    f"user {name} already exists: change the grants with `dfs user grant`, or "
+                    "issue a new credential with `dfs user rotate`"
                 )
             return there or new
 
@@ -82,7 +82,10 @@ class Users:
         def change(there: Grants | None) -> Grants:
             old = _there(name, there)
             if seen and old.credential not in seen:
-                raise InUse(f"somebody else has just made a new file for {name}, which is good now")
+                raise InUse(
+                    f"another command has just issued a new credential file for {name}, and that "
+                    "file is now the valid one"
+                )
             seen.update((old.credential, credential, b""))
             return replace(old, credential=credential)
 
@@ -223,5 +226,5 @@ def _known(values: tuple[bytes, ...]) -> Grants | None:
 
 def _there(name: str, grants: Grants | None) -> Grants:
     if grants is None:
-        raise NotFound(f"there is no user {name}: `dfs user list` shows those that are")
+        raise NotFound(f"there is no user {name}: `dfs user list` lists the users")
     return grants

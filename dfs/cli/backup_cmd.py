@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     """Of a variable that was never set: sending something else unasked would be a surprise."""
     if text is not None and not text.strip():
-        raise click.BadParameter("it is empty; leave the option out, or say what is meant")
+        raise click.BadParameter("the value is empty; give a value or leave the option out")
     return text
 
 
@@ -110,13 +110,13 @@ def send(
     from dfs.client.diagnosis import reached
 
     if snapshot and at:
-        raise click.UsageError("--snapshot and --at both say what to send: give one")
+        raise click.UsageError("--snapshot and --at cannot be used together")
     into = outlet(os.fsencode(output))
     beside = into is None or not into.is_stdout  # what we print is no part of the stream
     if not beside and sys.stdout is not None and sys.stdout.isatty():
         raise click.UsageError(
-            "a stream is nothing for a terminal: pipe it into `dfs receive`, redirect it, or name a"
-            " file with -o"
+            "refusing to write a backup stream to a terminal: pipe it into `dfs receive`, "
+            "redirect it, or name a file with -o"
         )
     wanted = f"snapshot:{snapshot}" if snapshot else at or ""
     base = f"snapshot:{since}" if since else ""
@@ -137,7 +137,7 @@ def send(
         ):
             head = where.continued(found.head)
             for name in found.silent:
-                warn(f"not synced, so the last it wrote may be missing: {name}")
+                warn(f"a mount did not sync in time, so its last writes may be missing: {name}")
             chunks = _chunks(cluster, found.there.params)
             with Meter("send") as meter, where.opened() as sink:
                 meter.expect(head.size)
@@ -254,8 +254,8 @@ def receive(
     elif not received.applied:
         how = "was received before" if received.repeated else "is older than the newest received"
         click.echo(
-            f"snapshot {received.snapshot} {how}, so volume {volume} stays as it is;"
-            f" `dfs snapshot rollback {volume} {received.snapshot}` would go back to it"
+            f"snapshot {received.snapshot} {how}, so volume {volume} is unchanged; to return to "
+            f"that snapshot, run `dfs snapshot rollback {volume} {received.snapshot}`"
         )
     else:
         click.echo(
@@ -263,9 +263,15 @@ def receive(
             f" snapshot {received.snapshot}"
         )
         if received.before:
-            click.echo(f"it had been changed: what it held before is snapshot {received.before}")
+            click.echo(
+                "the volume had local changes: its previous contents are saved as snapshot "
+                f"{received.before}"
+            )
     if more:
-        warn(f"something follows the stream of volume {volume}: receive each stream by itself")
+        warn(
+            f"the input has more data after the stream of volume {volume}: receive each stream "
+            "separately"
+        )
         click.get_current_context().exit(1)
 
 

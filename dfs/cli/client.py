@@ -102,15 +102,20 @@ async def _resolve(fs: FileSystem, place: Place, *, follow: bool) -> Attr:
         then = time_of(fs)
         if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
             raise FsError(
-                f"{place}: only mounts have the past as a directory; `dfs history list"
-                f" {place.volume}` and `dfs snapshot list {place.volume}` show it, --at reads it",
+                (
+                    f"{place}: the .snapshots directory exists only in mounts; list restore points "
+                    f"with `dfs history list {place.volume}` or "
+                    f"`dfs snapshot list {place.volume}`, and read them with --at"
+                ),
                 e.errno,
             ) from e
         if e.errno != errno.ENOENT or not then:
             raise
         raise FsError(
-            f"{place} leads to nothing in the state of {local_time(then)}:"
-            f" `dfs log {shlex.quote(str(place))}` shows when it was there",
+            (
+                f"{place} does not exist in the restore point of {local_time(then)}: `dfs log "
+                f"{shlex.quote(str(place))}` shows when it existed"
+            ),
             e.errno,
         ) from e
 
@@ -153,8 +158,8 @@ def naming(what: object) -> Iterator[None]:
         text = _REPR.sub("", str(e))
         if e.errno == errno.ENOSPC and caused_by(e, DiskFull):  # it lists every server's answer
             text = (
-                "no space left: too few chunkservers have room for a copy; delete data or add "
-                "capacity, `dfs cluster status` shows the disks"
+                "no space left: too few chunkservers have free space for a replica; delete data "
+                "or add capacity, `dfs cluster status` shows the disks"
             )
         elif e.errno == errno.ENOSPC and _REASON.search(text):
             text = f"no space left: {_REASON.sub('', text)}"

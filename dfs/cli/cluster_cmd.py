@@ -107,7 +107,9 @@ def init(
         members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host), None
     else:
         if host:
-            raise click.UsageError("the addresses stand in the file of --spec: leave out --host")
+            raise click.UsageError(
+                "--host cannot be used with --spec, because the spec file gives the addresses"
+            )
         members, params = read_spec(spec)
     new = ClusterMap.create(secrets.token_bytes(16), members, params=params)
     here = [
@@ -125,8 +127,10 @@ def init(
     least = min(counts, key=lambda role: counts[role])
     if new.n < 3 <= max(counts.values()):
         click.echo(
-            f"WARNING: {count(counts[least], f'{least} node')} only, so of everything, metadata "
-            f"too, there {'is 1 copy' if new.n == 1 else f'are {new.n} copies'}",
+            (
+                f"WARNING: the cluster has only {count(counts[least], f'{least} node')}, so "
+                f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}"
+            ),
             err=True,
         )
     if warning := sharing_warning(avoidable_sharing(new)):
@@ -135,11 +139,15 @@ def init(
     if away:
         format_ = f"dfs node format --cluster-map {target.path / 'map'} --name NAME --data DIR"
         if secure:
-            click.echo(f"make the first node: {format_} --authority {target.path / AUTHORITY}")
-            click.echo("once it runs, for each of the others: dfs cluster invite NAME")
+            click.echo(f"format the first node: {format_} --authority {target.path / AUTHORITY}")
+            click.echo(
+                "when it is running, invite each of the other nodes: dfs cluster invite NAME"
+            )
         else:
-            click.echo(f"on the machines of the other {away}: {format_}")
-        click.echo(f"when all run, once: dfs --cluster {target.file} cluster bootstrap")
+            click.echo(f"on the machine of each of the other {away}, run: {format_}")
+        click.echo(
+            f"when all nodes are running, run once: dfs --cluster {target.file} cluster bootstrap"
+        )
     if here:
         click.echo(f"start it: dfs cluster up --dir {directory}")
 
@@ -155,10 +163,12 @@ def _found(machines: str) -> None:
         and context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
     ]
     if given:
-        raise click.UsageError(f"{given[0]} and --machines exclude each other")
+        raise click.UsageError(f"{given[0]} and --machines cannot be used together")
     lines = run_async(found, members([part.strip() for part in machines.split(",")]))
     if lines:
-        click.echo("On each of the other machines run its line, as root, within an hour:")
+        click.echo(
+            "Within an hour, run the matching command as root on each of the other machines:"
+        )
         for line in lines:
             click.echo(f"  {line}")
 
@@ -201,12 +211,15 @@ def rotate(cluster_path: str | None, output: Path | None) -> None:
     from dfs.admin.rotation import rotate as replace
 
     for path in run_async(replace, cluster_file(cluster_path), output, patience()):
-        click.echo(f"{path}: whoever has this file may do everything, and no copy from before")
+        click.echo(
+            f"{path}: new operator credential; it grants full access, and all earlier ones are "
+            "revoked"
+        )
 
 
 def _valid(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
     if not 0 < value <= LONGEST:
-        raise click.BadParameter(f"an invitation is good for {spell(LONGEST)} at most")
+        raise click.BadParameter(f"an invitation can be valid for at most {spell(LONGEST)}")
     return value
 
 
@@ -439,7 +452,7 @@ def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> No
         echo_json({"out_after": found.out_after})
     else:
         when = f"after {spell(found.out_after)}" if found.out_after else "never"
-        click.echo(f"others take over from a node that is away: {when}")
+        click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")
 
 
 cluster.add_command(node)
@@ -451,6 +464,7 @@ def _directory(directory: Path | None, cluster_path: str | None) -> Path:
         return cluster_file(cluster_path).parent
     if not (directory / "cluster.json").exists():
         raise ConfigError(
-            f"there is no cluster in {directory}: dfs cluster init --dir {directory} makes one"
+            f"there is no cluster in {directory}: create one with `dfs cluster init --dir "
+            f"{directory}`"
         )
     return directory

@@ -71,8 +71,8 @@ def cluster_file(choice: str | None) -> Path:
             path /= "cluster.json"
         if not path.exists():
             raise ConfigError(
-                f"there is no cluster file {path}: `dfs cluster init` makes one, "
-                "--cluster or DFS_CLUSTER chooses another"
+                f"there is no cluster file {path}: create a cluster with `dfs cluster init`, or "
+                "choose another file with --cluster or DFS_CLUSTER"
             )
         return path
     for path in DEFAULTS:
@@ -105,7 +105,9 @@ def run(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
 
     level = os.environ.get("DFS_LOG", "critical").upper()
     if level not in logging.getLevelNamesMapping():
-        raise ConfigError(f"DFS_LOG={level.lower()} is no level: debug, info, warning or error")
+        raise ConfigError(
+            f"DFS_LOG={level.lower()} is not a log level: use debug, info, warning or error"
+        )
     logging.basicConfig(level=level)
     received: list[int] = []
     scopes: list[trio.CancelScope] = []

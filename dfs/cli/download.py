@@ -67,7 +67,7 @@ class Download:
         with self._meter, naming(source):
             attr = await found(self._fs, source)
             if attr.is_dir:
-                raise InvalidArgument(f"{source} is a directory: it cannot go to {outlet}")
+                raise InvalidArgument(f"{source} is a directory: it cannot be written to {outlet}")
             self._meter.expect(attr.size)
             await outlet.pour(self._fs, attr.ino, self._meter.done)
             self._meter.files += 1
@@ -77,10 +77,10 @@ class Download:
         with self._meter:
             into = os.path.isdir(target)
             if not into and (len(sources) > 1 or target.endswith(b"/")):
-                raise InvalidArgument(f"{_shown(target)} is no directory")
+                raise InvalidArgument(f"{_shown(target)} is not a directory")
             above = os.path.dirname(target.rstrip(b"/")) or b"."
             if not into and not os.path.isdir(above):
-                raise InvalidArgument(f"{_shown(above)} is no directory: make it first")
+                raise InvalidArgument(f"{_shown(above)} is not a directory: create it first")
             if self._force and os.path.isfile(target):
                 target = os.path.realpath(target)  # what a link leads to is written, not the link
             try:

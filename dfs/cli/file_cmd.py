@@ -202,7 +202,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) ->
             await make_directories(fs, place.path, caller=caller())
             return
         if place.path == b"/":
-            raise AlreadyExists(f"{place} is the root of the volume: it is always there")
+            raise AlreadyExists(f"{place} is the root of the volume, which always exists")
         parent, name = await resolve_parent(fs, place.path)
         await fs.mkdir(parent, name, 0o755, caller())
 
@@ -220,10 +220,12 @@ def mv(cluster_path: str | None, source: Place, target: Place) -> None:
     from dfs.errors import InvalidArgument
 
     if source.volume != target.volume:
-        raise click.UsageError("mv works within one volume: between two, use dfs get and dfs put")
+        raise click.UsageError(
+            "mv works within one volume: to move files between volumes, use dfs get and dfs put"
+        )
 
     if source.path == b"/":
-        raise InvalidArgument(f"{source} is the root of the volume: it has no other place")
+        raise InvalidArgument(f"{source} is the root of the volume, which cannot be moved")
 
     async def work(fs: "FileSystem") -> None:
         with naming(source):
@@ -259,8 +261,8 @@ def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Pla
     async def work(fs: "FileSystem", place: Place, problems: "Problems") -> None:
         if place.path == b"/":
             raise InvalidArgument(
-                f"{place} is the root of the volume: name what is in it, or use "
-                f"`dfs volume delete {place.volume}`"
+                f"{place} is the root of the volume: name the entries in it, or use `dfs volume "
+                f"delete {place.volume}`"
             )
         try:
             attr = await entry(fs, place)

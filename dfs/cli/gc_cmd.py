@@ -29,7 +29,7 @@ class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8
         except ValueError:
             found = 0.0
         if not 0 < found < float("inf"):
-            self.fail(f"{value!r} is no number of deletions a second, such as 500", param, ctx)
+            self.fail(f"{value!r} is not a number of deletions per second, such as 500", param, ctx)
         return found
 
 
@@ -59,9 +59,13 @@ def _lines(found: dict[str, Any]) -> list[str]:
     last = found["round"]
     lines = []
     if found["paused"]:
-        lines.append(f"paused at {', '.join(found['paused'])}; `dfs gc resume` lets it go on")
+        lines.append(f"paused at {', '.join(found['paused'])}; run `dfs gc resume` to continue")
     if not last:
-        lines.append("no round has ended yet" if found["node"] else "nobody collects now")
+        lines.append(
+            "no GC cycle has finished yet"
+            if found["node"]
+            else "no node is running garbage collection"
+        )
     else:
         totals, live = last["totals"], found["live_bytes"]
         if live is not None:
@@ -71,18 +75,28 @@ def _lines(found: dict[str, Any]) -> list[str]:
             )
         lines += [
             f"in use    {human_size(totals['chunk_bytes'])} in {count(totals['chunks'], 'chunk')}",
-            f"garbage   {human_size(totals['waiting_bytes'])} in"
-            f" {count(totals['waiting'], 'thing')} that may yet be wanted, or go next",
-            f"history   {count(last['states'], 'state')} of {count(last['volumes'], 'volume')};"
-            f" {human_size(last.get('reclaimable', 0))} of it can make room",
-            f"last      round {last['round']} at {local_time(last['began'])}, {last['took']:.1f} s:"
-            f" {human_size(last['deleted_bytes'])} deleted in {count(last['deleted'], 'thing')}",
+            (
+                f"garbage   {human_size(totals['waiting_bytes'])} in "
+                f"{count(totals['waiting'], 'object')}, in the grace period or due for deletion"
+            ),
+            (
+                f"history   {count(last['states'], 'restore point')} of "
+                f"{count(last['volumes'], 'volume')}; {human_size(last.get('reclaimable', 0))} "
+                "reclaimable"
+            ),
+            (
+                f"last      cycle {last['round']} at {local_time(last['began'])}, "
+                f"{last['took']:.1f} s: {human_size(last['deleted_bytes'])} deleted in "
+                f"{count(last['deleted'], 'object')}"
+            ),
             f"deleted   {human_size(found['deleted_bytes'])} since {found['node']} was started",
         ]
         if last.get("rate"):
-            lines.append(f"rate      {last['rate']:g} deletions a second at most")
+            lines.append(f"rate      at most {last['rate']:g} deletions per second")
         if last["need"]:
-            lines.append("a disk is filling up: history is given up, the oldest first")
+            lines.append(
+                "a disk is filling up: restore points are being expired early to free space"
+            )
         lines += [f"held up   {why}" for why in last["held_up"]]
         lines += [f"closed    {why}" for why in last.get("closed", ())]
     if found["next_in"] is not None and not found["paused"]:
@@ -101,7 +115,7 @@ def run(cluster_path: str | None, dry_run: bool) -> None:
     It takes a few rounds, about a minute; `dfs gc status` shows them. History stays.
     """
     run_async(_run, cluster_file(cluster_path), dry_run)
-    click.echo("it has begun; `dfs gc status` shows how it gets on")
+    click.echo("garbage collection has started; `dfs gc status` shows its progress")
 
 
 @gc.command()
@@ -115,7 +129,7 @@ def pause(cluster_path: str | None) -> None:
 @cluster_option
 def resume(cluster_path: str | None) -> None:
     """Go on after `dfs gc pause`."""
-    _steer(cluster_path, "resume", "collection goes on")
+    _steer(cluster_path, "resume", "garbage collection resumed")
 
 
 @gc.command()
@@ -135,13 +149,13 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
     if as_json:
         echo_json({"rate": found or None})
     else:
-        click.echo(f"{found:g} deletions a second at most" if found else "unlimited")
+        click.echo(f"at most {found:g} deletions per second" if found else "unlimited")
 
 
 def _steer(cluster_path: str | None, action: str, done: str) -> None:
     silent = run_async(_steer_all, cluster_file(cluster_path), action)
     for name in silent:
-        click.echo(f"{name} does not answer: do it again when it is back", err=True)
+        click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
     click.echo(done)
 
 
@@ -168,15 +182,21 @@ def why(cluster_path: str | None, as_json: bool, what: str) -> None:
         echo_json(found)
         return
     if not found:
-        raise NotFound(f"the collector knows nothing of {what}: it is gone, or newer than a round")
+        raise NotFound(
+            f"the garbage collector has no record of {what}: it was deleted, or is newer than the "
+            "last GC cycle"
+        )
     for row in found:
         users = f" of {' or '.join(row['volumes'])}" if row["volumes"] else ""
         if row["references"]:
-            what = f"named {count(row['references'], 'time')}, by {row['path'] or 'a file' + users}"
+            what = (
+                f"referenced {count(row['references'], 'time')}, by "
+                f"{row['path'] or 'a file' + users}"
+            )
         elif row["since"]:
-            what = f"named by nothing since {local_time(row['since'])}: it goes after a day"
+            what = f"unreferenced since {local_time(row['since'])}: it will be deleted after a day"
         else:
-            what = f"garbage{users}: it goes with the next rounds"
+            what = f"garbage{users}: it will be deleted in the next GC cycles"
         click.echo(f"{row['id']}  {human_size(row['size'])}  {what}")
 
 
@@ -185,13 +205,11 @@ def _prefix(digits: str) -> bytes:
         prefix = bytes.fromhex(digits)
     except ValueError as e:
         raise InvalidArgument(
-            f"{digits!r} is no id of a chunk, which is an even number of hex digits, and no file in"
-            " a volume, such as photos:/docs/report.pdf"
+            f"{digits!r} is neither a chunk ID (an even number of hex digits) nor a file in a "
+            "volume, such as photos:/docs/report.pdf"
         ) from e
     if len(prefix) < 4:
-        raise InvalidArgument(
-            f"{digits!r} is too short for the id of a chunk: give at least 8 digits"
-        )
+        raise InvalidArgument(f"{digits!r} is too short for a chunk ID: give at least 8 digits")
     return prefix
 
 

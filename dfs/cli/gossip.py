@@ -68,7 +68,7 @@ async def _ask(file: Path, name: str | None) -> tuple[ClusterMap, str, tuple[dic
         nodes = [n for n in known.nodes if n.metadata_addr and name in (None, n.name)]
         if not nodes:
             names = ", ".join(n.name for n in known.nodes if n.metadata_addr)
-            raise ConfigError(f"there is no metadata node {name}; there are {names}")
+            raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
         addresses = {node.name: node.metadata_addr for node in nodes}
 
         async def ask(node: str) -> Any:
@@ -83,4 +83,4 @@ async def _ask(file: Path, name: str | None) -> tuple[ClusterMap, str, tuple[dic
     if refused := next((e for e in failures.values() if isinstance(e, Forbidden)), None):
         raise refused
     told = grouped((node, reason(e, addresses[node])) for node, e in failures.items())
-    raise Unreachable(f"no node says who is alive: {told}")
+    raise Unreachable(f"no node returned its list of live members: {told}")

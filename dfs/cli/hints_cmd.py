@@ -70,7 +70,8 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
     total = sum(dropped.values())
     where = ", ".join(f"{n} at {name}" for name, n in dropped.items())
     click.echo(
-        f"dropped {count(total, 'hint')} for {target} ({where}); anti-entropy brings the rest"
+        f"dropped {count(total, 'hint')} for {target} ({where}); anti-entropy will bring the node "
+        "up to date"
     )
 
 
@@ -84,7 +85,7 @@ async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[st
         holders = [n for n in members if n.metadata_addr and name in ("", n.name)]
         if not holders:
             known = ", ".join(n.name for n in members if n.metadata_addr)
-            raise ConfigError(f"there is no metadata node {name}; there are {known}")
+            raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {known}")
         addresses = {n.name: n.metadata_addr for n in holders}
 
         async def ask(holder: str) -> Any:
@@ -105,8 +106,8 @@ async def _drop(file: Path, target: str, holder: str) -> dict[str, int]:
     number = numbers.get(target, int(target) if target.isdecimal() else -1)
     if number < 0:
         raise InvalidArgument(
-            f"there is no node {target}; there are {', '.join(numbers)}: for one that has left, "
-            "give its number, `dfs hints list` shows it"
+            f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed node, "
+            "give the number that `dfs hints list` shows"
         )
     silent = [f"{name}: {kept}" for name, kept in found if isinstance(kept, DfsError)]
     holding = [

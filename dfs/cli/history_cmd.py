@@ -42,7 +42,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     if as_json:
         echo_json([{"time_ns": s.time, "seq": s.seq, "writers": s.made_by} for s in found])
     elif not found:
-        click.echo(f"no past state of {volume} is kept yet", err=True)
+        click.echo(f"volume {volume} has no restore points yet", err=True)
     for state in () if as_json else found:
         click.echo(f"{local_time(state.time)}  {printable(brief(state.made_by))}".rstrip())
 
@@ -70,7 +70,7 @@ def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
     from dfs.errors import DfsError
 
     if not place.name:
-        raise click.UsageError(f"{place} is the root of the volume, which is always there")
+        raise click.UsageError(f"{place} is the root of the volume, which cannot be purged")
 
     async def work() -> "Purged":
         async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
@@ -85,8 +85,14 @@ def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
         times = [state.time for state in done.given_up]
         echo_json({"given_up": times, "snapshots": done.snapshots})
     else:
-        click.echo(f"{count(len(done.given_up), 'state')} given up; `dfs gc run` hurries the rest")
+        click.echo(
+            f"{count(len(done.given_up), 'restore point')} expired; run `dfs gc run` to delete "
+            "the data sooner"
+        )
     if done.snapshots:
         names = " ".join(done.snapshots)
-        warn(f"{place} is still in snapshots: `dfs snapshot delete {place.volume} {names}`")
+        warn(
+            f"{place} is still in snapshots: delete them with `dfs snapshot delete {place.volume} "
+            f"{names}`"
+        )
         click.get_current_context().exit(1)

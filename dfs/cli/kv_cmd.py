@@ -72,7 +72,9 @@ def _bytes(text: str, what: str, *, as_hex: bool) -> bytes:
     try:
         return bytes.fromhex(text)
     except ValueError as e:
-        raise InvalidArgument(f"{what} {text!r:.60} is not hexadecimal, as --hex says") from e
+        raise InvalidArgument(
+            f"{what} {text!r:.60} is not hexadecimal, which --hex requires"
+        ) from e
 
 
 def _chosen(options: dict[str, Any]) -> dict[str, Any]:
@@ -249,7 +251,7 @@ def scan(
             name = entry.key.hex() if as_hex else _key_text(entry.key)
             click.echo(name + values)
     if more:
-        click.echo(f"there are more than {limit} keys: --limit shows more", err=True)
+        click.echo(f"there are more than {limit} keys: raise --limit to see more", err=True)
 
 
 @kv.command()
@@ -278,9 +280,9 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
     if as_json:
         echo_json(found)
         return
-    click.echo(f"partition {found['partition']}, homes {', '.join(found['homes'])}")
+    click.echo(f"partition {found['partition']}, replicas {', '.join(found['homes'])}")
     if found["fallbacks"]:
-        click.echo(f"then {', '.join(found['fallbacks'])}")
+        click.echo(f"fallbacks {', '.join(found['fallbacks'])}")
 
 
 @kv.command()
@@ -312,7 +314,7 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
     if text is None:
         return b"" if blind else None
     if blind:
-        raise InvalidArgument("--blind supersedes nothing, --context something: give one of them")
+        raise InvalidArgument("--blind and --context cannot be used together")
     try:
         plain = base64.b64decode(
             text.encode() + b"=" * (-len(text) % 4), altchars=b"-_", validate=True
@@ -322,8 +324,8 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
     context = plain[_CHECK:]
     if len(plain) < _CHECK or plain[:_CHECK] != _check(key, context):
         raise InvalidArgument(
-            f"{text!r:.60} is no context of the key {_key_text(key)}: use the one that "
-            "`dfs kv get` shows for this key"
+            f"{text!r:.60} is not a context of the key {_key_text(key)}: use the one that `dfs kv "
+            "get` shows for this key"
         )
     return context
 

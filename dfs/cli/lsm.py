@@ -54,7 +54,7 @@ def _chosen(cluster: ClusterMap, name: str) -> list[Node]:
     found = [node for node in nodes if node.name == name]
     if not found:
         names = ", ".join(node.name for node in nodes)
-        raise ConfigError(f"there is no metadata node {name}; there are {names}")
+        raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
     return found
 
 
@@ -65,7 +65,7 @@ def _print(node: str, state: dict[str, Any]) -> None:
     table = Table(title=node, title_justify="left", box=None, pad_edge=False)
     for column in ("level", "runs", "tables", "size", "entries", "deleted", "bits/key"):
         table.add_column(column, justify="right")
-    for column in ("filter passed", "stopped", "wrongly passed"):
+    for column in ("filter passed", "stopped", "false positives"):
         table.add_column(column, justify="right")
     for level in state["levels"]:
         table.add_row(
@@ -107,4 +107,6 @@ def _print(node: str, state: dict[str, Any]) -> None:
     for name in state["quarantined"]:
         click.echo(f"  QUARANTINED    {name}")
     for first, last, name in state["lost"]:
-        click.echo(f"  LOST           {first!r} to {last!r} of {name}: fetched from other homes")
+        click.echo(
+            f"  LOST           {first!r} to {last!r} of {name}: fetching from other replicas"
+        )

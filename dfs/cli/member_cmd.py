@@ -86,7 +86,7 @@ def add(
 
     file = cluster_file(cluster_path)
     if len(names) > 1 and (given["metadata"] or given["chunk"]):
-        raise ConfigError("one node at a time when addresses are given")
+        raise ConfigError("add one node at a time when you give addresses")
     weights = (1.0, 1.0) if weight is None else (weight, weight)
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
@@ -158,7 +158,9 @@ def replace(
 
     file = cluster_file(cluster_path)
     if old == new:
-        raise ConfigError("give the new node another name: the old one's directories may be left")
+        raise ConfigError(
+            "give the new node a different name: directories of the old node may still exist"
+        )
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         like = next((n for n in cluster.nodes if n.name == old), None)
@@ -258,7 +260,7 @@ def reset(cluster_path: str | None) -> None:
         async with membership(cluster_file(cluster_path), patience()) as (_, members):
             return await members.reset()
 
-    click.echo("dropped what was staged" if run_async(work) else "nothing was staged")
+    click.echo("discarded the staged changes" if run_async(work) else "nothing was staged")
 
 
 def _stage(file: Any, make: Any) -> None:

@@ -27,8 +27,10 @@ async def stage(file: Path, make: Any) -> None:
             before = await members.staged()
         except NoQuorum as e:
             raise NoQuorum(
-                f"{e}. Changing members needs a majority of the metadata nodes: start them, or see"
-                f" `dfs cluster recover` if they are lost for good ({GUIDE})",
+                (
+                    f"{e}. A membership change needs a majority of the metadata nodes: start "
+                    f"them, or see `dfs cluster recover` if they are permanently lost ({GUIDE})"
+                ),
                 *e.details,
             ) from e
         edits = make(await members.newest(), before.edits)
@@ -49,7 +51,7 @@ def _tell_staged(edits: Sequence[Edit], epoch: int) -> None:
         click.echo("no changes are staged")
         return
     click.echo(f"staged: {'; '.join(describe(edit) for edit in edits)}")
-    click.echo(f"look: dfs cluster plan      do it: dfs cluster apply --epoch {epoch}")
+    click.echo(f"review: dfs cluster plan      apply: dfs cluster apply --epoch {epoch}")
 
 
 async def show_change(file: Path, *, as_json: bool) -> None:
@@ -58,8 +60,9 @@ async def show_change(file: Path, *, as_json: bool) -> None:
         staged = await members.staged()
         if not staged.edits:
             raise ConfigError(
-                "no changes are staged: `dfs cluster node add|drain|remove|replace` stages some; "
-                "`dfs cluster plan --nodes N` plans a new cluster"
+                "no changes are staged: stage some with `dfs cluster node "
+                "add|drain|remove|replace`, or plan a new cluster with `dfs cluster plan --nodes "
+                "N`"
             )
         newest = await members.newest()
         found = await members.plan(*await usage(cluster, newest))
@@ -72,7 +75,7 @@ async def show_change(file: Path, *, as_json: bool) -> None:
         _print_role(found, role)
     for warning in found.warnings:
         click.echo(f"WARNING: {warning}")
-    click.echo(f"\ndo it: dfs cluster apply --epoch {epoch}")
+    click.echo(f"\napply: dfs cluster apply --epoch {epoch}")
 
 
 def _print_role(found: Plan, role: str) -> None:
@@ -106,7 +109,10 @@ def _print_role(found: Plan, role: str) -> None:
         if number
     ]
     if shared:
-        click.echo(f"  of {PARTITIONS} partitions, two copies are: {', '.join(shared)}")
+        click.echo(
+            f"  partitions with two copies in one failure domain, of {PARTITIONS}: "
+            f"{', '.join(shared)}"
+        )
     else:
         click.echo("  every partition's copies are in different zones and on different hosts")
 
@@ -201,7 +207,9 @@ def _print_map(found: ClusterMap, *, as_json: bool) -> None:
         )
         click.echo(f"  {node.number:4}  {node.name}  zone {node.zone}: {shares}")
     if found.removed:
-        click.echo(f"removed for ever: {', '.join(str(number) for number, _ in found.removed)}")
+        click.echo(
+            f"removed permanently: {', '.join((str(number) for number, _ in found.removed))}"
+        )
 
 
 def _node_as_json(found: ClusterMap, node: Node) -> dict[str, Any]:

@@ -175,15 +175,15 @@ def mount(
 
     if exclusive and (read_only or at is not None):
         which = "--read-only" if read_only else "--at"
-        raise click.UsageError(f"{which} and --exclusive exclude each other")
+        raise click.UsageError(f"{which} and --exclusive cannot be used together")
     if exclusive and root_squash:
-        raise click.UsageError("--root-squash and --exclusive exclude each other")
+        raise click.UsageError("--root-squash and --exclusive cannot be used together")
     if survive and at is not None:
-        raise click.UsageError("--at and --survive exclude each other")
+        raise click.UsageError("--at and --survive cannot be used together")
     if gid is not None and (root_squash or map_gid or acls):
-        raise click.UsageError("--gid excludes --root-squash, --map-gid and --acls")
+        raise click.UsageError("--gid cannot be used with --root-squash, --map-gid or --acls")
     if anon and not root_squash:
-        raise click.UsageError("--anon says who root is with --root-squash, which is not given")
+        raise click.UsageError("--anon needs --root-squash")
     file = cluster_file(cluster_path)
     named, folder = volume, b"/"
     if is_place(volume):

@@ -53,8 +53,8 @@ def _mount(argv: list[str]) -> int:
         return USAGE
     if "/" in spec.partition(":")[0]:
         sys.stderr.write(
-            f"mount.dfs: {printable(spec)} is no volume; if there is a file called as the volume is"
-            " here, mount makes a path of its name: write VOLUME:\n"
+            f"mount.dfs: {printable(spec)} is not a volume name; mount(8) turns the name into a "
+            "path if the current directory has a file of that name, so write it as VOLUME:\n"
         )
         return USAGE
     if "f" in flags:
@@ -127,11 +127,11 @@ def _arguments(options: list[str], *, sloppy: bool) -> list[str]:
         name = FORMS.get(name, name).replace("_", "-")
         if name in known and name != "foreground":
             if bool(equals) == known[name].is_flag:
-                raise _Wrong(f"option {name} {'has no value' if equals else 'needs a value'}")
+                raise _Wrong(f"option {name} {'takes no value' if equals else 'needs a value'}")
             found.append(f"--{name}{equals}{value}")
         elif not (sloppy or OTHERS.fullmatch(option)):
             names = ", ".join(
                 sorted({option.opts[0][2:] for option in known.values()} - {"foreground"})
             )
-            raise _Wrong(f"there is no option {option}; there are ro, {names}")
+            raise _Wrong(f"there is no option {option}; the options are ro, {names}")
     return found

@@ -99,7 +99,7 @@ def format_(
     if join is None:
         cluster = read_map(cluster_map)
     elif role is None:
-        raise click.UsageError("--join is for one daemon: say which with --role")
+        raise click.UsageError("--join applies to one daemon: select it with --role")
     else:
         who = Newcomer(name, ROLE_OF[role], join, zone, host)
         cluster = run(find_map, cluster_map, data, who)
@@ -118,10 +118,10 @@ def format_(
         holder = trio.run(ask)
         if holder:
             raise ConfigError(
-                f"{directory} is empty, but {holder} says that the cluster is in use: if {name} has"
-                " served before and lost its disk, it must not return empty under this name"
-                ". Replace it with `dfs cluster node replace`; if most nodes are lost, run"
-                f" `dfs cluster recover` on a survivor ({GUIDE}). If it never served, say --new"
+                f"{directory} is empty, but {holder} reports that the cluster is in use. If "
+                f"{name} has served before and lost its disk, it must not return empty under this "
+                "name. Replace it with `dfs cluster node replace`; if most nodes are lost, run "
+                f"`dfs cluster recover` on a survivor ({GUIDE}). If it never served, pass --new"
             )
     around = next(path for path in (data, *data.absolute().parents) if path.exists())
     owner = around.stat().st_uid
@@ -139,12 +139,14 @@ def format_(
         click.echo(f"made {path}")
     if made and owner and os.geteuid() == 0:
         click.echo(
-            f"{data} is root's, what it lies in is user {owner}'s: if that user is to run the "
-            f"node, chown -R {owner} {data}",
+            (
+                f"{data} is owned by root, but its parent directory is owned by user {owner}: "
+                f"if the node runs as that user, run chown -R {owner} {data}"
+            ),
             err=True,
         )
     if not made:
-        click.echo(f"{data} is ready for {name} already")
+        click.echo(f"{data} is already formatted for {name}")
 
 
 @node.command()
@@ -197,7 +199,9 @@ def setup() -> None:
     from dfs.cli.context import run
 
     run(partial(prepare, renew=True))
-    click.echo("this machine is ready; `systemctl restart` exchanges what runs")
+    click.echo(
+        "this machine is ready; running daemons switch to this version at `systemctl restart`"
+    )
 
 
 @node.command()
@@ -229,7 +233,7 @@ def workers(
     if not wanted:
         ctx.exit(0 if listing.show(file, name, as_json=as_json) else 1)
     if name is None or len(wanted) > 1:
-        raise click.UsageError("say which NODE, and one of --run, --pause and --resume")
+        raise click.UsageError("give a NODE and exactly one of --run, --pause and --resume")
     listing.steer(file, name, *wanted[0])
 
 

@@ -29,6 +29,6 @@ def warn_of_old_copies(cluster: "Cluster", volume: str, then: int, now: int) -> 
     then, now = then or cluster.get_map().n, now or cluster.get_map().n
     if then != now:
         warn(
-            f"the data of that state has {copies_in_words(then)}, but volume {volume} keeps {now}:"
-            f" `dfs volume set --copies {now} {volume}` adjusts it"
+            f"the data of that restore point has {copies_in_words(then)}, but volume {volume} "
+            f"keeps {now}: run `dfs volume set --copies {now} {volume}` to adjust it"
         )

@@ -69,7 +69,7 @@ def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
             names = await names_of(session, place.path, reversed(states))
             found = await history_of(session, names, states)
             if not found.versions:
-                raise NotFound(f"{place} is not there, and was not in what is kept: {past}")
+                raise NotFound(f"{place} does not exist, and no restore point contains it: {past}")
             return found, now
 
     found, now = run_async(work)
@@ -83,10 +83,16 @@ def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
             what = _what(place.volume, version)
             click.echo(f"{when:19}  {_size(version.inode):>10}  {what}{f', by {by}' if by else ''}")
     if found.lost:
-        warn("it had another name before, in a directory that is too large to search")
+        warn(
+            "the file was renamed from a directory that is too large to search, so earlier "
+            "versions are not listed"
+        )
     if found.unread:
-        states = count(found.unread, "past state")
-        warn(f"{states} cannot be read there and left out: nodes of the tree are lost")
+        states = count(found.unread, "restore point")
+        warn(
+            f"skipped {states} in which this path cannot be read, because metadata tree nodes are "
+            "lost"
+        )
 
 
 def _what(volume: str, version: "Version") -> str:
@@ -233,8 +239,8 @@ def restore(
 
     if not place.name and (target is None or not target.name):
         raise click.UsageError(
-            f"{place} is the whole volume: name a new directory with --to; `dfs snapshot rollback`"
-            " has all of a volume back"
+            f"{place} is the whole volume: name a new directory with --to, or use `dfs snapshot "
+            "rollback` to restore the volume in place"
         )
     file = cluster_file(cluster_path)
     done, problems, seen = Restored(), Problems(), 0

@@ -50,7 +50,7 @@ class PlaceType(click.ParamType):  # type: ignore[type-arg]  # no generic in cli
             return value
         volume, colon, path = str(value).partition(":")
         if not colon or not volume or "/" in volume:
-            self.fail(f"{value!r} is no place in a volume, such as photos:/summer", param, ctx)
+            self.fail(f"{value!r} is not a path in a volume, such as photos:/summer", param, ctx)
         parts = [part for part in os.fsencode(path).split(b"/") if part and part != b"."]
         return Place(volume, b"/" + b"/".join(parts), not parts or path.endswith("/"))
 

@@ -33,8 +33,8 @@ def show_plan(nodes: list[Node], params: Params | None, *, as_json: bool) -> Non
         echo_json({role: _as_json(plan, role, params) for role, plan in plans.items()})
         return
     click.echo(
-        f"{params.n} copies of each of {PARTITIONS} partitions; a write is acknowledged with "
-        f"{params.w}, a read asks {params.r}"
+        f"{params.n} copies of each of {PARTITIONS} partitions; write quorum {params.w}, read "
+        f"quorum {params.r}"
     )
     for role in (METADATA, CHUNK):
         members, found_balance = plans[role]
@@ -61,15 +61,16 @@ def words(members: list[Node], found: Balance, params: Params) -> list[str]:
         else:
             share = f"{shared} of {PARTITIONS} partitions have"
             lines.append(
-                f"WARNING: {share} two copies in one {one} ({count} {many}): "
-                f"losing it takes two of {params.n} copies"
+                f"WARNING: {share} two copies in one {one} ({count} {many}): losing that {one} "
+                f"loses two of {params.n} copies"
             )
     uneven = {i: d for i, d in found.deviation.items() if abs(d) > UNEVEN}
     if uneven:
         worst = max(uneven, key=lambda i: abs(uneven[i]))
         lines.append(
-            f"WARNING: {members[worst].name} gets {uneven[worst]:+.0%} against its weight: "
-            "zones of unequal size and copies in different zones cannot both be had evenly"
+            f"WARNING: the share of {members[worst].name} differs by {uneven[worst]:+.0%} from "
+            "its weight: zones of unequal size cannot be filled evenly while copies are kept in "
+            "different zones"
         )
     return lines
 

@@ -57,7 +57,7 @@ class Problems:
         elif now - self._silent_since > patience():
             waited = now - self._silent_since
             raise FsError(
-                f"given up after {waited:.0f} s in which nothing went well; last: {error}"
+                f"gave up after {waited:.0f} s without progress; last error: {error}"
             ) from error
 
     def tell(self, error: Exception) -> None:

@@ -72,13 +72,13 @@ def recover(
             )
     plan = run_async(recovery.plan, data, nodes, chunks_of)
     if plan.after == plan.before:
-        click.echo("the cluster was recovered with these nodes already")
+        click.echo("the cluster has already been recovered with these nodes")
     else:
         _report(plan)
     if dry_run:
         return
     if plan.after != plan.before and not yes and not _confirmed():
-        raise ConfigError("nothing was changed; --yes recovers without asking")
+        raise ConfigError("nothing was changed; pass --yes to recover without confirmation")
     run_async(recovery.order, plan, RESTART_TIMEOUT)
     if directory is not None:
         directory.adopt(plan.after)
@@ -86,7 +86,7 @@ def recover(
     click.echo("  1. start the survivors' daemons if they do not run")
     click.echo("  2. restart all mounts and programs that use the cluster")
     click.echo("  3. check each volume: dfs fsck VOLUME")
-    click.echo("  4. add nodes to get all copies back: dfs cluster node add NAME...")
+    click.echo("  4. add nodes to restore the replication factor: dfs cluster node add NAME...")
 
 
 def _report(plan: "RecoveryPlan") -> None:
@@ -98,7 +98,7 @@ def _report(plan: "RecoveryPlan") -> None:
 
     name = plan.node.name
     click.echo(f"survivors: {', '.join(node.name for node in plan.after.nodes)}")
-    click.echo(f"excluded for ever: {', '.join(plan.excluded())}\n")
+    click.echo(f"excluded permanently: {', '.join(plan.excluded())}\n")
     rows = [
         [
             "(list of volumes)" if volume == SYSTEM_VOLUME else printable(end.name or volume.hex()),
@@ -128,7 +128,7 @@ def _report(plan: "RecoveryPlan") -> None:
 
 def _confirmed() -> bool:
     try:
-        return click.confirm("Exclude these daemons for ever, and recover?", err=True)
+        return click.confirm("Exclude these daemons permanently, and recover?", err=True)
     except click.Abort:  # there is no terminal to answer
         click.echo(err=True)
         return False

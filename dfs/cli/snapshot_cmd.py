@@ -79,7 +79,7 @@ def create(
     from dfs.client.snapshots import create_snapshot, flush_volume
 
     if sync and at is not None:
-        raise click.UsageError("--sync and --at exclude each other")
+        raise click.UsageError("--sync and --at cannot be used together")
 
     async def work(volumes: "Registry") -> "tuple[State, tuple[str, ...]]":
         state: State | None = None
@@ -99,7 +99,10 @@ def create(
         then = "" if at is None else f" as of {local_time(made.time)}"
         click.echo(f"created snapshot {made.name} of volume {volume}{then}")
     for who in silent:
-        warn(f"not synced, so the last it wrote may be missing in {made.name}: {who}")
+        warn(
+            f"a mount did not sync in time, so its last writes may be missing from {made.name}: "
+            f"{who}"
+        )
     if silent:
         click.get_current_context().exit(1)
 
@@ -124,7 +127,10 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
         ]
         click.echo("\n".join(lines))
     else:
-        click.echo(f"volume {volume} has none: `dfs snapshot create {volume}` makes one", err=True)
+        click.echo(
+            f"volume {volume} has no snapshots: create one with `dfs snapshot create {volume}`",
+            err=True,
+        )
 
 
 @snapshot.command()
@@ -170,7 +176,10 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
     if as_json:
         echo_json({"volume": volume, "name": name, "before": before.name})
     else:
-        click.echo(f"volume {volume} is as in {name}; what it held is kept as {before.name}")
+        click.echo(
+            f"volume {volume} was rolled back to {name}; its previous contents are saved as "
+            f"{before.name}"
+        )
 
 
 @snapshot.command()

@@ -210,7 +210,7 @@ async def destination(
     """
     path, nothing, there = Path(name), Stored(0, None, None), trio.Path(name)
     if into is None and not await there.parent.is_dir():
-        raise InvalidArgument(f"{path.parent} is no directory: make it first")
+        raise InvalidArgument(f"{path.parent} is not a directory: create it first")
     if into is None and name.endswith("/"):
         await there.mkdir(exist_ok=True)
     if into is not None or not await there.is_dir():
@@ -295,7 +295,8 @@ class Input:
         if self._file.isatty():
             self._file.close()
             raise UsageError(
-                "nobody types a stream: pipe `dfs send` into this, or name a file with -i"
+                "refusing to read a backup stream from a terminal: pipe `dfs send` into this "
+                "command, or name a file with -i"
             )
         with suppress(OSError):  # it is no pipe
             fcntl(self._file.fileno(), F_SETPIPE_SZ, PIPE)
@@ -356,4 +357,7 @@ def _parts(directory: Path) -> Iterator[FileIO]:
         raise InvalidArgument(f"{directory} holds no stream of `dfs send`: it has no {path.name}")
     later = [p for p in directory.glob("*.dfs") if p.name > path.name]
     if later:
-        raise Cut(f"{path} is missing, and {min(later).name} is there: fetch it again")
+        raise Cut(
+            f"{path} is missing, although the later part {min(later).name} exists: fetch the "
+            "missing part again"
+        )

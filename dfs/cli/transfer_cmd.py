@@ -88,7 +88,7 @@ def put(
     if as_json:
         echo_json({"files": upload.files, "bytes": upload.size, "bytes_known": upload.known_bytes})
     elif upload.files or not problems.count:
-        known = f", {human_size(upload.known_bytes)} of it were there already"
+        known = f", {human_size(upload.known_bytes)} of it deduplicated"
         click.echo(
             f"put {count(upload.files, 'file')}, {human_size(upload.size)}"
             f"{known if upload.known_bytes else ''}"
@@ -147,7 +147,7 @@ def get(
         raise click.UsageError(f"{target} is in a volume: dfs get copies to local files")
     into = outlet(os.fsencode(target))
     if into is not None and (recursive or len(sources) > 1):
-        what = "standard output" if into.is_stdout else f"{target}, which is no directory"
+        what = "standard output" if into.is_stdout else f"{target}, which is not a directory"
         raise click.UsageError(f"only one file can be written to {what}")
     file = cluster_file(cluster_path)
     problems = Problems()

@@ -74,7 +74,7 @@ class Upload:
         """
         target, into = await self._look_at(target)
         if (several or len(sources) > 1) and not into:
-            raise InvalidArgument(f"{target} is no directory: several files need one")
+            raise InvalidArgument(f"{target} is not a directory: copying several files needs one")
         if sources == [b"-"] and into:
             raise InvalidArgument(f"{target} is a directory: name the file")
         with self._meter:
@@ -130,11 +130,11 @@ class Upload:
                     self._meter.expect(found.st_size)
                     await send.send((path, to, found))
                 elif not named:
-                    warn(f"{_shown(path)} is no file or directory, skipped")
+                    warn(f"{_shown(path)} is not a file or directory, skipped")
                 elif self._recursive:
                     raise InvalidArgument(
-                        f"{_shown(path)} is a device, pipe or socket: dfs put copies what can be "
-                        "read from it only without -r"
+                        f"{_shown(path)} is a device, pipe or socket: dfs put reads from it only "
+                        "without -r"
                     )
                 else:
                     await self._read_special(path, to)
@@ -272,7 +272,7 @@ class Upload:
             await self._fs.unlink(parent, name)
         except FsError as e:
             if e.errno != errno.ENOENT:
-                warn(f"an incomplete {os.fsdecode(name)} stays behind: {e}")
+                warn(f"could not remove the incomplete file {os.fsdecode(name)}: {e}")
 
 
 class Source:

@@ -78,7 +78,10 @@ def _write(path: Path, content: bytes) -> None:
     from dfs.admin.sharedfile import replace_file
 
     replace_file(path, content, secret=True)
-    click.echo(f"{path}: whoever has this file may do what was granted")
+    click.echo(
+        f"{path}: credential file written; keep it secret, because it gives access to all of the "
+        "user's grants"
+    )
 
 
 def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
@@ -162,7 +165,9 @@ def add(
         break
     else:
         if not keys and not admin:
-            click.echo(f"nothing is granted yet: `dfs user grant {name} VOLUME:rw` does it")
+            click.echo(
+                f"nothing is granted yet: grant a volume with `dfs user grant {name} VOLUME:rw`"
+            )
 
 
 @user.command("list")
@@ -179,7 +184,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         echo_json([_as_json(name, grants, deleted) for name, grants in found.items()])
         return
     if not found:
-        click.echo("no users: `dfs user add` makes one", err=True)
+        click.echo("no users: add one with `dfs user add`", err=True)
     for name, grants in found.items():
         click.echo(_line(name, grants, deleted))
 
@@ -226,7 +231,9 @@ def grant(
       dfs user grant alice --expires 30d
     """
     if not volumes and not keys and expires is None:
-        raise click.UsageError("say what: VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME")
+        raise click.UsageError(
+            "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME"
+        )
     until = None if expires is None else _end(expires)
     grants = _admin(cluster_path, "grant", name, volumes, keys, until)
     click.echo(_line(name, grants, _deleted(cluster_path, grants)))
@@ -246,7 +253,7 @@ def revoke(
     """
     _admin(cluster_path, "revoke", name, volumes, keys)
     what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
-    click.echo(f"took {what} from {name}")
+    click.echo(f"revoked {what} from {name}")
 
 
 @user.command()

@@ -164,7 +164,7 @@ def clone(
     from dfs.client.snapshots import clone_volume
 
     if snapshot and at:
-        raise click.UsageError("--snapshot and --at are two ways to say which state: give one")
+        raise click.UsageError("--snapshot and --at cannot be used together")
     when = SNAPSHOT + snapshot if snapshot else at
 
     async def work() -> "VolumeInfo":
@@ -231,7 +231,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         )
         return
     if not found:
-        click.echo("there are no volumes: `dfs volume create NAME` makes one", err=True)
+        click.echo("there are no volumes: create one with `dfs volume create NAME`", err=True)
         return
     click.echo("\n".join(table(found)))
 
@@ -278,9 +278,11 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     click.echo(f"  class       {found['params']['class']}, {copies_in_words(found['copies'])}")
     click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
     click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
-    click.echo(f"  history     {found['params'].get('history', DEFAULT) or 'for operators'}")
+    click.echo(
+        f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
+    )
     click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
-    click.echo(f"  homes       {', '.join(found['homes'])}")
+    click.echo(f"  replicas    {', '.join(found['homes'])}")
 
 
 async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
@@ -407,14 +409,14 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
 
     new = read_file(new_key_file)
     if not canonical(new):
-        raise click.UsageError(f"there is nothing in {new_key_file}")
+        raise click.UsageError(f"the key file {new_key_file} is empty")
 
     async def work() -> None:
         async with open_volume(cluster_file(cluster_path), name) as (fs, _):
             await change_secret(fs.session, new)
 
     run_async(work)
-    click.echo(f"volume {name} opens with the key in {new_key_file}")
+    click.echo(f"volume {name} now uses the key in {new_key_file}")
 
 
 @volume.command()
@@ -453,7 +455,9 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
     if not yes:
         run_async(find)
         if not _confirmed(f"Delete volume {name} and everything in it?"):
-            raise click.ClickException(f"volume {name} is kept: --yes deletes it unasked")
+            raise click.ClickException(
+                f"volume {name} was not deleted: pass --yes to delete it without confirmation"
+            )
     run_async(work)
     click.echo(f"deleted volume {name}")
 
@@ -477,7 +481,9 @@ async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
         done = await recopy(fs.session, fs.namespace, chunks, meter.done)
     if done.lost:
         click.echo(
-            f"{count(done.lost, 'chunk')} cannot be copied, since no server has a good copy:"
-            " `dfs fsck --lost` names the files",
+            (
+                f"{count(done.lost, 'chunk')} cannot be copied, since no server has an intact "
+                "replica: `dfs fsck --lost` lists the files"
+            ),
             err=True,
         )

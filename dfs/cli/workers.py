@@ -47,7 +47,7 @@ def _named(cluster: ClusterMap, name: str | None) -> list[Node]:
     nodes = [node for node in cluster.nodes if name in (None, node.name)]
     if not nodes:
         names = ", ".join(node.name for node in cluster.nodes)
-        raise ConfigError(f"there is no node {name}; there are {names}")
+        raise ConfigError(f"there is no node {name}; the nodes are {names}")
     return nodes
 
 
@@ -90,7 +90,7 @@ async def _steer(
             else:
                 done.append((role, status))
         if not done:
-            raise NotFound(f"{name} has no such loop; {'; '.join(absent)}")
+            raise NotFound(f"{name} has no such worker; {'; '.join(absent)}")
         return done
 
 
