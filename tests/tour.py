@@ -173,7 +173,7 @@ PARTS = (
                 "is stable",
             ),
             Step("dfs kv scan key --level all --keys | wc -l", "40"),
-            Step("dfs cluster map", "removed for ever: 2", lines=9),
+            Step("dfs cluster map", "removed permanently: 2", lines=9),
         ),
     ),
     Part(

@@ -242,12 +242,12 @@ def test_wrong_usage(dfs, args):
     [
         (("ls", "nope:/"), "nope"),
         (("cat", "files:/nope"), "files:/nope: "),
-        (("ls", "files:/.snapshots/monday"), "--at reads it"),
+        (("ls", "files:/.snapshots/monday"), "read them with --at"),
         (("get", "files:/", "/tmp/never"), "use -r"),
         (("put", "/nope", "files:/x"), "/nope: No such file or directory"),
         (("put", "/etc", "files:/x"), "use -r"),
         (("put", "/etc/hostname", "files:/nope/"), "files:/nope: "),
-        (("put", "/etc/hostname", "/etc/passwd", "files:/nope"), "no directory"),
+        (("put", "/etc/hostname", "/etc/passwd", "files:/nope"), "not a directory"),
     ],
 )
 def test_errors_name_the_thing(dfs, args, text):

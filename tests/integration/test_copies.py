@@ -82,13 +82,13 @@ def test_a_limit_on_deletions_holds_from_the_next_round_on(cluster):
         return json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"].get("rate")
 
     assert cluster.dfs("gc", "rate").stdout == "unlimited\n"
-    assert cluster.dfs("gc", "rate", "0.5").stdout == "0.5 deletions a second at most\n"
+    assert cluster.dfs("gc", "rate", "0.5").stdout == "at most 0.5 deletions per second\n"
     cluster.dfs("gc", "run")
     wait_until(lambda: rate() == 0.5, 60, "a round knows the limit")
-    assert "rate      0.5 deletions a second at most" in cluster.dfs("gc", "status").stdout
+    assert "rate      at most 0.5 deletions per second" in cluster.dfs("gc", "status").stdout
     assert json.loads(cluster.dfs("gc", "rate", "--json").stdout) == {"rate": 0.5}
     assert cluster.dfs("gc", "rate", "unlimited").stdout == "unlimited\n"
     for bad in ("0", "fast", "nan"):
         refused = cluster.dfs("gc", "rate", bad, check=False)
         assert refused.returncode == 2
-        assert "is no number of deletions a second, such as 500" in refused.stderr
+        assert "is not a number of deletions per second, such as 500" in refused.stderr

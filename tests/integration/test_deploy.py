@@ -153,7 +153,7 @@ def test_compose_goes_on_with_volumes_of_before_credentials_and_gives_them_some(
         assert not list(volumes.rglob("*.pem"))
 
         bootstrap = compose.container("bootstrap", ["dfs", "cluster", "secure"])
-        assert "name the copy with --cluster" in machine.run(bootstrap, check=False).stderr
+        assert "pass the copy with --cluster" in machine.run(bootstrap, check=False).stderr
         compose.cli("dfs", "cluster", "secure", timeout=200)
         compose.cli("dfs", "cluster", "secure", "--finish", timeout=200)
         assert "9999" in compose.cli("dfs", "cat", "photos:/a").stdout
@@ -353,7 +353,7 @@ def test_kubernetes(tmp_path, objects):
         format_ = roles["metadata"]["initContainers"][0]
         mine = k8s.container("metadata-0", roles["metadata"], format_)
         machine.run(mine)
-        assert "is ready for metadata-0 already" in machine.run(mine).stdout
+        assert "is already formatted for metadata-0" in machine.run(mine).stdout
         theirs = k8s.container("metadata-1", roles["metadata"], format_)
         theirs.volumes = mine.volumes
         refused = machine.run(theirs, check=False)

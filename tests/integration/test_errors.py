@@ -195,7 +195,9 @@ def test_nothing_is_deleted_where_nobody_says_yes(volume):
             assert done.returncode == 0
         else:
             assert done.returncode == 1
-            assert done.stderr.endswith("dfs: volume kept is kept: --yes deletes it unasked\n")
+            assert done.stderr.endswith(
+                "dfs: volume kept was not deleted: pass --yes to delete it without confirmation\n"
+            )
     assert "no volume is named 'kept'" in refused(volume, "volume", "info", "kept")
 
 
@@ -367,7 +369,7 @@ def test_mount_points(volume, tmp_path):
     where.mkdir()
     (where / "x").write_text("x")
     assert "is not empty" in refused(volume, "mount", "v", where)
-    assert "is no directory" in refused(volume, "mount", "v", where / "x")
+    assert "is not a directory" in refused(volume, "mount", "v", where / "x")
     (where / "x").unlink()
     assert "no volume is named 'none'" in refused(volume, "mount", "none", where)
     volume.mount("v", where)

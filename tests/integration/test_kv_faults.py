@@ -228,7 +228,10 @@ def test_a_full_disk_refuses_and_recovers(five):
             )
             load.wait_for_acks(200)
             said = five.ask(put_at_node5)
-            assert "take no new data" in five.dfs("cluster", "status", check=False).stdout
+            assert (
+                "accept only writes that free space"
+                in five.dfs("cluster", "status", check=False).stdout
+            )
             assert "under the reserve" in str(said), said
             assert str(disk) in str(said)
         finally:

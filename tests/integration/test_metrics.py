@@ -69,10 +69,10 @@ def test_loops_are_listed_and_steered(shared_cluster):
     assert "waiting" in c.dfs("node", "workers", node, "--resume", "scrub").stdout
     c.dfs("node", "workers", node, "--run", "catch-up")
     for args, said in (
-        ((node, "--run", "nonsense"), "has no such loop"),
+        ((node, "--run", "nonsense"), "has no such worker"),
         ((node, "--pause", "store-merge"), "cannot be steered"),
         (("nobody",), "there is no node nobody"),
-        (("--run", "scrub"), "say which NODE"),
+        (("--run", "scrub"), "give a NODE"),
     ):
         failed = c.dfs("node", "workers", *args, check=False)
         assert failed.returncode != 0

@@ -34,7 +34,7 @@ def test_an_old_cluster_is_secured_while_it_is_used(released, tmp_path):
             net.beside = "node1"
             for node in net.nodes:
                 net.exchange(node, None)
-            assert "whoever reaches 6 daemons may do everything" in status(net)
+            assert "authentication is off on 6 daemons" in status(net)
             net.dfs("cluster", "secure")
             before = len(writer.written)
             net.dfs("cluster", "secure")  # harmless to repeat
@@ -50,9 +50,9 @@ def test_an_old_cluster_is_secured_while_it_is_used(released, tmp_path):
 
         net.umount(where)
         net.mount("v", where)
-        assert "whoever reaches" in status(net)
+        assert "authentication is off" in status(net)
         net.dfs("cluster", "secure", "--finish")
-        assert "whoever reaches" not in status(net)
+        assert "authentication is off" not in status(net)
         assert all(content(path) == data for path, data in writer.written.items())
         (where / "after").write_bytes(b"x" * 20_000)
         net.umount(where)

@@ -183,7 +183,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     (tmp_path / "big").write_bytes(random.Random(2).randbytes(8 * MIB))
     refused = small.cluster.refused("put", tmp_path / "big", f"{name}:/big")
     # Before it is sent, or on its way: what was deleted may have made some room.
-    assert re.search("no space left: (0 of 3|too few) chunkservers have room", refused)
+    assert re.search("no space left: (0 of 3|too few) chunkservers have (room|free space)", refused)
     assert re.search("delete data or add capacity.*`dfs cluster status`", refused)
 
     remount(small, name, where)
@@ -202,7 +202,7 @@ def test_what_never_found_room_is_told_when_unmounting(small, mounted):
     assert write_synced(where / "kept", b"kept" * MIB) == 0
     assert write_synced(where / "large", random.Random(4).randbytes(24 * MIB)) == errno.ENOSPC
     told = small.cluster.refused("umount", where)
-    assert "is unmounted, but what was written there last is not in the cluster: write-back" in told
+    assert "is unmounted, but its last writes did not reach the cluster: write-back" in told
     small.cluster.mount(name, where)
     assert content(where / "kept") == b"kept" * MIB
 

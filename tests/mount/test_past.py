@@ -127,8 +127,8 @@ def test_versions_and_differences_are_told_and_restored(photos):
     assert time.time_ns() > told.pop("time_ns") > first.time
     assert told == {"path": "photos:/old/docs", "files": 2, "directories": 1, "bytes": len(BIG) + 3}
     assert run.refused("restore", "photos:/docs/bgi", "--at", then) == (
-        f"photos:/docs/bgi leads to nothing in the state of {local_time(first.time)}:"
-        " `dfs log photos:/docs/bgi` shows when it was there"
+        f"photos:/docs/bgi does not exist in the restore point of {local_time(first.time)}:"
+        " `dfs log photos:/docs/bgi` shows when it existed"
     )
     assert run("cat", "photos:/old/docs/note") == "one"
     run("restore", "-f", "photos:/docs", "--at", then)

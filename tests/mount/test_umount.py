@@ -57,9 +57,11 @@ def test_everybody_who_uses_a_mount_is_found(tmpfs, held):
     library = tmpfs / "library"
     shutil.copy(_ctypes.__file__, library)
     uses = {
-        "is in it": held("pass", cwd=tmpfs),
+        "has its working directory in it": held("pass", cwd=tmpfs),
         f"has {library} open": held("f = open(sys.argv[1])", library),
-        "has a file of it in memory": held("import ctypes; ctypes.CDLL(sys.argv[1])", library),
+        "has one of its files mapped into memory": held(
+            "import ctypes; ctypes.CDLL(sys.argv[1])", library
+        ),
     }
     wanted = {f"process {p.pid} (python) {how}" for how, p in uses.items()}
     assert set(users(mount)) == wanted  # numbers begin anew at the highest
@@ -92,7 +94,7 @@ def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
     (where / "d").mkdir()
     holder = held("pass", prefix=("unshare", "--mount", "--propagation", "private"))
     said = sides.cluster.dfs("umount", where, timeout=40).stderr  # waiting for its end takes 60 s
-    assert f"process {server} goes on" in said
+    assert f"process {server} keeps running" in said
     assert f"the mount namespace of process {holder.pid} (python)" in said
     assert mounts_at(where) == []
     assert sides.cluster.dfs("ls", "leaks:/").stdout.split() == ["d"]  # committed all the same

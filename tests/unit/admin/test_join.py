@@ -104,13 +104,13 @@ def test_a_daemon_that_does_not_come_up_is_no_success(cluster, machine):
     cluster.down.add(ADDRESS)
     result = run(cluster, "--insecure-listen-any")
     assert "dfs-metadata@far does not answer" in str(result.exception)
-    assert "`journalctl -u dfs-metadata@far` says why" in str(result.exception)
+    assert "see `journalctl -u dfs-metadata@far` for the cause" in str(result.exception)
 
 
 def test_what_must_not_be_done_unasked(cluster, machine):
     result = run(cluster)
     assert type(result.exception) is ConfigError
-    assert f"whoever reaches {ADDRESS}" in str(result.exception)
+    assert f"any client that reaches {ADDRESS}" in str(result.exception)
     cluster.boot = 1
     result = run(cluster, "--insecure-listen-any")
     assert "far has served before" in str(result.exception)
@@ -119,7 +119,7 @@ def test_what_must_not_be_done_unasked(cluster, machine):
     assert not machine.called.exists()
     assert not machine.etc.exists()
     result = CliRunner().invoke(cli, ["node", "join", "far", "10.0.0.1:7401"])
-    assert "say which cluster: --cluster-id" in str(result.exception)
+    assert "the cluster is unknown: give --cluster-id" in str(result.exception)
 
 
 @pytest.fixture
@@ -147,7 +147,9 @@ def test_an_invitation_that_was_broken_into_lines_or_pasted_twice_is_one(cluster
     for words in ((text[:40], text[40:]), (f"{text[:40]}\n  {text[40:]}\n",), (text, text)):
         assert invoke("far", *words).exit_code == 0
         assert str(used.pop()) == text
-    assert "is no invitation: copy the whole of it" in str(invoke("far", text[:40]).exception)
+    assert "is not a valid invitation: check that you copied all of it" in str(
+        invoke("far", text[:40]).exception
+    )
 
 
 def test_what_is_missing_here_is_told_before_the_invitation_is_used_up(
@@ -159,7 +161,7 @@ def test_what_is_missing_here_is_told_before_the_invitation_is_used_up(
     assert "cannot use /root/venv" in told
     assert "PIPX_HOME=/opt/pipx" in told
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert "--dir DIR starts the node without it" in str(invoke("far", text).exception)
+    assert "--dir DIR to start the node without it" in str(invoke("far", text).exception)
     monkeypatch.setattr("os.access", lambda path, _mode: path != tmp_path)
     told = str(invoke("far", text, "--dir", tmp_path / "new" / "dir").exception)
     assert told.startswith(f"{tmp_path} cannot be written")
@@ -212,10 +214,10 @@ def test_a_new_place_or_an_empty_disk_is_given_to_the_daemons_and_no_other(machi
 @pytest.mark.parametrize(
     ("machines", "said"),
     [
-        (["10.0.0.1", ""], "'' is no machine"),
-        (["tcp://10.0.0.1:7401"], "is no machine"),
-        (["10.0.0.1:7401"], "is no machine"),
-        (["127.0.0.1"], "at which the others reach it"),
+        (["10.0.0.1", ""], "'' is not a valid machine"),
+        (["tcp://10.0.0.1:7401"], "is not a valid machine"),
+        (["10.0.0.1:7401"], "is not a valid machine"),
+        (["127.0.0.1"], "at which the other machines reach it"),
         (["a", "x=a"], "named twice"),
     ],
 )
@@ -233,4 +235,4 @@ def test_machines_become_nodes_with_zones():
 def test_options_that_make_another_cluster_are_refused():
     done = CliRunner().invoke(cli, ["cluster", "init", "--nodes=3", "--machines=a,b"])
     assert done.exit_code == 2
-    assert "--nodes and --machines exclude each other" in done.output
+    assert "--nodes and --machines cannot be used together" in done.output

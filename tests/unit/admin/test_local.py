@@ -67,7 +67,7 @@ def test_root_starts_daemons_as_the_user_whose_they_are(tmp_path, cluster, monke
     directory.become_owner(cluster)
     assert became == [("setgroups", [54321]), ("setgid", 54321), ("setuid", 12345)]
     monkeypatch.setattr(os, "access", lambda *_: False)
-    with pytest.raises(ConfigError, match="user 12345, who cannot run"):
+    with pytest.raises(ConfigError, match="user 12345, which cannot execute"):
         directory.become_owner(cluster)
 
 
@@ -240,7 +240,7 @@ def test_a_process_of_somebody_else_is_named(tmp_path, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(linux, "pidfd_send_signal", refuse)
-        with pytest.raises(ConfigError, match=r"root's \(pid \d+\) is another user's"):
+        with pytest.raises(ConfigError, match=r"root's \(pid \d+\) belongs to another user"):
             stop([process])
     assert stop([process]) == []
     child.wait()

@@ -61,7 +61,7 @@ def mount(tmp_path, monkeypatch):
 
 def test_what_is_not_in_the_cluster_is_told(mount):
     m = mount("flushing\nerror: no space left: 3 of 3; make room\n")
-    with pytest.raises(DfsError, match="is unmounted, but what was written there last is not in"):
+    with pytest.raises(DfsError, match="is unmounted, but its last writes did not reach"):
         unmount.unmount(m.path)
     assert m.commands.read_text() == f"C: -c -i {m.path}\n"
 
@@ -77,16 +77,16 @@ def test_who_holds_files_is_not_waited_for_when_it_is_detached(mount, monkeypatc
     began = time.monotonic()
     unmount.unmount(m.path, lazy=True)
     assert time.monotonic() - began < 10
-    assert f"is detached; process {m.process.pid} commits" in capsys.readouterr().err
+    assert f"is detached; process {m.process.pid} keeps committing" in capsys.readouterr().err
     monkeypatch.setattr(unmount, "TIMEOUT", 0.1)
-    with pytest.raises(DfsError, match=r"its process .* does not end"):
+    with pytest.raises(DfsError, match=r"its process .* does not exit"):
         unmount.unmount(m.path)
 
 
 def test_a_stopped_process_is_not_waited_for(mount):
     m = mount("", ends=False)
     m.process.send_signal(signal.SIGSTOP)
-    with pytest.raises(DfsError, match=f"`kill -CONT {m.process.pid}` lets it"):
+    with pytest.raises(DfsError, match=f"resume it with `kill -CONT {m.process.pid}`"):
         unmount.unmount(m.path)
 
 
@@ -94,9 +94,9 @@ def test_what_takes_longer_is_told(mount, monkeypatch, capsys):
     monkeypatch.setattr(unmount, "TELL", 0.0)
     monkeypatch.setattr(unmount, "TIMEOUT", 0.3)
     m = mount("", ends=False)
-    with pytest.raises(DfsError, match="does not end"):
+    with pytest.raises(DfsError, match="does not exit"):
         unmount.unmount(m.path)
-    assert "commits what was written there" in capsys.readouterr().err
+    assert "to commit its writes" in capsys.readouterr().err
 
 
 def test_nothing_to_unmount(tmp_path):
@@ -106,7 +106,9 @@ def test_nothing_to_unmount(tmp_path):
 
 def test_what_others_have_mounted_is_named_and_left_alone(monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", None)
-    with pytest.raises(ConfigError, match=r"not of dfs, but proc \(proc\): `umount /proc`"):
+    with pytest.raises(
+        ConfigError, match=r"not a dfs volume, but proc \(proc\): unmount it with `umount /proc`"
+    ):
         unmount.unmount(Path("/proc"))
     with pytest.raises(ConfigError, match=r"proc \(proc\) mounted on it already: `umount /proc`"):
         mounts.check_mount_point(Path("/proc"))

@@ -49,7 +49,7 @@ def test_a_node_that_the_cluster_does_not_know_joins_and_waits_for_its_share(
     assert read_marker(tmp_path / "chunks-4", CHUNK).number == 5
     # again, after a restart of the pod: nobody is asked
     before = list(cluster.asked)
-    assert "ready for chunks-4 already" in format_("chunks-4")
+    assert "already formatted for chunks-4" in format_("chunks-4")
     assert cluster.asked == before
     # without a label of its zone it is where its host is, or alone
     assert "made" in format_("meta-4", "metadata", "--host=m4", "--zone=")

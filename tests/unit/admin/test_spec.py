@@ -35,7 +35,7 @@ def test_spec_in_yaml_and_json(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[", "no YAML"),
+        ("[", "not valid YAML"),
         ("a: 1", "list `nodes`"),
         ("nodes: []", "list `nodes`"),
         ("nodes: [1]", "node 1: a node needs a name"),
@@ -131,7 +131,7 @@ def test_a_code_page_is_not_guessed(tmp_path):
         ("c.json", '{"nodes": [{"name": "a", "zone": false}]}', "node 1: zone must be text, not f"),
         ("c.json", '{"nodes": [], "nodes": []}', "'nodes' is there twice"),
         ("c.yaml", "nodes: []\nnodes: []", "line 2: 'nodes' is there twice"),
-        ("c.yaml", "nodes:\n\t- a", "no YAML: line 2"),
+        ("c.yaml", "nodes:\n\t- a", "not valid YAML: line 2"),
         ("c.yaml", "[" * 5000, "nested too deeply"),
         ("c.yaml", f"nodes: [{{name: a, zone: [b], {ADDRESS}}}]", r"zone must be text, not \['b'"),
         ("c.yaml", f"nodes: [{{name: a/b, {ADDRESS}}}]", "'a/b' cannot be the name of a node"),

@@ -84,7 +84,7 @@ async def test_who_goes_on_elsewhere_makes_no_second_authority(cluster, tmp_path
         await switching.begin(tmp_path / "cluster.json")
     cluster.dies = ""
     (tmp_path / "other").mkdir()
-    with pytest.raises(ConfigError, match=rf"begun.*{FILE}"):
+    with pytest.raises(ConfigError, match=rf"started with another cluster file.*{FILE}"):
         await switching.begin(tmp_path / "other" / "cluster.json")
     await switching.begin(tmp_path / "cluster.json")
     assert len(cluster.given) == 6

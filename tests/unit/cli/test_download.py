@@ -100,7 +100,7 @@ async def test_silent_servers_are_waited_for_once_and_not_for_each_file(
 
         monkeypatch.setattr(fs, "open", opened)
         began = trio.current_time()
-        given_up = pytest.RaisesExc(FsError, match="given up after 24 s .* cannot be read")
+        given_up = pytest.RaisesExc(FsError, match="gave up after 24 s .* cannot be read")
         with pytest.RaisesGroup(given_up, flatten_subgroups=True):
             await download(fs, b"/", tmp_path / "out")
         assert trio.current_time() - began < 30

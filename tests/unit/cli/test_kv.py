@@ -78,12 +78,12 @@ def test_contexts_of_other_keys_and_garbage_are_refused(cluster):
     for key, given in (("other", context), ("k", "AAAA"), ("k", ""), ("k", "?!"), ("k", "é")):
         for command in (("put", key, "v"), ("delete", key)):
             error = run("kv", *command, "--context", given, fails=InvalidArgument)
-            assert f"is no context of the key {key}: use the one that `dfs kv get` shows" in str(
+            assert f"is not a context of the key {key}: use the one that `dfs kv get` shows" in str(
                 error.exception
             )
     assert cluster.registers[0, b"k"] == (b"two", b"one")
     error = run("kv", "put", "k", "v", "--blind", "--context", context, fails=InvalidArgument)
-    assert "give one of them" in str(error.exception)
+    assert "--blind and --context cannot be used together" in str(error.exception)
 
 
 def test_binary_keys_and_values(cluster):
@@ -109,7 +109,7 @@ def test_binary_keys_and_values(cluster):
         (("scan", "--hex", "g"), "the prefix 'g'"),
     ):
         error = run("kv", *command, fails=InvalidArgument)
-        assert str(error.exception) == f"{what} is not hexadecimal, as --hex says"
+        assert str(error.exception) == f"{what} is not hexadecimal, which --hex requires"
 
 
 def test_values_are_written_as_they_are(cluster):
@@ -128,7 +128,7 @@ def test_scan(cluster):
     assert run("kv", "scan", "a", "--keys").stdout == "a\nab\n"
     limited = run("kv", "scan", "--limit", "2")
     assert limited.stdout.count("\n") == 2
-    assert limited.stderr == "there are more than 2 keys: --limit shows more\n"
+    assert limited.stderr == "there are more than 2 keys: raise --limit to see more\n"
     told = json.loads(run("kv", "scan", "b", "--json").stdout)
     assert [(e["key"], e["values"]) for e in told] == [("b", ["value of b"])]
     assert run("kv", "scan", "zzz").stdout == ""
@@ -201,7 +201,7 @@ def test_lsm_tells_damage_full_disks_and_silence(cluster):
     cluster.down.add(cluster.address("node2"))
     text = run("kv", "lsm").stdout
     assert "QUARANTINED    7.sst" in text
-    assert "LOST           b'a' to b'b' of 7.sst: fetched from other homes" in text
+    assert "LOST           b'a' to b'b' of 7.sst: fetching from other replicas" in text
     assert "FULL DISK" in text
     assert "node2: tcp://127.0.0.1:7402: connection refused" in text
     told = json.loads(run("kv", "lsm", "--json").stdout)
@@ -260,7 +260,7 @@ def test_hints_drop(cluster):
     cluster.answers["hints.drop"] = drop
     text = run("hints", "drop", "node3").stdout
     assert text == (
-        "dropped 5 hints for node3 (2 at node1, 3 at node2); anti-entropy brings the rest\n"
+        "dropped 5 hints for node3 (2 at node1, 3 at node2); anti-entropy will bring the node up to date\n"
     )
     assert run("hints", "drop", "17").stdout.startswith("dropped 1 hint for 17 (1 at node1)")
     assert run("hints", "drop", "node3", "--at", "node2").stdout.startswith("dropped 3 hints")

@@ -89,13 +89,13 @@ def test_edits_are_staged_shown_and_dropped(cluster):
     assert node("staged") == "no changes are staged\n"
     assert node("reset") == "nothing was staged\n"
     assert node("drain", "node1") == (
-        "staged: drain node1\nlook: dfs cluster plan      do it: dfs cluster apply --epoch 2\n"
+        "staged: drain node1\nreview: dfs cluster plan      apply: dfs cluster apply --epoch 2\n"
     )
     text = node("weight", "--role", "chunk", "node2", "2.5")
     assert text.startswith("staged: drain node1; set the chunk weight of node2 to 2.5\n")
     assert node("staged") == text
     assert staged(cluster) == (Drain("node1"), SetWeight("node2", CHUNK, 2.5))
-    assert node("reset") == "dropped what was staged\n"
+    assert node("reset") == "discarded the staged changes\n"
     assert node("staged") == "no changes are staged\n"
     assert "staged: remove node1\n" in node("remove", "node1")
     node("reset")
@@ -116,12 +116,12 @@ def test_edits_that_cannot_be_staged_are_refused_in_words(cluster):
         (("add", "node1", *FAR), "there is a node node1 already: give the new one another name"),
         (
             ("add", "a", "b", "--metadata", "tcp://10.0.0.9:1"),
-            "one node at a time when addresses are given",
+            "add one node at a time when you give addresses",
         ),
         (("add", "a"), "where will a listen? give --metadata ADDRESS, --chunk ADDRESS, or both"),
         (
             ("replace", "node1", "node1", *FAR),
-            "give the new node another name: the old one's directories may be left",
+            "give the new node a different name: directories of the old node may still exist",
         ),
         (
             ("add", "a", "--chunk", "10.0.0.9:1"),
@@ -227,7 +227,7 @@ def test_what_another_version_staged_can_be_dropped(cluster):
         assert told == (
             "staged changes have format 2: upgrade dfs, or `dfs cluster node reset` drops them"
         )
-    assert node("reset") == "dropped what was staged\n"
+    assert node("reset") == "discarded the staged changes\n"
     assert node("staged") == "no changes are staged\n"
 
 
@@ -237,8 +237,8 @@ def test_what_another_version_staged_can_be_dropped(cluster):
 def test_a_plan_without_edits_says_how_to_stage_some(cluster):
     told = run("cluster", "plan", fails=ConfigError)
     assert told == (
-        "no changes are staged: `dfs cluster node add|drain|remove|replace` stages some; "
-        "`dfs cluster plan --nodes N` plans a new cluster"
+        "no changes are staged: stage some with `dfs cluster node add|drain|remove|replace`, "
+        "or plan a new cluster with `dfs cluster plan --nodes N`"
     )
 
 
@@ -257,7 +257,7 @@ def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     assert all(row[-1] == "-" for row in rows), "no ideal for who has no weight"
     assert "moves " in text
     assert "every partition's copies are in different zones and on different hosts" in text
-    assert text.endswith("\n\ndo it: dfs cluster apply --epoch 2\n")
+    assert text.endswith("\n\napply: dfs cluster apply --epoch 2\n")
 
     told = json.loads(run("cluster", "plan", "--json"))
     assert (told["epoch"], told["changes"]) == (2, ["remove node1"])
@@ -276,7 +276,7 @@ def test_the_plan_counts_copies_that_are_lost_together(cluster):
     node("remove", "node3")
     node("remove", "node4")
     text = run("cluster", "plan")
-    assert f"of {PARTITIONS} partitions, two copies are: " in text
+    assert f"with two copies in one failure domain, of {PARTITIONS}: " in text
     assert " in one zone" in text
     assert "WARNING: 3 metadata copies but 2 zones (zone1, zone2)" in text
     told = json.loads(run("cluster", "plan", "--json"))
@@ -291,7 +291,7 @@ def test_apply_begins_a_change_that_goes_on_by_itself(cluster):
     cluster.moves = False
     node("drain", "node1")
     assert run("cluster", "apply", "--epoch", 2) == (
-        "epoch 2: the change has begun\nit goes on by itself; progress: dfs cluster status\n"
+        "epoch 2: the change has begun\nthe change continues in the background; `dfs cluster status` shows its progress\n"
     )
     assert cluster.map.transition is not None
     assert cluster.proposed[0][0] == "drain node1"
@@ -328,7 +328,7 @@ def test_a_new_node_elsewhere_joins_and_takes_its_share_once_it_answers(cluster)
         "start far now, on its machine: dfs node join far tcp://127.0.0.1:7400 tcp://127.0.0.1:7402 "
         f"--cluster-id {cluster.map.cluster_id.hex()} --insecure-listen-any",
         "epoch 3: the change has begun",
-        "it goes on by itself; progress: dfs cluster status",
+        "the change continues in the background; `dfs cluster status` shows its progress",
     ]
     pinged = [address for address, method, _ in cluster.asked if method == "ping"]
     assert pinged == [FAR[1], FAR[3]]
@@ -340,8 +340,8 @@ def test_nothing_moves_to_a_node_that_does_not_answer(cluster):
     node("add", "far", *FAR)
     told = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.2, fails=DfsError)
     assert told == (
-        f"far does not answer: {FAR[3]}: connection refused. Nothing moved yet; once the new nodes "
-        "run: dfs cluster apply --epoch 3"
+        f"far does not answer: {FAR[3]}: connection refused. No data has moved yet; when the new nodes "
+        "are running, run: dfs cluster apply --epoch 3"
     )
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     assert not any(5 in row for table in cluster.map.tables for row in table)
@@ -365,7 +365,7 @@ def test_a_node_does_not_join_while_its_directory_holds_an_earlier_node(cluster,
 def test_a_node_of_weight_0_joins_and_that_is_all(cluster):
     node("add", "far", *FAR, "--weight", 0)
     text = run("cluster", "apply", "--epoch", 2)
-    assert text.endswith("\ndone: they take no data as long as their weight is 0\n")
+    assert text.endswith("\ndone: the new nodes receive no data while their weight is 0\n")
     assert (cluster.map.epoch, cluster.map.nodes[-1].name) == (2, "far")
 
 
@@ -423,9 +423,9 @@ def test_wait_says_what_the_driver_waits_for(cluster):
     def told():
         return run("cluster", "wait", "--timeout", 0.02, fails=DfsError)
 
-    end = "It goes on by itself; `dfs cluster status` shows it"
+    end = "It continues in the background; `dfs cluster status` shows its progress"
     assert told() == (
-        f"after 0.02 s the change is still under way (epoch 2): nobody says why. {end}"
+        f"after 0.02 s the change is still under way (epoch 2): no node reports a cause. {end}"
     )
     driver = cluster.address("node2")
     cluster.answers["map.waiting"] = lambda address, _args: (
@@ -448,8 +448,8 @@ def test_wait_names_nodes_that_still_compare(cluster):
     )
     told = run("cluster", "wait", "--timeout", 0, fails=DfsError)
     assert told == (
-        "after 0 s the change is still under way (epoch 1): node2 compares 1 partition with the "
-        "other homes. It goes on by itself; `dfs cluster status` shows it"
+        "after 0 s the change is still under way (epoch 1): node2 is comparing 1 partition with the "
+        "other replicas. It continues in the background; `dfs cluster status` shows its progress"
     )
 
 
@@ -487,8 +487,8 @@ def test_the_map_tells_what_is_under_way_and_who_is_gone(cluster):
     run("cluster", "apply", "--epoch", 2)
     number = {role: len(cluster.map.changed(role)) for role in (METADATA, CHUNK)}
     words = (
-        f"metadata homes move, phase 1 of 2, {number[METADATA]} partitions; "
-        f"chunks move, {number[CHUNK]} partitions; node4 to leave"
+        f"moving metadata replicas, phase 1 of 2, {number[METADATA]} partitions; "
+        f"moving chunks, {number[CHUNK]} partitions; removing node4"
     )
     assert f"\nunder way: {words}\n" in run("cluster", "map")
     assert json.loads(run("cluster", "map", "--json"))["transition"] == words
@@ -496,10 +496,10 @@ def test_the_map_tells_what_is_under_way_and_who_is_gone(cluster):
     assert "phase 2 of 2" in run("cluster", "map")
     cluster.map = cluster.map.advance()
     under_way = json.loads(run("cluster", "map", "--json"))["transition"]
-    assert under_way == f"chunks move, {number[CHUNK]} partitions; node4 to leave"
+    assert under_way == f"moving chunks, {number[CHUNK]} partitions; removing node4"
     cluster.map = cluster.map.finish_chunks()
     text = run("cluster", "map")
-    assert text.endswith("\nremoved for ever: 4\n")
+    assert text.endswith("\nremoved permanently: 4\n")
     assert "under way" not in text
     assert json.loads(run("cluster", "map", "--json"))["banned"] == [4]
 
@@ -526,7 +526,7 @@ def test_the_history_is_told_by_any_voter(cluster):
     cluster.answers["map.history"] = Unreachable("gone")
     told = run("cluster", "map", "--history", fails=Unreachable)
     assert told == (
-        "no voter tells the history of the map: node1: connection refused; node2, node3: gone"
+        "no voter returned the history of the cluster map: node1: connection refused; node2, node3: gone"
     )
 
 
@@ -565,13 +565,13 @@ def test_members_are_asked_of_the_first_that_answers(cluster):
     cluster.down |= {cluster.address("node1"), cluster.address("node2")}
     assert run("node", "members").startswith("as node3 sees it:\n")
     told = run("node", "members", "node2", fails=Unreachable)
-    assert told == "no node says who is alive: node2: connection refused"
+    assert told == "no node returned its list of live members: node2: connection refused"
     told = run("node", "members", "node9", fails=ConfigError)
     assert told == ("there is no metadata node node9; there are node1, node2, node3, node4")
     cluster.answers["node.members"] = Unreachable("gone")
     told = run("node", "members", fails=Unreachable)
     assert told == (
-        "no node says who is alive: node1, node2: connection refused; node3, node4: gone"
+        "no node returned its list of live members: node1, node2: connection refused; node3, node4: gone"
     )
 
 
@@ -599,7 +599,7 @@ def test_apply_leaves_the_files_of_a_machine_readable(cluster, installed):
 
 @pytest.mark.parametrize(
     ("code", "more"),
-    [(errno.EACCES, "dfs cluster map --update"), (errno.EROFS, "nothing has to be done")],
+    [(errno.EACCES, "dfs cluster map --update"), (errno.EROFS, "no action is needed")],
 )
 def test_a_change_that_began_is_no_failure_because_a_file_cannot_be_written(
     cluster, installed, monkeypatch, code, more
@@ -619,7 +619,7 @@ def test_a_change_that_began_is_no_failure_because_a_file_cannot_be_written(
 
 def test_the_files_of_a_machine_can_be_brought_up_to_date(cluster, installed):
     cluster.map = cluster.map.successor(cluster.map.nodes[:3])
-    assert run("cluster", "map", "--update").endswith("are those of epoch 2\n")
+    assert run("cluster", "map", "--update").endswith("updated map and cluster.json to epoch 2\n")
     assert installed.load_map() == cluster.map
     assert len(json.loads(installed.file.read_text())["seeds"]) == 3
     (installed.path / "map").write_bytes(b"damaged")
@@ -652,7 +652,7 @@ def test_status_shows_the_cluster_of_today(cluster, installed, monkeypatch):
     told = json.loads(result.stdout)
     assert result.exit_code == 1
     assert (told["map_epoch"], told["available"]) == (1, False)
-    assert "nobody answers; the members are those of epoch 1" in told["errors"][-1]["text"]
+    assert "no node answers; showing the members of epoch 1" in told["errors"][-1]["text"]
 
 
 # --------------------------------------------------------------------------------------- settings
@@ -660,15 +660,18 @@ def test_status_shows_the_cluster_of_today(cluster, installed, monkeypatch):
 
 def test_settings_are_shown_set_and_kept_for_other_versions(cluster):
     register = (CLUSTER_SPACE, settings.KEY)
-    assert run("cluster", "set") == "others take over from a node that is away: after 15m\n"
+    assert (
+        run("cluster", "set")
+        == "a node that is down is marked out and its data is re-replicated: after 15m\n"
+    )
     assert register not in cluster.registers
     assert run("cluster", "set", "--out-after", "90") == (
-        "others take over from a node that is away: after 90s\n"
+        "a node that is down is marked out and its data is re-replicated: after 90s\n"
     )
     newer = codec.pack((settings.FORMAT, {"colour": "blue", "out_after": 7200.0}))
     cluster.registers[register] = (newer,)
     assert json.loads(run("cluster", "set", "--json")) == {"out_after": 7200.0}
-    assert run("cluster", "set", "--out-after", "never").endswith("is away: never\n")
+    assert run("cluster", "set", "--out-after", "never").endswith("is re-replicated: never\n")
     (value,) = cluster.registers[register]
     assert codec.unpack(value) == (settings.FORMAT, {"colour": "blue", "out_after": 0.0})
     assert CliRunner().invoke(cli, ["cluster", "set", "--out-after", "soon"]).exit_code == 2

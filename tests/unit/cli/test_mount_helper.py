@@ -61,7 +61,7 @@ def test_read_only_and_the_usual_cluster(called, monkeypatch):
         (["v", "/m", "-o", "foreground"], "no option foreground"),
         (["v", "/m", "-x"], "no option -x"),
         (["v"], "usage: mount.dfs"),
-        (["/root/v", "/m"], "write VOLUME:"),
+        (["/root/v", "/m"], "write it as VOLUME:"),
     ],
 )
 def test_what_makes_no_sense_is_said(called, capsys, argv, said):

@@ -12,8 +12,8 @@ from dfs.cli.mount_cmd import mount
         (["--map-uid", "alice:1"], "'alice:1' is no mapping FROM:TO[:COUNT]"),
         (["--map-gid", "1:2", "--map-gid", "3:2"], "2 is mapped twice"),
         (["--root-squash", "--anon", "nobody"], "'nobody' is no UID:GID"),
-        (["--anon", "1:1"], "--root-squash, which is not given"),
-        (["--root-squash", "--exclusive"], "exclude each other"),
+        (["--anon", "1:1"], "--anon needs --root-squash"),
+        (["--root-squash", "--exclusive"], "cannot be used together"),
     ],
 )
 def test_what_makes_no_sense_is_said(options, said, tmp_path):

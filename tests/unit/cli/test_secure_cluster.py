@@ -35,4 +35,4 @@ def test_the_first_machine_is_told_each_step(tmp_path, secure):
 def test_an_invitation_ends(valid):
     done = run("invite", "node2", "--valid", valid)
     assert done.exit_code == 2
-    assert "7d at most" in done.stderr
+    assert "at most 7d" in done.stderr

@@ -112,7 +112,7 @@ async def test_two_do_not_write_into_one_directory(tmp_path):
 
 async def test_a_place_where_nothing_can_be_made_is_named(tmp_path):
     for name in (f"{tmp_path}/missing/stream", f"{tmp_path}/missing/parts/"):
-        with pytest.raises(InvalidArgument, match="missing is no directory: make it first"):
+        with pytest.raises(InvalidArgument, match="missing is not a directory: create it first"):
             await write(name, 1)
 
 

@@ -53,7 +53,7 @@ def test_each_command_says_what_holds_now_and_what_comes_next(cluster):
     assert "mount --read-only w DIR" in run("add", "bob", "--grant", "w:ro")
     assert "`dfs user grant carl VOLUME:rw`" in run("add", "carl")
     assert run("grant", "alice", "w:rw", "--keys", "a/") == "alice  v:rw w:rw keys a/*\n"
-    assert run("revoke", "alice", "w") == "took 1 grant from alice\n"
+    assert run("revoke", "alice", "w") == "revoked 1 grant from alice\n"
     assert "'b/'" in run("revoke", "alice", "--keys", "b/", fails=NotFound)
     for name in ("a b", "Öl", "a/b", "\udcff"):
         for command in ("add", "grant", "revoke", "rotate"):

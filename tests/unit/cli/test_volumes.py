@@ -101,7 +101,7 @@ def write_back_error():
         (fs_error(28, "any other reason"), "v:/x: no space left: any other reason"),
         (
             write_back_error(),
-            "v:/x: no space left: too few chunkservers have room for a copy; delete",
+            "v:/x: no space left: too few chunkservers have free space for a replica; delete",
         ),
         (
             fs_error(28, "1 of 3 x have room; add capacity (`dfs cluster status`)"),

@@ -220,7 +220,11 @@ def test_options():
         ("../etc", {}, "no name of a volume"),
         ("photos", {"size": "much"}, "no size such as"),
         ("photos", {"mode": "fast"}, "but shared, exclusive, read-only"),
-        ("photos", {"colour": "red"}, "no option colour=red; there are .*; and for Docker size"),
+        (
+            "photos",
+            {"colour": "red"},
+            "no option colour=red; the options are .*; and for Docker size",
+        ),
     ],
 )
 def test_what_makes_no_sense_is_told(name, options, said):
