@@ -32,7 +32,10 @@ async def collect(file: Path) -> dict[str, Any]:
         node_map, answers = await _newest(cluster)
         report = summarise(node_map, answers)
         if not any(isinstance(answer, dict) for answer in answers.values()):
-            text = f"nobody answers; the members are those of epoch {node_map.epoch}, known here"
+            text = (
+                f"no node answers; showing the members of epoch {node_map.epoch} from the "
+                "local copy of the map"
+            )
             report["errors"].append(_error("cluster", METADATA, text, 1))
         if node_map.transition is not None:
             report["waits_for"] = await missing(cluster)

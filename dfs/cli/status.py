@@ -127,7 +127,7 @@ def _print_volumes(report: dict[str, Any]) -> None:
         return
     click.echo()
     names = {node["number"]: node["name"] for node in report["nodes"]}
-    rows = [["volume", "size", "inodes", "commits", "sequenced by"]]
+    rows = [["volume", "size", "inodes", "commits", "leader"]]
     for v in volumes:
         state = f" ({v['state']})" if v.get("state", "created") != "created" else ""
         size, inodes = v.get("bytes"), v.get("inodes")
@@ -169,7 +169,7 @@ def _problems(report: dict[str, Any]) -> list[str]:
         if lost:
             lines.append(f"no quorum: {lost} of {PARTITIONS} partitions of role {role}")
     if report["partitions_without_quorum"][METADATA]:
-        lines.append(f"if those nodes are lost for good, see `dfs cluster recover` ({GUIDE})")
+        lines.append(f"if those nodes are permanently lost, see `dfs cluster recover` ({GUIDE})")
     if report["copies"] < report["copies_wanted"]:
         lines.append(
             f"warning: since a forced recovery the cluster keeps {report['copies']} of"
@@ -187,7 +187,7 @@ def _problems(report: dict[str, Any]) -> list[str]:
     if warning := sharing_warning(report["partitions_sharing_a_host"]):
         lines.append(f"warning: {warning}")
     lines += [
-        f"{node['name']} {program} cannot do its work: {role['unhealthy']}"
+        f"{node['name']} {program} is unhealthy: {role['unhealthy']}"
         for node in report["nodes"]
         for program, role in node["roles"].items()
         if role.get("unhealthy") and not role.get("full")
@@ -200,12 +200,12 @@ def _problems(report: dict[str, Any]) -> list[str]:
     ]
     if full:
         lines.append(
-            f"disk full: {', '.join(full)} take no new data, only what gives space back; other "
-            "nodes do instead, if there are any: delete data or add capacity"
+            f"disk full: {', '.join(full)}; these daemons accept only writes that free space, and "
+            "new data goes to other nodes if there are any: delete data or add capacity"
         )
     for level, text in (
         (Level.NEAR, "warning: disk nearly full"),
-        (Level.BACKFILL, "disk nearly full, takes no data from other nodes"),
+        (Level.BACKFILL, "disk nearly full, accepts no data from other nodes"),
     ):
         names = [
             node["name"]
@@ -217,9 +217,9 @@ def _problems(report: dict[str, Any]) -> list[str]:
     roles = [role for node in report["nodes"] for role in node["roles"].values()]
     if count_open := sum(role.get("open", False) for role in roles):
         lines.append(
-            f"warning: whoever reaches {count(count_open, 'daemon')} may do everything, as no"
-            " credential is asked for: `dfs cluster secure`, and with --finish in the end, see"
-            " deploy/SECURITY.md"
+            f"warning: authentication is off on {count(count_open, 'daemon')}, so any client on "
+            "the network has full access: run `dfs cluster secure`, then again with --finish; "
+            "see docs/security.md"
         )
     to_move = sum(role.get("to_move", 0) for role in roles)
     if to_move:
@@ -243,11 +243,14 @@ def _redundancy(report: dict[str, Any]) -> list[str]:
     out = [*ways]
     lines = []
     if up := [name for name, answers in ways.items() if answers]:
-        lines.append(f"out: {', '.join(up)}; the others have its share until it was up for a while")
+        lines.append(
+            f"out: {', '.join(up)}; up again, but other nodes hold its data until it has stayed "
+            "up for a while"
+        )
     if away := [name for name, answers in ways.items() if not answers]:
         lines.append(
-            f"out: {', '.join(away)}; the others have taken over, until soon after the return. If "
-            f"there is none: `dfs cluster node remove {away[0]}`"
+            f"out: {', '.join(away)}; other nodes hold its data until shortly after it returns. "
+            f"If it will not return, run `dfs cluster node remove {away[0]}`"
         )
     found = report.get("redundancy")
     if found is None:
@@ -255,7 +258,7 @@ def _redundancy(report: dict[str, Any]) -> list[str]:
     if found["back"]:
         names = ", ".join(dict.fromkeys(x["node"] for x in found["back"]))
         seconds = max(x["seconds"] for x in found["back"])
-        lines.append(f"back: {names}; in again if still up in {seconds:.0f} s")
+        lines.append(f"back: {names}; will be marked in if still up in {seconds:.0f} s")
     if found["waits"]:
         lines += [f"missing copies are not replaced: {text}" for text in found["waits"]]
     elif found["away"] and not found["out_after"]:
@@ -263,7 +266,9 @@ def _redundancy(report: dict[str, Any]) -> list[str]:
     elif left := [found["out_after"] - x["seconds"] for x in found["away"]]:
         names = ", ".join(dict.fromkeys(x["node"] for x in found["away"] if x["node"] not in out))
         if names:
-            lines.append(f"others take over from {names} in {max(0, min(left)):.0f} s")
+            lines.append(
+                f"re-replication of the data on {names} starts in {max(0, min(left)):.0f} s"
+            )
     return lines
 
 

@@ -105,7 +105,7 @@ def test_a_group_alone_shows_its_help_once(capsys):
 def test_a_state_without_a_name_is_not_taken_for_none(capsys):
     for option in ("--at", "--snapshot", "--from"):
         assert run_to_end(["send", "photos", option, "", "-o", "stream"]) == 2
-        assert f"Invalid value for '{option}': it is empty" in capsys.readouterr().err
+        assert f"Invalid value for '{option}': the value is empty" in capsys.readouterr().err
 
 
 def test_a_defect_is_shown_with_its_traceback(monkeypatch):
@@ -269,15 +269,15 @@ def test_status_tells_what_becomes_of_missing_copies():
         "missing copies are not replaced: no room"
     ]
     (line,) = lines(out, out_after=9.0, away=away, waits=())
-    assert line.startswith("out: node4; the others have taken over")
+    assert line.startswith("out: node4; other nodes hold its data until shortly after it returns")
     assert line.endswith("`dfs cluster node remove node4`")
     back = ((4, METADATA, 40.0), (4, CHUNK, 50.0))
     told |= {(4, role): dict(told[3, role]) for role in (METADATA, CHUNK)}
     assert lines(out, out_after=9.0, away=(), back=back, waits=())[0] == (
-        "out: node4; the others have its share until it was up for a while"
+        "out: node4; up again, but other nodes hold its data until it has stayed up for a while"
     )
     assert lines(out, out_after=9.0, away=(), back=back, waits=())[1] == (
-        "back: node4; in again if still up in 50 s"
+        "back: node4; will be marked in if still up in 50 s"
     )
 
 

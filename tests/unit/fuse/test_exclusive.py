@@ -68,4 +68,4 @@ def test_read_only_and_exclusive_exclude_each_other(tmp_path, capsys):
     assert "not allowed with" in capsys.readouterr().err
     done = CliRunner().invoke(mount, ["--read-only", "--exclusive", "v", str(tmp_path)])
     assert done.exit_code == 2
-    assert "exclude each other" in done.output
+    assert "cannot be used together" in done.output
