@@ -15,8 +15,8 @@ import pytest
 import trio
 import trio.testing
 from cputime import CpuTimes
-from hypothesis import HealthCheck, settings
 from localcluster import LocalCluster
+from randomness import Randomness
 from watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
 # Thousands of processes are started.  Where Python is told not to keep what it compiles, each would
@@ -30,10 +30,6 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
 # before it has become another program.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-# How long an example takes says how busy the machine is.
-settings.register_profile("dfs", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("dfs")
-
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="leave out the tests marked `full`")
@@ -43,6 +39,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
+    config.pluginmanager.register(Randomness(config), "repeatable-randomness")
     if report := config.getoption("--cpu-times"):
         config.pluginmanager.register(CpuTimes(report), "cputime-recorder")
     if not config.getoption("usepdb"):

@@ -13,7 +13,7 @@ import click
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option
 from dfs.cli.context import run as run_async
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, DfsError, leaves
 from dfs.words import printable
 
 
@@ -109,7 +109,11 @@ def _nightly(known: Mapping[str, Scenario], count: int, first: int, as_json: boo
 
 
 def _find_mutants(chosen: Scenario, seeds: range, as_json: bool) -> int:
-    """The first seed that shows each mutant; returns how many stay unseen."""
+    """Print the first seed at which a checker detects each mutant; return how many go undetected.
+
+    A run that raises an exception says nothing about the checkers.  It is reported on standard
+    error, and the search continues with the next seed.
+    """
     table = []
     for name in chosen.MUTANTS:
         began, seen = perf_counter(), None
@@ -117,8 +121,10 @@ def _find_mutants(chosen: Scenario, seeds: range, as_json: bool) -> int:
         for seed in seeds:
             try:
                 found = chosen.run(seed, mutant=name)
-            except Exception as e:  # what is broken may also break down: that shows it, too
-                found = [f"{type(e).__name__}: {e}"]
+            except Exception as e:
+                errors = "; ".join(f"{type(leaf).__name__}: {leaf}" for leaf in leaves(e))
+                click.echo(f"dfs: mutant {name} crashed with seed {seed}: {errors}", err=True)
+                continue
             if found:
                 seen, violation = seed, found[0]
                 break

@@ -1,4 +1,4 @@
-"""The table of mutants: what a scenario sees, what breaks down, and what nobody notices."""
+"""`dfs sim --mutants` counts a mutant as detected only if a checker reports a violation."""
 
 import json
 
@@ -6,23 +6,30 @@ from dfs.cli.check_cmd import _find_mutants
 
 
 class Scenario:
-    """Sees one mutant from its third seed on; another breaks down."""
+    """One mutant is detected from seed 3 on, two crash first, and one is never detected."""
 
     NAME = "fake"
-    MUTANTS = {"seen": "a", "breaks": "b", "unseen": "c"}  # noqa: RUF012 - as scenarios have it
+    MUTANTS = dict.fromkeys(("seen", "crashes", "crashes_once", "unseen"), "")
 
     @staticmethod
     def run(seed, mutant=None):
-        if mutant == "breaks":
+        if mutant == "crashes":
             raise KeyError("gone")
-        return ["two leaders"] if mutant == "seen" and seed >= 3 else []
+        if mutant == "crashes_once" and seed == 1:
+            raise ExceptionGroup("tasks", [ValueError("bad")])
+        return ["two leaders"] if mutant != "unseen" and seed >= 3 else []
 
 
-def test_a_mutant_that_breaks_down_is_found_too(capsys):
-    assert _find_mutants(Scenario, range(1, 6), True) == 1
-    table = json.loads(capsys.readouterr().out)
-    assert [(row["mutant"], row["seed"], row["violation"]) for row in table] == [
+def test_a_crash_is_reported_and_does_not_count_as_a_detection(capsys):
+    assert _find_mutants(Scenario, range(1, 4), True) == 2
+    output = capsys.readouterr()
+    assert [(row["mutant"], row["seed"], row["violation"]) for row in json.loads(output.out)] == [
         ("seen", 3, "two leaders"),
-        ("breaks", 1, "KeyError: 'gone'"),
+        ("crashes", None, ""),
+        ("crashes_once", 3, "two leaders"),
         ("unseen", None, ""),
+    ]
+    assert output.err.splitlines() == [
+        *(f"dfs: mutant crashes crashed with seed {seed}: KeyError: 'gone'" for seed in (1, 2, 3)),
+        "dfs: mutant crashes_once crashed with seed 1: ValueError: bad",
     ]
