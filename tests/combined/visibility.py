@@ -1,6 +1,6 @@
 """When a client must see another client's changes.
 
-The model has one state, but dfs promises less (`fuse/README.md`, "Several mounts of one volume").
+The model has one state, but dfs promises less (`docs/consistency.md`, "What other mounts see").
 Actions report here what they change and what they are about to use.  This module then syncs or waits
 as a correct program has to, and no more: where dfs promises a change at once, nothing waits.
 

@@ -1,4 +1,4 @@
-"""Whether what programs on several mounts saw can be true: the table of `fuse/README.md` as a model.
+"""Checks what programs on several mounts saw against the guarantees of `docs/consistency.md`.
 
 `judge(lines, faults)` takes the lines of `program.py` and says what cannot have happened, in words.
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-MANUAL = Path(__file__).parents[2] / "deploy" / "OPERATING.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "backup.md"
 
 
 @pytest.fixture(scope="module")
@@ -30,10 +30,9 @@ def photos(shared_cluster, tmp_path_factory):
 
 
 def drill():
-    """The commands of the restore drill."""
-    text = MANUAL.read_text()
-    block = text[text.index("This drill") :]
-    return re.search(r"```sh\n(.*?)```", block, re.DOTALL)[1].splitlines()
+    """The manual's commands that verify, restore, check and delete a full backup."""
+    commands = re.findall(r"\$ (dfs (?:receive|fsck|volume delete) .*)", MANUAL.read_text())
+    return [command for command in commands if "tuesday" not in command]
 
 
 def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
@@ -47,21 +46,21 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     parts = sorted(bucket.iterdir())
     assert len(parts) > 1
     parts[-1].write_bytes(parts[-1].read_bytes()[:-1])  # as if it had been cut off
-    assert "before its end" in cluster.refused("receive", "drill", "-i", bucket)
-    assert "not arrived completely" in cluster.refused("ls", "drill:/")
+    assert "before its end" in cluster.refused("receive", "restored", "-i", bucket)
+    assert "not arrived completely" in cluster.refused("ls", "restored:/")
     again = send()
     assert again["root"] == sent["root"]
     assert again["chunks"] < sent["chunks"]
     commands = drill()
     assert len(commands) == 4
     for line in commands:
-        words = line.partition("#")[0].replace("/mnt/bucket/photos-2026-12/", str(bucket)).split()
+        words = line.replace("/mnt/backup/monday/", str(bucket)).split()
         assert words.pop(0) == "dfs"
         if "delete" in words:  # before that: is it all there?
-            cluster.dfs("get", "-r", "drill:/source", tmp_path / "restored")
+            cluster.dfs("get", "-r", "restored:/source", tmp_path / "restored")
             subprocess.run(["diff", "-r", photos, tmp_path / "restored"], check=True)
         cluster.dfs(*words)
-    assert "drill" not in cluster.dfs("volume", "list").stdout
+    assert "restored" not in cluster.dfs("volume", "list").stdout
 
 
 def test_a_volume_that_has_not_arrived_is_given_up(shared_cluster, photos, tmp_path):
@@ -97,12 +96,8 @@ def test_a_pipe_that_was_cut_is_continued_by_the_line_of_the_manual(
             assert one.poll() is None
         one.terminate()
         assert one.wait(timeout=30) == 143
-    line = re.search(r"`(dfs send photos [^`]*--resume [^`]*)`", MANUAL.read_text())[1]
-    line = (
-        line.replace("\\|", "|")
-        .replace("ssh backup ", "")
-        .replace("receive photos", "receive copy")
-    )
+    line = re.search(r"dfs send photos .*--resume .*", MANUAL.read_text())[0]
+    line = line.replace("ssh backup ", "").replace("receive photos", "receive copy")
     line = line.replace("--token photos", "--token copy").replace("dfs ", f"{' '.join(command)} ")
     told = subprocess.run(
         ["bash", "-c", f"set -o pipefail; {line}"],

@@ -329,7 +329,7 @@ def test_an_error_of_write_behind_is_told_once_by_what_comes_next(mount):
 
 
 def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
-    """The kernel tells file systems like this one nothing of it; `fuse/README.md` says so."""
+    """The kernel does not pass syncfs to the mount process; `docs/mounting.md` says so."""
     m = mount()
     with (m.path / "f").open("wb", buffering=0) as f:
         m.other("break")
@@ -338,8 +338,8 @@ def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
         raises(errno.EIO, os.fsync, f.fileno())
         m.other("mend")
         os.fsync(f.fileno())
-    readme = (HERE.parents[1] / "fuse" / "README.md").read_text()
-    assert any(line.startswith("| `sync`, `syncfs` |") for line in readme.splitlines())
+    manual = (HERE.parents[1] / "docs" / "mounting.md").read_text()
+    assert any(line.startswith("| `sync`, `syncfs` |") for line in manual.splitlines())
 
 
 def test_without_a_quorum_calls_end_with_eio_and_work_again_later(mount):

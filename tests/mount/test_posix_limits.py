@@ -1,4 +1,4 @@
-"""What a mount cannot do, and the errno of each: the list of `fuse/README.md`, tested."""
+"""What a mount cannot do, and the errno of each: the table in `docs/mounting.md`, tested."""
 
 import ctypes
 import errno
@@ -38,7 +38,7 @@ def fd(mnt):
 
 
 def refuses(code, fn, *args):
-    """The call fails with this errno, and `fuse/README.md` says so."""
+    """The call fails with this errno, and `docs/mounting.md` says so."""
     with pytest.raises(OSError) as caught:  # noqa: PT011 - the errno is compared
         fn(*args)
     assert errno.errorcode[caught.value.errno] == errno.errorcode[code]
@@ -46,9 +46,9 @@ def refuses(code, fn, *args):
 
 
 def documented(what, answer):
-    text = (Path(__file__).parents[2] / "fuse" / "README.md").read_text()
+    text = (Path(__file__).parents[2] / "docs" / "mounting.md").read_text()
     line = next((x for x in text.splitlines() if x.startswith(f"| {what} ")), "")
-    assert answer in line, f"fuse/README.md should say of {what}: {answer}; it says: {line}"
+    assert answer in line, f"docs/mounting.md should say of {what}: {answer}; it says: {line}"
 
 
 def fallocate(fd, mode, at, length):
@@ -58,7 +58,7 @@ def fallocate(fd, mode, at, length):
 def test_moving_parts_of_a_file(fd):
     for mode in (8, 32):  # collapse, insert
         answer = refuses(errno.EOPNOTSUPP, fallocate, fd, mode, 4096, 4096)
-    documented("`fallocate`, COLLAPSE and INSERT", answer)
+    documented("`fallocate` with COLLAPSE_RANGE or INSERT_RANGE", answer)
 
 
 def test_reflink_ioctls(fd, mnt):
@@ -67,20 +67,20 @@ def test_reflink_ioctls(fd, mnt):
     whole = struct.pack("qQQQ", fd, 0, 0, 0)
     refuses(errno.EOPNOTSUPP, fcntl.ioctl, out, 0x4020940D, whole)  # FICLONERANGE
     answer = refuses(errno.EOPNOTSUPP, fcntl.ioctl, out, 0x40049409, fd)  # FICLONE
-    documented("FICLONE, FICLONERANGE, `cp --reflink=always`", answer)
+    documented("`FICLONE`, `FICLONERANGE`, `cp --reflink=always`", answer)
     os.close(out)
 
 
 def test_ioctls(fd):
     answer = refuses(errno.ENOTTY, fcntl.ioctl, fd, 0x80086601, bytes(8))  # FS_IOC_GETFLAGS
-    documented("`ioctl`", answer)
+    documented("`ioctl`, including `chattr`", answer)
     assert struct.unpack("i", fcntl.ioctl(fd, 0x541B, bytes(4)))[0] >= 0  # FIONREAD is the kernel's
 
 
 def test_whiteouts(mnt):
     create(mnt / "f")
     answer = refuses(errno.EINVAL, renameat2, str(mnt / "f"), str(mnt / "g"), WHITEOUT)
-    documented("`renameat2` RENAME_WHITEOUT", answer)
+    documented("`renameat2` with `RENAME_WHITEOUT`", answer)
     assert os.listdir(mnt) == ["f"]
 
 
@@ -115,7 +115,7 @@ def test_times_that_cannot_be_kept(mnt):
     s = os.stat(mnt / "f")
     assert time.gmtime(s.st_atime).tm_year == 2554
     assert time.gmtime(s.st_mtime).tm_year == 1677
-    documented("times before 1677 or after 2554", "nearest")
+    documented("Timestamps before 1677 or after 2554", "nearest")
 
 
 def test_what_a_mapping_wrote_beyond_the_end_is_not_kept_while_the_file_does_not_grow(fd, mnt):
@@ -129,7 +129,7 @@ def test_what_a_mapping_wrote_beyond_the_end_is_not_kept_while_the_file_does_not
     os.fsync(fd)
     assert os.fstat(fd).st_size == 100_000
     assert content(mnt / "f") == b"x" * 100_000
-    documented("bytes beyond the end of file that", "may appear when the file grows")
+    documented("Writes through a mapping past the end", "may appear when the file grows")
 
 
 def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
@@ -151,7 +151,7 @@ def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
         drop_caches()  # until the kernel has forgotten it
     assert code == errno.ESTALE
     os.close(top)
-    documented("`open_by_handle_at`, export by NFS", "`ESTALE`")
+    documented("`open_by_handle_at`, NFS export", "`ESTALE`")
 
 
 def test_inotify_sees_only_this_mount(sides, mnt):
@@ -169,7 +169,7 @@ def test_inotify_sees_only_this_mount(sides, mnt):
         os.read(watch, 4096)
     os.close(watch)
     sides.umount("posix", which=1)
-    documented("leases, `inotify`, `fanotify`", "this mount only")
+    documented("`inotify`, `fanotify`, `F_SETLEASE`", "this mount only")
 
 
 def test_swap_files(mnt):
@@ -182,7 +182,7 @@ def test_devices_and_set_id_programs_do_not_work_from_here(mnt):
     """nodev and nosuid, as FUSE mounts have them."""
     os.mknod(mnt / "null", 0o020666, os.makedev(1, 3))
     answer = refuses(errno.EACCES, os.open, mnt / "null", os.O_RDONLY)
-    documented("opening a device", answer)
+    documented("Opening a device node", answer)
     flags = os.statvfs(mnt).f_flag
     assert flags & os.ST_NOSUID
     assert flags & os.ST_NODEV
@@ -216,7 +216,7 @@ def test_locks_of_pyfuse3_work_between_processes_of_one_mount_and_not_between_mo
     assert tried(mnt / "f") == ["busy", "busy"]
     assert wait_for(other / "f")
     assert tried(other / "f") == ["got", "got"]
-    documented("`flock`, `fcntl` locks with `--transport pyfuse3`", "this mount only")
+    documented("`flock` and `fcntl` locks with pyfuse3", "this mount only")
     os.close(here)
     sides.umount("posix", PYFUSE3, which=1)
     sides.umount("posix", PYFUSE3)
@@ -237,4 +237,4 @@ def test_leases_see_only_this_mount(mnt):
     fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     assert fcntl.fcntl(fd, fcntl.F_GETLEASE) == fcntl.F_RDLCK
     os.close(fd)
-    documented("leases, `inotify`, `fanotify`", "this mount only")
+    documented("`inotify`, `fanotify`, `F_SETLEASE`", "this mount only")
