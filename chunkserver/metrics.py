@@ -9,17 +9,17 @@ if TYPE_CHECKING:
     from dfs.chunkserver.service import ChunkNode
 
 STORE = (
-    Row("puts", COUNTER, "chunks_put", "Chunks stored"),
-    Row("touches", COUNTER, "chunks_touched", "Chunks whose stamps were renewed"),
-    Row("put_bytes", COUNTER, "chunks_put_bytes", "Bytes of encoded chunks stored"),
-    Row("moved_bytes", COUNTER, "chunks_moved_bytes", "Bytes written again to give space back"),
-    Row("syncs", COUNTER, "chunks_syncs", "Syncs of the segments"),
+    Row("puts", COUNTER, "chunks_put", "Chunks written"),
+    Row("touches", COUNTER, "chunks_touched", "Chunks whose GC epoch was renewed"),
+    Row("put_bytes", COUNTER, "chunks_put_bytes", "Bytes of encoded chunks written"),
+    Row("moved_bytes", COUNTER, "chunks_moved_bytes", "Bytes rewritten by segment compaction"),
+    Row("syncs", COUNTER, "chunks_syncs", "Syncs of segment files"),
     Row("segments", GAUGE, "chunks_segments", "Segment files"),
 )
 GOSSIP = (
     Row("sent", COUNTER, "gossip_sent", "Gossip messages sent"),
     Row("received", COUNTER, "gossip_received", "Gossip messages received"),
-    Row("malformed", COUNTER, "gossip_malformed", "Gossip messages that made no sense"),
+    Row("malformed", COUNTER, "gossip_malformed", "Malformed gossip messages received"),
 )
 
 
@@ -27,25 +27,33 @@ def measure(page: Page, node: "ChunkNode") -> None:
     """Everything a running chunkserver counts."""
     store = node.store
     m = node.peers.map()
-    page.gauge("map_epoch", "Epoch of the cluster map here", m.epoch)
-    page.gauge("map_phase", "0 = stable, else homes are moving", m.phase(CHUNK))
-    page.gauge("chunks", "Chunks held", len(store.index))
-    page.gauge("chunks_bytes", "Bytes of the encoded chunks held", store.index.stored_bytes)
-    page.gauge("chunks_quarantined", "Bad copies set aside", len(store.quarantine.ids))
-    page.gauge("chunks_lost", "Chunks of which no server has a good copy", len(node.repair.lost))
-    page.gauge("chunks_repair_queue", "Chunks to repair", len(node.repair.queue))
-    page.gauge("chunks_to_move", "Chunks that are not where they belong", node.to_move())
+    page.gauge("map_epoch", "Epoch of this daemon's cluster map", m.epoch)
+    page.gauge(
+        "map_phase", "0 if the map is stable; 1 or 2 while replicas are moving", m.phase(CHUNK)
+    )
+    page.gauge("chunks", "Chunks stored on this chunkserver", len(store.index))
+    page.gauge("chunks_bytes", "Encoded size of the stored chunks", store.index.stored_bytes)
+    page.gauge("chunks_quarantined", "Corrupt replicas in quarantine", len(store.quarantine.ids))
+    page.gauge(
+        "chunks_lost", "Chunks without an intact replica on any server", len(node.repair.lost)
+    )
+    page.gauge("chunks_repair_queue", "Chunks waiting for repair", len(node.repair.queue))
+    page.gauge("chunks_to_move", "Chunks that must move to other servers", node.to_move())
     page.counter("chunks_repaired", "Chunks repaired", node.repair.repaired)
-    page.counter("chunks_pulled", "Chunks pulled from others", node.catch_up.pulled)
-    page.counter("chunks_pushed", "Chunks pushed to their homes", node.hand_over.pushed)
-    page.counter("chunks_handed_over", "Chunks dropped here", node.hand_over.handed_over)
+    page.counter("chunks_pulled", "Chunks fetched from other servers", node.catch_up.pulled)
+    page.counter(
+        "chunks_pushed", "Chunks sent to the servers that should store them", node.hand_over.pushed
+    )
+    page.counter(
+        "chunks_handed_over", "Chunks removed here after a handover", node.hand_over.handed_over
+    )
     page.counter("scrub_bytes", "Bytes verified by the scrubber", node.scrub.verified)
-    page.counter("scrub_errors", "Bad copies found by the scrubber", node.scrub.found)
-    text = "Puts of users refused since they have much here that no file names"
+    page.counter("scrub_errors", "Corrupt replicas found by the scrubber", node.scrub.found)
+    text = "Chunk writes refused because the user has too many unreferenced chunks"
     page.counter("chunks_refused_to_users", text, node.accounts.refused)
     page.counter("disk_refused_writes", "Writes refused for lack of space", store.room.refused)
     incomplete = node.catch_up.incomplete()
-    text = "Partitions that this node is a home of"
+    text = "Partitions that this node is a replica of"
     page.gauge("partitions", text, sum(node.peers.mine()) - incomplete, state="complete")
     page.gauge("partitions", text, incomplete, state="incomplete")
     if node.presence is not None:

@@ -3,9 +3,10 @@
     with dfs.blocking.open_volume("cluster.json", "photos") as photos:
         photos.write_bytes("hello.txt", b"hello")
 
-Each block has a thread that does the work; calls wait for it, and may come from any thread.
-A forked child does not have that thread: its calls raise `ConfigError`, and leaving a block there
-does nothing, so the parent's files and session stay open.
+Each `with` block starts a background thread that does the work. Calls wait for that thread, and any
+thread may make them. A forked child does not have the background thread, so its calls raise
+`ConfigError`. Leaving the block in the child does nothing: the parent's files and session stay
+open.
 """
 
 import contextlib
@@ -123,7 +124,7 @@ def _each(
 
 
 class BlockingFile(_Twin[File]):
-    """See `dfs.client.volume.File`."""
+    """A `File` whose methods block instead of being awaited."""
 
     read = _call(File.read)
     write = _call(File.write)
@@ -136,12 +137,12 @@ class BlockingFile(_Twin[File]):
     unlock = _call(File.unlock)
 
     def tell(self) -> int:
-        """The position."""
+        """Return the current position."""
         return self._inner.tell()
 
     @contextlib.contextmanager
     def locked(self, *, shared: bool = False) -> Iterator[None]:
-        """All of the file is locked for the length of the block."""
+        """Hold a lock on the whole file for the duration of a `with` block."""
         self.lock(shared=shared)
         try:
             yield
@@ -150,7 +151,7 @@ class BlockingFile(_Twin[File]):
 
 
 class BlockingVolume(_Twin[Volume]):
-    """See `dfs.client.volume.Volume`."""
+    """A `Volume` whose methods block instead of being awaited."""
 
     read_bytes = _call(Volume.read_bytes)
     write_bytes = _call(Volume.write_bytes)
@@ -170,7 +171,7 @@ class BlockingVolume(_Twin[Volume]):
 
     @contextlib.contextmanager
     def open(self, path: Path, mode: str = "rb") -> Iterator[BlockingFile]:
-        """A file for the length of the block; its end commits what was written."""
+        """Open a file for the duration of a `with` block. Leaving the block commits the writes."""
         block = self._inner.open(path, mode)
         file = self._thread.run(block.__aenter__)
         try:
@@ -183,7 +184,7 @@ class BlockingVolume(_Twin[Volume]):
 
 
 class BlockingKeys(_Twin[kv.KV]):
-    """See `dfs.client.kv.KV`."""
+    """A `KV` whose methods block instead of being awaited."""
 
     get = _call(kv.KV.get)
     put = _call(kv.KV.put)
@@ -195,13 +196,13 @@ class BlockingKeys(_Twin[kv.KV]):
 def open_volume(
     cluster: str | os.PathLike[str], volume: str, **options: Any
 ) -> Iterator[BlockingVolume]:
-    """As `dfs.open_volume`, with the same options."""
+    """Open a volume for the duration of a `with` block. Takes the options of `dfs.open_volume`."""
     with _Thread(open_async(cluster, volume, **options)) as (thread, inner):
         yield BlockingVolume(thread, inner)
 
 
 @contextlib.contextmanager
 def connect(cluster: str | os.PathLike[str], **options: Any) -> Iterator[BlockingKeys]:
-    """As `dfs.connect`, with the same options."""
+    """Connect to the key-value store for a `with` block. Takes the options of `dfs.connect`."""
     with _Thread(kv.connect(cluster, **options)) as (thread, inner):
         yield BlockingKeys(thread, inner)

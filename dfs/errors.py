@@ -1,9 +1,8 @@
-"""The error tree of the whole product: one class per cause, one stable wire code per class.
+"""The error classes of dfs: one class per cause.
 
-Every class carries `code` (stable on the wire, never reused) and `errno` (what a POSIX caller
-sees).  An error is mapped once at each border: to `(code, message, details)` on the wire, to an
-errno in the FUSE adapter, to one readable line and an exit status in the CLI.  A message names the
-thing, the cause and the next step.
+Every class has a `code`, which identifies it on the wire and is never reused, and an `errno`, which
+a program on a mount receives. `str(error)` is a message for people, and its wording can change.
+Programs should branch on the class, on `errno` or on `details`.
 """
 
 import errno as _errno
@@ -17,7 +16,10 @@ MUST_NOT_VOTE = "this node must not vote"
 
 
 class DfsError(Exception):
-    """Something went wrong in dfs; the base of every error that crosses a border."""
+    """An operation of dfs failed.
+
+    This is the base class of all the others.
+    """
 
     code: ClassVar[int] = 1
     errno: int = _errno.EIO
@@ -29,21 +31,21 @@ class DfsError(Exception):
 
 
 class NotFound(DfsError):
-    """The named thing does not exist."""
+    """The requested object does not exist."""
 
     code = 2
     errno = _errno.ENOENT
 
 
 class AlreadyExists(DfsError):
-    """The named thing exists already."""
+    """The object already exists."""
 
     code = 3
     errno = _errno.EEXIST
 
 
 class InvalidArgument(DfsError):
-    """The request itself is wrong; sending it again will not help."""
+    """The request is invalid, and retrying it will not help."""
 
     code = 4
     errno = _errno.EINVAL
@@ -56,25 +58,25 @@ class Corrupt(DfsError):
 
 
 class NoQuorum(DfsError):
-    """Too few replicas answered in time; the message says which did."""
+    """Too few replicas replied in time."""
 
     code = 11
 
 
 class DeadlineExceeded(DfsError):
-    """The deadline of the request passed before an answer came; its outcome may be unknown."""
+    """The request timed out, and its outcome may be unknown."""
 
     code = 12
 
 
 class Unreachable(DfsError):
-    """The peer refuses connections or the connection broke; the outcome may be unknown."""
+    """The peer refused or lost the connection, and the outcome may be unknown."""
 
     code = 13
 
 
 class StaleEpoch(DfsError):
-    """The request carries an older map epoch than the partition's last change."""
+    """The request was based on an outdated cluster map."""
 
     code = 14
 
@@ -82,38 +84,38 @@ class StaleEpoch(DfsError):
 class WrongCluster(DfsError):
     """The peer belongs to another cluster.
 
-    Details, if a handshake found different cluster ids: the client's id and the server's.
+    After a handshake, `details` holds the cluster IDs of the client and the server.
     """
 
     code = 15
 
 
 class WrongVersion(DfsError):
-    """The peer speaks another protocol version."""
+    """The peer uses another protocol version."""
 
     code = 16
 
 
 class ProtocolError(DfsError):
-    """A frame or message breaks the protocol; the connection is closed."""
+    """A message violated the protocol, and the connection was closed."""
 
     code = 17
 
 
 class LocalProtocolError(ProtocolError):
-    """We were about to break the protocol ourselves."""
+    """This process was about to violate the protocol."""
 
     code = 18
 
 
 class RemoteProtocolError(ProtocolError):
-    """The peer broke the protocol."""
+    """The peer violated the protocol."""
 
     code = 19
 
 
 class Busy(DfsError):
-    """The server refuses work for now; try again after a pause."""
+    """The server cannot take the request now; retry after a pause."""
 
     code = 20
     errno = _errno.EAGAIN
@@ -122,8 +124,8 @@ class Busy(DfsError):
 class DiskFull(DfsError):
     """The server's disk is full; delete data or add capacity.
 
-    Details of a refused chunk: after how many seconds it is worth trying again, if there is room
-    that others need more.
+    If a chunk was refused to keep space for other clients, `details` holds the seconds to wait
+    before a retry.
     """
 
     code = 21
@@ -131,39 +133,42 @@ class DiskFull(DfsError):
 
 
 class NotHome(DfsError):
-    """This node is no home of the partition or volume; details: numbers of the nodes that are."""
+    """This node is not a replica of the partition or volume.
+
+    `details` holds the node numbers of the replicas.
+    """
 
     code = 22
 
 
 class Fenced(DfsError):
-    """The session or delegation is over; its un-committed work is dropped."""
+    """The session or write lease has ended, and its uncommitted changes were discarded."""
 
     code = 23
     errno = _errno.ESTALE
 
 
 class VolumeNotFound(NotFound):
-    """No volume has this name; `dfs volume list` shows those that exist."""
+    """No volume has this name; `dfs volume list` shows the existing volumes."""
 
     code = 24
 
 
 class StoreFailed(DfsError):
-    """A disk failed a write or sync; the store is quarantined until an operator looks."""
+    """A disk write or sync failed, and the store accepts no more writes."""
 
     code = 25
 
 
 class UnknownMethod(DfsError):
-    """The server does not know the method; it is older or newer than the caller."""
+    """The server does not know the method, because it runs another release."""
 
     code = 26
     errno = _errno.ENOSYS
 
 
 class ConfigError(DfsError):
-    """A configuration file, option or data directory is not usable as it is."""
+    """A configuration file, option or data directory is not usable."""
 
     code = 27
     errno = _errno.EINVAL
@@ -173,21 +178,21 @@ class ConfigError(DfsError):
 
 
 class TooManySiblings(DfsError):
-    """A key has too many concurrent values to take another: get it, then put with the context."""
+    """The key has too many concurrent values; read it, then write with the returned context."""
 
     code = 32
 
 
 class ForkedMap(DfsError):
-    """Two different cluster maps have the same epoch; nothing is written until it is settled."""
+    """Two different cluster maps have the same epoch; writes stop until this is resolved."""
 
     code = 33
 
 
 class InUse(DfsError):
-    """Another session has the volume in a way that excludes this one.
+    """Another session has the volume open in a conflicting mode.
 
-    Details: that session's id, and how many seconds ago it was last heard of (None: not known).
+    `details` holds the ID of that session and the seconds since its last message, or None.
     """
 
     code = 34
@@ -195,23 +200,23 @@ class InUse(DfsError):
 
 
 class VolumeDeleted(NotFound):
-    """The volume was deleted: nobody can open it any more, and its sessions are over."""
+    """The volume was deleted, and its sessions have ended."""
 
     code = 35
     errno = _errno.ESTALE
 
 
 class Forbidden(DfsError):
-    """The user at the other end of a connection is none of those who may be there."""
+    """Authentication or authorization failed."""
 
     code = 36
     errno = _errno.EACCES
 
 
 class Outdated(DfsError):
-    """The chunks that a commit names may be gone soon: touch them, and send it again.
+    """A commit refers to chunks that may soon be collected; renew them and commit again.
 
-    Details: the lowest round that the volume takes.
+    `details` holds the oldest GC cycle that the volume accepts.
     """
 
     code = 37
@@ -219,7 +224,10 @@ class Outdated(DfsError):
 
 
 class FsError(DfsError):
-    """A POSIX error; `details[0]` is the errno."""
+    """A file system operation failed.
+
+    `errno` and `details[0]` hold the POSIX error number.
+    """
 
     code = 30
 

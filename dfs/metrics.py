@@ -76,13 +76,43 @@ class Page:
         for worker in workers:
             s = worker.status()
             label = {"worker": s["name"]}
-            self.counter("worker_items", "Items done", s["items"], **label)
-            self.counter("worker_bytes", "Bytes moved or read", s["bytes"], **label)
-            self.counter("worker_rounds", "Rounds ended", s["rounds"], **label)
-            self.gauge("worker_paused", "Paused by an operator", s["state"] == "paused", **label)
-            self.gauge("worker_failed", "The last round failed", s["state"] == "failed", **label)
+            self.counter(
+                "worker_items",
+                "Items that the background worker has processed",
+                s["items"],
+                **label,
+            )
+            self.counter(
+                "worker_bytes",
+                "Bytes that the background worker has read or moved",
+                s["bytes"],
+                **label,
+            )
+            self.counter(
+                "worker_rounds",
+                "Passes that the background worker has finished",
+                s["rounds"],
+                **label,
+            )
+            self.gauge(
+                "worker_paused",
+                "1 if an operator has paused the background worker",
+                s["state"] == "paused",
+                **label,
+            )
+            self.gauge(
+                "worker_failed",
+                "1 if the last pass of the background worker failed",
+                s["state"] == "failed",
+                **label,
+            )
             at = s["last_error_at"] / 1e9
-            self.gauge("worker_last_error_time_seconds", "Wall time, 0 = never", at, **label)
+            self.gauge(
+                "worker_last_error_time_seconds",
+                "Unix time of the worker's last error; 0 if none",
+                at,
+                **label,
+            )
 
     def _add(
         self,
@@ -223,12 +253,17 @@ async def _head(stream: trio.SocketStream) -> bytes:
 # --------------------------------------------------------------------- what every daemon can tell
 
 RPC = (
-    Row("connects", COUNTER, "rpc_connects", "Connections made to other nodes"),
-    Row("failures", COUNTER, "rpc_connect_failures", "Connections that could not be made"),
-    Row("late", COUNTER, "rpc_late_answers", "Answers that came when nobody waited any more"),
+    Row("connects", COUNTER, "rpc_connects", "Connections opened to other nodes"),
+    Row("failures", COUNTER, "rpc_connect_failures", "Connection attempts that failed"),
+    Row(
+        "late",
+        COUNTER,
+        "rpc_late_answers",
+        "Replies that arrived after the caller had stopped waiting",
+    ),
     Row("accepted", COUNTER, "rpc_accepted_connections", "Connections accepted"),
     Row("refused", COUNTER, "rpc_refused_requests", "Large requests refused for lack of memory"),
-    Row("calls", COUNTER, "rpc_calls", "Requests made to other nodes"),
+    Row("calls", COUNTER, "rpc_calls", "Requests sent to other nodes"),
     Row("server_bytes", GAUGE, "inflight_server_bytes", "Bytes of large requests being served"),
 )
 
@@ -239,35 +274,60 @@ def measure_rpc(page: Page, statistics: Mapping[str, Any]) -> None:
     for method, (requests, tasks, seconds) in sorted(statistics["methods"].items()):
         page.counter("rpc_requests", "Requests served", requests, method=method)
         if tasks:
-            text = "Time to serve the requests that had to wait for something"
+            text = "Latency of the served requests that could not be answered immediately"
             page.summary("rpc_seconds", text, tasks, seconds, method=method)
     for link in statistics["links"]:
         label = {"peer": link["address"], "link": "bulk" if link["bulk"] else "control"}
         page.summary(
-            "rpc_client_seconds", "Time to the answers of other nodes", link["answers"],
+            "rpc_client_seconds", "Latency of requests to the peer", link["answers"],
             link["seconds"], **label,
         )  # fmt: skip
-        page.gauge("rpc_in_flight", "Requests without an answer", link["in_flight"], **label)
-        page.gauge("rpc_queued_bytes", "Bytes not sent yet", link["queued_bytes"], **label)
+        page.gauge(
+            "rpc_in_flight",
+            "Requests that are waiting for a reply from the peer",
+            link["in_flight"],
+            **label,
+        )
+        page.gauge(
+            "rpc_queued_bytes",
+            "Bytes queued for sending to the peer",
+            link["queued_bytes"],
+            **label,
+        )
     for peer, breaker in statistics["breakers"].items():
-        text = "The circuit breaker of the peer: 0 closed, 1 half open, 2 open"
+        text = "State of the peer's circuit breaker: 0 closed, 1 half open, 2 open"
         level = {"closed": 0, "half open": 1}.get(breaker["state"], 2)
         page.gauge("breaker_state", text, level, peer=peer)
-        page.counter("breaker_opened", "Times it opened", breaker["opened"], peer=peer)
-        page.counter("breaker_refused", "Requests it failed", breaker["refused"], peer=peer)
+        page.counter(
+            "breaker_opened",
+            "Times that the peer's circuit breaker opened",
+            breaker["opened"],
+            peer=peer,
+        )
+        page.counter(
+            "breaker_refused",
+            "Requests that the peer's circuit breaker rejected",
+            breaker["refused"],
+            peer=peer,
+        )
 
 
 def measure_disk(page: Page, usage: tuple[int, int], statistics: Mapping[str, Any]) -> None:
     """From `Disk.usage()` and the real disk's statistics."""
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
-    page.gauge("disk_free_bytes", "Bytes free for us", free)
+    page.gauge("disk_free_bytes", "Bytes of that file system available to the daemon", free)
     if "syncs" in statistics:
-        text = "Time of fdatasync"
+        text = "Latency of fdatasync"
         page.summary("fsync_seconds", text, statistics["syncs"], statistics["sync_seconds"])
 
 
 def measure_limit(page: Page, level: str) -> None:
     """How full the disk is, see `dfs.limits`."""
     for name in ("ok", "near", "backfill", "full"):
-        page.gauge("disk_level", "1 for the level the disk is at", name == level, level=name)
+        page.gauge(
+            "disk_level",
+            "1 for the current fill level: ok, near, backfill or full",
+            name == level,
+            level=name,
+        )

@@ -11,18 +11,30 @@ if TYPE_CHECKING:
     from dfs.fuse.transport import Transport
 
 SESSION = (
-    Row("commits", COUNTER, "mount_commits", "Requests that changed the volume"),
-    Row("conflicts", COUNTER, "mount_conflicts", "Operations that were run again for others"),
-    Row("pending", GAUGE, "mount_pending_bytes", "Names and attributes not sent yet"),
-    Row("opens", COUNTER, "mount_sessions", "Sessions opened: more than one if one was lost"),
-    Row("age", GAUGE, "mount_view_age_seconds", "Since the volume's home was last heard"),
+    Row("commits", COUNTER, "mount_commits", "Commit requests that changed the volume"),
+    Row(
+        "conflicts",
+        COUNTER,
+        "mount_conflicts",
+        "Operations retried after a conflict with another client",
+    ),
+    Row("pending", GAUGE, "mount_pending_bytes", "Bytes of metadata changes that are not sent yet"),
+    Row(
+        "opens",
+        COUNTER,
+        "mount_sessions",
+        "Sessions opened; more than 1 means that a session was lost",
+    ),
+    Row(
+        "age", GAUGE, "mount_view_age_seconds", "Time since the last reply from the volume's leader"
+    ),
 )
 FILES = (
-    Row("open", GAUGE, "mount_open_files", "Files that are open"),
-    Row("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written and not committed"),
+    Row("open", GAUGE, "mount_open_files", "Open files"),
+    Row("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written but not yet committed"),
 )
-NOTICES = (Row("sent", COUNTER, "mount_invalidations", "Notices to the kernel of changes"),)
-INODES = (Row("inodes", GAUGE, "mount_inodes", "Inodes that the kernel holds"),)
+NOTICES = (Row("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),)
+INODES = (Row("inodes", GAUGE, "mount_inodes", "Inodes that the kernel has references to"),)
 
 
 def measure(
@@ -34,10 +46,10 @@ def measure(
 ) -> None:
     """Write the numbers of now into a page."""
     for kind, count in transport.requests().items():
-        page.counter("fuse_requests", "Requests of the kernel", count, kind=kind)
+        page.counter("fuse_requests", "FUSE requests received from the kernel", count, kind=kind)
     session = fs.session.statistics()
     delegated = session["delegation"] > 0
-    page.gauge("mount_delegated", "The volume is delegated to this mount", delegated)
+    page.gauge("mount_delegated", "1 if this mount holds the volume's write lease", delegated)
     page.table(SESSION, session)
     page.table(FILES, fs.files.statistics())
     page.table(NOTICES, invalidator.statistics())

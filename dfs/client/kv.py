@@ -1,16 +1,17 @@
-"""The key-value store of a cluster, as programs use it: registers with versions, any node answers.
+"""The client of the cluster's key-value store. Any metadata node can coordinate a request.
 
-A register may hold several values at once, written concurrently (*siblings*).  `get` returns all of
-them with a *context*; a put with that context supersedes exactly what was seen.  A put without a
-context supersedes what its coordinator sees; `context=BLIND` supersedes nothing.
+A key can have several values that were written concurrently, called *siblings*. `get` returns all
+of them together with a *context*. A `put` with that context replaces exactly the values that were
+read. A `put` without a context replaces the values that its coordinator sees. With `context=BLIND`
+it replaces nothing.
 
     async with dfs.connect("cluster.json") as keys:
         await keys.put(b"colour", b"blue")
         entry = await keys.get(b"colour")  # entry.values == (b"blue",)
         await keys.put(b"colour", b"green", context=entry.context)
 
-Consistency is chosen per call: `level` is one of `LEVELS`, or the numbers n, r, w, pr, pw one by
-one.  (DeCandia et al., "Dynamo", SOSP 2007; dotted version vectors: Almeida et al. 2014.)
+Each call chooses its consistency through `Options`. The design follows DeCandia et al., "Dynamo"
+(SOSP 2007), with the dotted version vectors of Almeida et al. (2014).
 """
 
 import contextlib
@@ -55,33 +56,45 @@ _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 
 
 class Options(TypedDict, total=False):
-    """How many replicas must answer; see the module's docstring.  Numbers win over the level."""
+    """The consistency options of a call. Explicit numbers override the level.
 
-    level: str  # one of LEVELS
-    n: int  # copies that take part
-    r: int  # answers a read needs
-    w: int  # durable copies a write needs
-    pr: int  # of the answers, how many from homes
-    pw: int  # of the copies, how many on homes
-    eventual: bool  # r + w may be <= n, and a read does not wait for repair
+    - `level`: "one", "quorum", "all", "local-quorum" or "each-zone".
+    - `n`: the number of replicas that take part.
+    - `r`, `w`: the replies that a read needs, and the durable copies that a write needs.
+    - `pr`, `pw`: how many of those must be the key's own replicas and not fallback nodes.
+    - `eventual`: allow `r + w <= n`, and do not wait for read repair.
+    """
+
+    level: str
+    n: int
+    r: int
+    w: int
+    pr: int
+    pw: int
+    eventual: bool
 
 
 class Entry(NamedTuple):
-    """A register as a read found it; without values it was never written, or deleted."""
+    """The state of a key.
+
+    - `values`: the distinct siblings, newest first. Empty if the key is absent or deleted.
+    - `context`: pass it to the `put` or `delete` that replaces these values.
+    - `info`: diagnostic details on the nodes that took part.
+    """
 
     key: bytes
-    values: tuple[bytes, ...]  # different siblings, the newest first
-    context: bytes  # hand it to the put or delete that supersedes them
-    info: dict[str, Any]  # who took part, for people
+    values: tuple[bytes, ...]
+    context: bytes
+    info: dict[str, Any]
 
     @property
     def value(self) -> bytes | None:
-        """The newest value, None if there is none."""
+        """The newest value, or None if the key has no value."""
         return self.values[0] if self.values else None
 
 
 def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
-    """The partition of a register."""
+    """Return the partition that stores a key."""
     return partition_of(digest(bytes([space]) + key))
 
 
@@ -97,21 +110,23 @@ def _as_bytes(data: Buffer, what: str) -> bytes:
 async def connect(
     cluster: str | os.PathLike[str], *, timeout: float = TIMEOUT
 ) -> "AsyncIterator[KV]":
-    """The keys of a cluster, by its file cluster.json, for the length of the block.
+    """Connect to the key-value store for the duration of a `with` block.
 
-    Raises `ConfigError`, and `Unreachable` that says who does not answer.
+    `cluster` is the path of `cluster.json` or of a user's credential file. `timeout` limits each
+    call, in seconds. Raises `ConfigError` for an unusable file, and `Unreachable` if no node
+    replies.
     """
     async with reached(Path(cluster)) as found:
         yield KV(found, timeout=timeout)
 
 
 class KV:
-    """Registers of one space of a cluster; cheap, holds no connection of its own."""
+    """A client of the key-value store. `connect` creates it."""
 
     def __init__(
         self, cluster: Cluster, *, space: int = USER_SPACE, timeout: float = TIMEOUT
     ) -> None:
-        """Every call ends within `timeout` seconds, with an answer or `NoQuorum` and the like."""
+        """Use the connections of `cluster`. Every call returns or raises within `timeout` s."""
         self._guard = ForkGuard()
         self._cluster = cluster
         self._space = space
@@ -121,10 +136,7 @@ class KV:
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> whom to ask, the homes first
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
-        """Read a register.
-
-        Raises `NoQuorum` (who answered and who did not), `Unreachable`, `InvalidArgument`.
-        """
+        """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
         key = _as_bytes(key, "key")
         values, context, info = await self._ask(key, "kv.get", (), options)
         return Entry(key, tuple(dict.fromkeys(values)), context, info)
@@ -137,10 +149,11 @@ class KV:
         context: bytes | None = None,
         **options: Unpack[Options],
     ) -> Entry:
-        """Write a value; returns the register's new context, and no values.
+        """Write a value. The returned entry has the new context and no values.
 
-        Raises what `get` does, and `TooManySiblings`, `DiskFull`.  After `NoQuorum` the value may
-        be there or come back later: write again with the same context, or read.
+        Raises the errors of `get`, `TooManySiblings` or `DiskFull`. After `NoQuorum` the outcome is
+        unknown, and the value may still appear later. Repeat the write with the same context, or
+        read the key.
         """
         value = _as_bytes(value, "value")
         if len(value) > MAX_VALUE:
@@ -153,15 +166,18 @@ class KV:
     async def delete(
         self, key: bytes, *, context: bytes | None = None, **options: Unpack[Options]
     ) -> Entry:
-        """Delete what the context has seen (default: what the coordinator sees); as `put`."""
+        """Delete the values that `context` covers (default: those that the coordinator sees).
+
+        The result and the errors are those of `put`.
+        """
         return await self._write(key, None, context, options)
 
     async def scan(
         self, prefix: bytes = b"", **options: Unpack[Options]
     ) -> AsyncGenerator[Entry, None]:
-        """Every register with values whose key starts with `prefix`.
+        """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
 
-        In the order of the hash space, not of the keys: each key once, if it is there all the time.
+        A key that exists during the whole scan is returned exactly once.
         """
         prefix, cursor = _as_bytes(prefix, "prefix"), b""
         while True:

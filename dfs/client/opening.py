@@ -138,19 +138,24 @@ async def open_volume(
     key_cache: "KeyCache | None" = None,
     **options: Any,
 ) -> AsyncIterator[Volume]:
-    """A volume for the length of the block; at its end everything written is committed.
+    """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
 
-    `cluster`: its file cluster.json.  `mode`: "rw", "ro", or "rwx" for the only writer.  `timeout`:
-    seconds until whatever has no quorum fails, the opening included.  `at`: a time, or the name of
-    a snapshot (`dfs.client.past.kept`): the volume as it was then, read-only whatever `mode` says.
-    `user`: what the volume is told to be used by.  `watch`: follow how full the cluster is, and
-    refuse in time what it could not keep (default: unless "ro").  `succession`: whose sessions this
-    one replaces.  `require_encryption`: raise `Forbidden` unless the volume is encrypted, as
-    `DFS_REQUIRE_ENCRYPTION=1` does for all volumes.  `key_cache`: keeps an encrypted volume's data
-    key for a successor.  `options` go to `open_filesystem`.
+    - `cluster`: the path of `cluster.json` or of a user's credential file, or a `Cluster`.
+    - `mode`: "rw", "ro" (read-only) or "rwx" (exclusive: no other client may write).
+    - `timeout`: the seconds after which an operation without a quorum fails, including this one.
+    - `at`: a snapshot name or a point in time. The volume opens read-only in that state.
+    - `user`: a label that identifies this client in messages and in the history.
+    - `watch`: track the free space of the cluster, and refuse writes that would not fit. It is on
+      by default unless the volume is opened read-only.
+    - `require_encryption`: raise `Forbidden` unless the volume is encrypted.
+      `DFS_REQUIRE_ENCRYPTION=1` has the same effect.
+    - `chunks`: the class of the chunk client.
+    - `succession`, `key_cache`: let a restarted mount process recover the sessions and the data key
+      of its predecessor.
+    - `options`: passed to `dfs.client.lifetime.open_filesystem`.
 
-    Raises `ConfigError`, `Unreachable`, `VolumeNotFound`, `InUse`, and `NoQuorum` that names who is
-    silent; `InvalidArgument` and `NotFound` for what `at` does not find.
+    Raises `ConfigError`, `Unreachable`, `NoQuorum`, `VolumeNotFound` or `InUse`. An `at` that is
+    malformed or matches no state raises `InvalidArgument` or `NotFound`.
     """
     required = require_encryption or switched_on(REQUIRE_ENCRYPTION)
     async with contextlib.AsyncExitStack() as stack:

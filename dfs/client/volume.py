@@ -1,12 +1,13 @@
-"""`Volume`: a volume as programs use it, with paths and bytes.
+"""`Volume` and `File`: access to the files of a volume by path.
 
-Names are text as the rest of Python has it (`os.fsdecode`); paths start at the volume's root, with
-or without a slash.  What is made belongs to whoever runs the program; permissions are not checked,
-which is the kernel's business in a mount.  Errors are `dfs.errors.FsError` with an `errno`.
+A path is `str`, `bytes` or a path object. It starts at the root of the volume, with or without a
+leading slash. Names are returned as `os.fsdecode` decodes them. New files belong to the user who
+runs the program. The library does not check permission bits. File system errors are raised as
+`FsError`, which has an `errno`.
 
-*Committed* means here that a majority of the replicas have the change on stable storage: it
-survives the end of the program, however abrupt.  Every method of `Volume` commits before it
-returns.  Changes made through an open `File` are committed by `flush`, `unlock` and closing it.
+A change is *committed* when a majority of the replicas have it on stable storage. Every method of
+`Volume` commits before it returns. Changes made through a `File` are committed by `flush`, by
+`unlock` and when the file is closed.
 """
 
 import builtins
@@ -46,10 +47,10 @@ MODES = ("rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b")
 
 
 class File:
-    """An open file with a position, as Python's own binary files; made by `Volume.open`."""
+    """An open binary file with a position. `Volume.open` creates it."""
 
     def __init__(self, fs: FileSystem, handle: int, ino: int, *, appends: bool) -> None:
-        """At the beginning."""
+        """Start at position 0."""
         self._guard = ForkGuard()
         self._filesystem = fs
         self._handle = handle
@@ -63,7 +64,7 @@ class File:
         return self._filesystem
 
     async def read(self, size: int = -1) -> bytes:
-        """The next bytes, all that are left by default; fewer only at the end."""
+        """Read `size` bytes, or the rest of the file. The result is shorter only at end of file."""
         if size < 0:
             size = max(0, await self.size() - self._at)
         parts: list[Buffer] = []
@@ -74,9 +75,10 @@ class File:
         return b"".join(parts)
 
     async def write(self, data: Buffer) -> int:
-        """Write all bytes of a buffer, which the caller may then reuse; returns their number.
+        """Write the whole buffer and return the number of bytes.
 
-        The data is committed by `flush`, or when the file is closed.
+        The caller may reuse the buffer afterwards. The data is committed by `flush` or when the
+        file is closed.
         """
         view = byte_view(data)
         for start in range(0, len(view), BLOCK):
@@ -89,53 +91,53 @@ class File:
         return len(view)
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Go elsewhere; returns the new position."""
+        """Set the position and return it."""
         start = {os.SEEK_SET: 0, os.SEEK_CUR: self._at}.get(whence)
         self._at = max(0, offset + (await self.size() if start is None else start))
         return self._at
 
     def tell(self) -> int:
-        """The position."""
+        """Return the current position."""
         return self._at
 
     async def size(self) -> int:
-        """Bytes in the file, what is not committed yet included."""
+        """Return the size in bytes, including writes that are not committed yet."""
         return (await self._fs.getattr(self._ino)).size
 
     async def truncate(self, size: int | None = None) -> int:
-        """Cut or extend the file, to the position by default; returns its size."""
+        """Shrink or extend the file to `size` (default: the position) and return the new size."""
         size = self._at if size is None else size
         await self._fs.setattr(self._ino, size=size)
         return size
 
     async def flush(self) -> None:
-        """Commit what was written; other clients see it when they open the file."""
+        """Commit the writes. Other clients see them when they next open the file."""
         await self._fs.fsync(self._handle)
 
     async def sync(self) -> None:
-        """The same as `flush`."""
+        """Commit the writes, like `flush`."""
         await self.flush()
 
     async def lock(
         self, start: int = 0, length: int = 0, *, shared: bool = False, wait: bool = True
     ) -> None:
-        """Lock `length` bytes against all other users of the file, 0: to its end and beyond.
+        """Take an fcntl(2) lock on `length` bytes from `start`. It applies to all clients.
 
-        These are the locks of fcntl(2), for an open file.  Not `wait`: raises EAGAIN if somebody
-        has it.  Closing the file unlocks it.
+        A length of 0 locks everything from `start` on. With `wait=False`, a conflicting lock raises
+        `FsError` with EAGAIN. Closing the file releases its locks.
         """
         claim = Claim(self._handle, start=start, end=start + length - 1 if length else END)
         await self._fs.lock(self._handle, claim, shared=shared, wait=wait)
 
     async def unlock(self, start: int = 0, length: int = 0) -> None:
-        """Commit what was written, and unlock; see `lock`."""
+        """Commit the writes and release the lock on a byte range."""
         end = start + length - 1 if length else END
         await self._fs.unlock(self._handle, Claim(self._handle, start=start, end=end))
         await self._fs.session.sync()
 
     @contextlib.asynccontextmanager
     async def locked(self, *, shared: bool = False) -> AsyncIterator[None]:
-        """All of the file is locked for the length of the block."""
+        """Hold a lock on the whole file for the duration of a `with` block."""
         await self.lock(shared=shared)
         try:
             yield
@@ -144,13 +146,13 @@ class File:
 
 
 class Volume:
-    """See the module's docstring; made by `open_volume`.
+    """An open volume. `open_volume` creates it.
 
-    `fs` is the file system below, by inodes; `chunks` what it keeps its data with.
+    The attribute `chunks` is the `ChunkClient` that stores the file data.
     """
 
     def __init__(self, fs: FileSystem, chunks: ChunkClient) -> None:
-        """Of a running file system."""
+        """Wrap a running file system."""
         self._guard = ForkGuard()
         self._filesystem = fs
         self.chunks = chunks
@@ -160,7 +162,7 @@ class Volume:
 
     @property
     def fs(self) -> FileSystem:
-        """The file system below; raises `ConfigError` in a forked child."""
+        """The underlying `FileSystem`, which works with inodes and file handles."""
         self._guard.check()
         return self._filesystem
 
@@ -178,9 +180,9 @@ class Volume:
 
     @contextlib.asynccontextmanager
     async def open(self, path: Path, mode: str = "rb") -> AsyncIterator[File]:
-        """A file for the length of the block; its end commits what was written.
+        """Open a file for the duration of a `with` block. Leaving the block commits the writes.
 
-        Modes are those of Python's `open`, always binary.
+        `mode` is a mode of Python's `open`. The file is always binary.
         """
         kind = "".join(sorted(mode.replace("b", "")))
         if mode not in MODES and f"{mode}b" not in MODES:
@@ -218,25 +220,25 @@ class Volume:
             log.warning("data written to %s is not committed yet: %s", os.fsdecode(path), e)
 
     async def read_bytes(self, path: Path) -> bytes:
-        """Content of a file."""
+        """Return the content of a file."""
         async with self.open(path) as file:
             return await file.read()
 
     async def write_bytes(self, path: Path, data: Buffer) -> None:
-        """Make a file hold exactly this; committed on return."""
+        """Create a file with this content, or overwrite an existing one."""
         async with self.open(path, "wb") as file:
             await file.write(data)
 
     async def read_text(self, path: Path) -> str:
-        """Content of a file in UTF-8."""
+        """Return the content of a file, decoded as UTF-8."""
         return (await self.read_bytes(path)).decode()
 
     async def write_text(self, path: Path, text: str) -> None:
-        """Make a file hold exactly this text, in UTF-8."""
+        """Create or overwrite a file with this text, encoded as UTF-8."""
         await self.write_bytes(path, text.encode())
 
     async def copy_in(self, source: BinaryIO, path: Path) -> int:
-        """Write all that can be read from an open binary file; returns how many bytes."""
+        """Copy an open binary file into the volume and return the number of bytes."""
         total = 0
         async with self.open(path, "wb") as file:
             while data := source.read(BLOCK):
@@ -244,7 +246,7 @@ class Volume:
         return total
 
     async def copy_out(self, path: Path, sink: BinaryIO) -> int:
-        """Write the content of a file to an open binary one; returns how many bytes."""
+        """Copy a file of the volume to an open binary file and return the number of bytes."""
         total = 0
         async with self.open(path) as file:
             while data := await file.read(BLOCK):
@@ -253,22 +255,22 @@ class Volume:
         return total
 
     async def stat(self, path: Path, *, follow: bool = True) -> Attr:
-        """Attributes: `size`, `mode`, `mtime` in nanoseconds ...; `follow`: a link at the end."""
+        """Return the attributes of a file. `follow=False` describes a symbolic link itself."""
         return await resolve(self.fs, os.fsencode(path), follow=follow)
 
     async def exists(self, path: Path) -> bool:
-        """Whether there is something of that name, a link that leads nowhere included."""
+        """Return whether the path exists. A dangling symbolic link counts as existing."""
         return await exists(self.fs, os.fsencode(path))
 
     async def list(self, path: Path = "/") -> builtins.list[str]:
-        """Names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         directory = await resolve(self.fs, os.fsencode(path))
         return sorted(
             [os.fsdecode(name) async for name, _ in list_directory(self.fs, directory.ino)]
         )
 
     async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[str, Attr], None]:
-        """(path, attributes) of everything at and below, a directory before what is in it."""
+        """Yield (path, attributes) for `path` and everything below it, parents first."""
         place = os.fsencode(path)
         attr = await resolve(self.fs, place, follow=False)
         async with contextlib.aclosing(walk(self.fs, place, attr)) as found:
@@ -276,7 +278,7 @@ class Volume:
                 yield os.fsdecode(below), entry
 
     async def mkdir(self, path: Path, *, parents: bool = False) -> None:
-        """Make a directory; with `parents` those above as well, and it may be there already."""
+        """Create a directory. `parents=True` works like `mkdir -p`."""
         async with self._committed():
             if parents:
                 await make_directories(self.fs, os.fsencode(path), caller=self._caller)
@@ -285,14 +287,14 @@ class Volume:
                 await self.fs.mkdir(parent, name, 0o755, self._caller)
 
     async def rename(self, old: Path, new: Path) -> None:
-        """Give something another name, in one step; a file that has it is replaced."""
+        """Rename a file or directory atomically. An existing file at `new` is replaced."""
         source = await resolve_parent(self.fs, os.fsencode(old))
         target = await resolve_parent(self.fs, os.fsencode(new))
         async with self._committed():
             await self.fs.rename(*source, *target)
 
     async def remove(self, path: Path, *, recursive: bool = False) -> None:
-        """Remove a file or an empty directory; `recursive`: with all that is in it."""
+        """Remove a file or an empty directory. `recursive=True` removes a whole tree."""
         place = os.fsencode(path)
         async with self._committed():
             if recursive:
@@ -307,12 +309,12 @@ class Volume:
                 await self.fs.rmdir(parent, name)
 
     async def symlink(self, path: Path, target: Path) -> None:
-        """Make a symbolic link that leads to `target`."""
+        """Create a symbolic link at `path` that points to `target`."""
         parent, name = await resolve_parent(self.fs, os.fsencode(path))
         async with self._committed():
             await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
 
     async def readlink(self, path: Path) -> str:
-        """Where a symbolic link leads to."""
+        """Return the target of a symbolic link."""
         attr = await resolve(self.fs, os.fsencode(path), follow=False)
         return os.fsdecode(await self.fs.readlink(attr.ino))

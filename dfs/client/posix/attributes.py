@@ -34,10 +34,10 @@ class Misled(FsError):
 
 
 class Attr:
-    """Attributes of one inode: the fields of `struct stat`, times in nanoseconds.
+    """The attributes of a file, as in `struct stat`. Times are nanoseconds since 1970.
 
-    `kind` is `S_IFMT >> 12` (see `dfs.volume.items`), `mode` the permission bits, `holes` the bytes
-    of a file that are known to be no data.
+    `kind` is the file type (`S_IFMT >> 12`), `mode` holds the permission bits, and `btime` is the
+    creation time. `holes` is the number of bytes that are known to be holes.
     """
 
     __slots__ = (
@@ -63,7 +63,7 @@ class Attr:
 
     @classmethod
     def decode(cls, ino: int, value: Buffer) -> "Attr":
-        """The same from an INODE value, without an `Inode` between; raises `Corrupt`."""
+        """Build the attributes from a stored inode value. Raises `Corrupt`."""
         attr = cls.__new__(cls)
         (
             _, attr.kind, attr.mode, attr.uid, attr.gid, attr.rdev, attr.size, attr.nlink,
