@@ -105,5 +105,7 @@ def make_parser(role: str) -> argparse.ArgumentParser:
         default=False,
         help="there, tell also who opens which volume",
     )
-    parser.add_argument("--log-level", default="info", choices=LEVELS)
+    parser.add_argument(
+        "--log-level", default="info", choices=LEVELS, help="lowest level of the messages to log"
+    )
     return parser

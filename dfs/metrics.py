@@ -316,7 +316,7 @@ def measure_disk(page: Page, usage: tuple[int, int], statistics: Mapping[str, An
     """From `Disk.usage()` and the real disk's statistics."""
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
-    page.gauge("disk_free_bytes", "Bytes of that file system available to the daemon", free)
+    page.gauge("disk_free_bytes", "Free space in the file system of the data directory", free)
     if "syncs" in statistics:
         text = "Latency of fdatasync"
         page.summary("fsync_seconds", text, statistics["syncs"], statistics["sync_seconds"])

@@ -192,7 +192,7 @@ class NetCluster(LocalCluster):
             self.env = kept
 
     def exchange(self, node, tree):
-        """Stop a node with the version that runs and start it with another, as UPGRADING.md says."""
+        """Stop a node with the version that runs and start it with another, as docs/upgrading.md says."""
         self.kill(node, self.running(node), signal.SIGTERM)
         for role in self.running(node):
             wait_gone(self.pid(node, role))

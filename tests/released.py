@@ -30,7 +30,7 @@ from pathlib import Path
 
 import click
 
-# The public modules of docs/python-api.md, under the names that they have had in any release.
+# The public modules of docs/reference/python-api.md, under the names that they have had in any release.
 PUBLIC = {"dfs", "dfs.blocking", "dfs.errors"} | {
     f"dfs.client.{name}"
     for name in (

@@ -1,4 +1,4 @@
-"""Keeps the import paths of earlier releases working: see docs/python-api.md.
+"""Keeps the import paths of earlier releases working: see docs/reference/python-api.md.
 
 A module that has moved is listed in `MOVED_MODULES`, and an import hook builds a stand-in for it.
 A single name that has left a module is listed in `MOVED_NAMES`.  If that module still exists, it

@@ -14,7 +14,7 @@ from dfs.cli import ending
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = ("eacc23f", "7bc1a43")
 
-# Hooks through which the parts of the library called each other.  docs/python-api.md names them.
+# Hooks through which the parts of the library called each other.  docs/reference/python-api.md names them.
 WITHDRAWN = {
     "dfs.client.connect Cluster.silent",
     *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
@@ -90,7 +90,7 @@ def test_the_check_finds_a_broken_name_or_call(line):
 
 
 def test_the_manual_lists_the_public_modules():
-    page = (ROOT / "docs" / "python-api.md").read_text()
+    page = (ROOT / "docs/reference/python-api.md").read_text()
     assert set(re.findall(r"`(dfs[\w.]*)`", page)) >= released.PUBLIC
 
 

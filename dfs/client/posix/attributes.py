@@ -80,10 +80,9 @@ class Attr:
 
     @property
     def blocks(self) -> int:
-        """`st_blocks`: what is data, in units of 512 bytes.
+        """`st_blocks`: the size without holes, in units of 512 bytes.
 
-        At least one of a file that is not empty: programs take none for a file without data, which
-        it may have got since.
+        A non-empty file has at least one block, because some programs skip files that have none.
         """
         size = self.size
         return (max(size - self.holes, size > 0) + BLOCK - 1) // BLOCK

@@ -1,0 +1,28 @@
+"""Regenerates the reference pages that are made from the code: python tests/manual/generate.py"""
+
+import sys
+from pathlib import Path
+
+if __name__ == "__main__":
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+
+from manual.pages import ROOT
+from manual.reference import commands, configuration, metrics, python_api
+
+NOTICE = "<!-- Generated from the code. Do not edit; run: python tests/manual/generate.py -->"
+GENERATORS = {
+    "docs/reference/cli.md": commands.sections,
+    "docs/reference/configuration.md": configuration.sections,
+    "docs/reference/metrics.md": metrics.sections,
+    "docs/reference/python-api.md": python_api.sections,
+}
+
+
+def generate(page):
+    """The text that a page should have."""
+    return "\n\n".join(part.strip("\n") for part in (NOTICE, *GENERATORS[page]()) if part) + "\n"
+
+
+if __name__ == "__main__":
+    for page in GENERATORS:
+        (ROOT / page).write_text(generate(page))

@@ -1,0 +1,163 @@
+"""docs/reference/configuration.md: the options of dfs.toml, and the environment variables."""
+
+import re
+
+from manual.reference.markdown import fenced, table
+
+from dfs.arguments import OPTIONS, make_parser
+from dfs.cli import configured
+from dfs.cli.mount_cmd import mount
+
+INTRODUCTION = """
+# Configuration
+
+The optional file `dfs.toml` sets the options of the daemons and mounts of one machine. It is in the same directory as
+`cluster.json` and `map`: `/etc/dfs` for a [systemd installation](../install.md), or the cluster directory for
+`dfs cluster up`. `DFS_CONFIG`, or `--config` of a daemon, names another file. An empty name disables the file.
+
+```sh
+dfs config example > /etc/dfs/dfs.toml    # every option, commented out
+dfs config check                          # exits with 1 and lists the mistakes, if there are any
+systemctl restart dfs-metadata@node1      # running daemons do not reload the file
+```
+
+Daemons and mounts refuse to start if the file has an unknown option or an invalid value, because a misspelled option
+could leave access open.
+
+## Precedence
+
+1. The command line. Every option has a flag of the same name. A negative flag such as `--no-survive` turns off an option
+   of the file, and so does a conflicting flag: `dfs mount --read-only` ignores `exclusive = true`.
+2. The environment.
+3. The specific table: `[metadata]`, `[chunkserver]` or `[volume.NAME]`.
+4. The general table: `[daemon]` or `[mount]`.
+"""
+EXAMPLE = """
+[daemon]
+local-users = ["alice", "@staff"]
+
+[metadata]
+metrics = 9101
+
+[mount]
+survive = true
+
+[volume.pgdata]
+exclusive = true
+"""
+DAEMONS = """
+## Daemon options
+
+These options belong in `[daemon]`, `[metadata]` or `[chunkserver]`. The flags `--data DIR` and `--map FILE`, which
+identify a daemon, exist only on its command line. See also [Security](../security.md) and [Monitoring](../monitoring.md).
+"""
+MOUNTS = """
+## Mount options
+
+These options belong in `[mount]` or `[volume.NAME]`. They apply to `dfs mount`, to `/etc/fstab` and to the unit
+`dfs-mount@`. [Mounting](../mounting.md) explains them. Each mount needs its own `metrics` port.
+"""
+# What the parsers cannot tell, because the code applies these defaults later.
+DEFAULTS = {
+    "listen": "the address in the cluster map",
+    "local-users": "root, the daemon's user and the owner of its data",
+    "survive": "`false`; `true` in `dfs-mount@`",
+    "require-encryption": "`true` if `[volume.NAME]` has a key option, otherwise `false`",
+    "gid": "each file's own group",
+}
+VALUES = {
+    "listen": "`tcp://HOST:PORT` or `unix:///PATH`",
+    "local-users": "list of strings, or `any`",
+    "audit": "absolute path; the units may write to `/var/log/dfs`",
+    "gid": "number",
+}
+KEY_OPTIONS = {
+    "key-file": ("absolute path", "File that contains the key of an encrypted volume."),
+    "key-command": ("string", "Command that prints the key. It runs without a shell."),
+}
+VARIABLES = """
+## Environment variables
+
+| Variable | Default | Meaning |
+|---|---|---|
+| `DFS_CLUSTER` | `.demo/cluster.json`, `cluster.json`, then `/etc/dfs/cluster.json` | The cluster file, its directory, or a user's credential file. Same as `--cluster`. |
+| `DFS_CONFIG` | `dfs.toml` next to the cluster file | The configuration file. An empty value disables it. |
+| `DFS_CREDENTIAL` | `credential.pem` next to the cluster file | The credential to authenticate with. |
+| `DFS_TIMEOUT` | `20` | Seconds that a command waits for a quorum. Same as `--timeout`. |
+| `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
+| `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
+| `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
+| `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
+| `DFS_LOCAL_USERS` | none | Comma-separated users and `@groups` to trust on loopback connections, or `any`. See `local-users`. |
+| `DFS_SURVIVE` | `0` | `1` is the same as `dfs mount --survive`. |
+| `DFS_FUSE_TRANSPORT` | `kernel` | The FUSE transport of a mount without a `transport` option. |
+| `NODE_NAME` | the host name | The name of this machine. Clients use it to find nearby replicas, and `dfs csi` reports it. |
+| `NO_COLOR` | not set | Disables colored output. |
+| `XDG_RUNTIME_DIR` | `~/.cache` | Its subdirectory `dfs` holds the PID files and logs of mounts if the cluster directory is not writable. |
+
+### Variables of the systemd units
+
+| Variable | File | Meaning |
+|---|---|---|
+| `DFS_DAEMON_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for both daemons. |
+| `DFS_METADATA_OPTIONS`, `DFS_CHUNKSERVER_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for one daemon. |
+| `DFS_MOUNT_OPTIONS` | `/etc/dfs/mount-VOLUME.env` | Additional flags for `dfs mount`. |
+| `DFS_MOUNT_FOLDER` | `/etc/dfs/mount-VOLUME.env` | The directory of the volume to mount, instead of its root. |
+
+### Variables of scripts and builds
+
+| Variable | Used by | Meaning |
+|---|---|---|
+| `DFS_PYTHON` | `deploy/quickstart.sh`, `tests/run.sh` | The interpreter for the virtual environment. |
+| `DFS_DEMO_DIR` | `deploy/quickstart.sh` | The directory of the demo cluster. The default is `.demo` in the checkout. |
+| `DFS_DEMO_SMALL` | `deploy/quickstart.sh` | `1` copies only a few megabytes. |
+| `DFS_MOUNTS` | Docker Compose | The host directory for the mount. The default is `/mnt/dfs`. |
+| `DFS_COMMIT` | package and image builds | The full commit hash to record when the source tree has no git data. |
+"""
+HEAD = ("Option", "Value", "Default", "Meaning")
+_STATED_DEFAULT = re.compile(r"\s*\[default: (.*?)\]")
+
+
+def row(name, text, *, is_flag, choices, metavar, default=None, multiple=False):
+    """One option.  A default that the help text states moves to its own column."""
+    if stated := _STATED_DEFAULT.search(text):
+        text, default = text.replace(stated[0], ""), stated[1]
+    if is_flag:
+        value, default = "boolean", str(default is True).lower()
+    else:
+        value = ", ".join(f"`{x}`" for x in choices or [metavar])
+    value = VALUES.get(name, f"list of {value}" if multiple else value)
+    shown = DEFAULTS.get(name, f"`{default}`" if default else "none")
+    return f"`{name}`", value, shown, text[0].upper() + text[1:].rstrip(".") + "."
+
+
+def daemon_options():
+    actions = {a.option_strings[0].removeprefix("--"): a for a in make_parser("metadata")._actions}
+    for name in OPTIONS:
+        a = actions[name]
+        yield row(
+            name,
+            a.help,
+            is_flag=a.nargs == 0,
+            choices=a.choices,
+            metavar=a.metavar,
+            default=a.default,
+        )
+
+
+def mount_options():
+    for name, o in configured.options_of(mount).items():
+        choices = getattr(o.type, "choices", None)
+        yield row(
+            name, o.help, is_flag=o.is_flag, choices=choices, metavar=o.metavar, multiple=o.multiple
+        )
+    for name in configured.ENVIRONMENT:
+        value, text = KEY_OPTIONS[name]
+        yield f"`{name}`", value, "none", text
+
+
+def sections():
+    yield from (INTRODUCTION, fenced(EXAMPLE, "toml"))
+    yield from (DAEMONS, table(HEAD, daemon_options()))
+    yield from (MOUNTS, table(HEAD, mount_options()))
+    yield VARIABLES

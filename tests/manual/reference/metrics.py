@@ -1,0 +1,67 @@
+"""docs/reference/metrics.md: every metric.
+
+The metrics are read from the source and not from a scrape, because many of them appear only in
+certain states of a cluster.
+"""
+
+import ast
+
+from manual.pages import ROOT
+from manual.reference.markdown import table
+
+SOURCES = {
+    "dfs/metrics.py": "Both daemons",
+    "metadata/metrics.py": "Metadata nodes",
+    "chunkserver/metrics.py": "Chunkservers",
+    "fuse/metrics.py": "Mounts",
+}
+INTRODUCTION = """
+# Metrics
+
+Daemons and mounts serve these Prometheus metrics at `/metrics` if their [`metrics` option](configuration.md) is set.
+[Monitoring](../monitoring.md) describes the setup and suggests alerts.
+
+Counters start at zero when the process starts. A summary has the two series `_count` and `_sum`, and no quantiles. A
+metric is absent while the component that it describes is not running. Every process also exports the standard
+`process_*` metrics for CPU time, memory and file descriptors.
+"""
+
+
+def defined_in(source):
+    """(name, type, labels, help) of each `Row(...)` and each call that adds a metric to a page."""
+    nodes = ast.walk(ast.parse((ROOT / source).read_text()))
+    nodes = sorted(
+        (n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno
+    )
+    variables = {}
+
+    def value(node):
+        return variables[node.id] if isinstance(node, ast.Name) else node
+
+    for node in nodes:
+        if isinstance(node, ast.Assign):
+            variables[ast.unparse(node.targets[0])] = node.value
+            continue
+        called = ast.unparse(node.func).rpartition(".")[2]
+        if called == "Row":
+            _, kind, name, text = node.args
+            kind = kind.id.lower()
+        elif called in ("gauge", "counter", "summary"):
+            kind, (name, text, *_) = called, node.args
+        else:
+            continue
+        labels = []
+        for keyword in node.keywords:
+            labels += [keyword.arg] if keyword.arg else [k.value for k in value(keyword.value).keys]
+        suffix = "_total" if kind == "counter" else ""
+        yield f"dfs_{name.value}{suffix}", kind, tuple(labels), value(text).value
+
+
+def sections():
+    yield INTRODUCTION
+    for source, title in SOURCES.items():
+        rows = [
+            (f"`{name}`", kind, ", ".join(f"`{label}`" for label in labels), text)
+            for name, kind, labels, text in sorted(set(defined_in(source)))
+        ]
+        yield from (f"## {title}", table(("Metric", "Type", "Labels", "Meaning"), rows))

@@ -1,0 +1,184 @@
+"""docs/reference/python-api.md: the public Python names.
+
+Signatures are read from the source, so that they do not depend on the version of Python.
+"""
+
+import ast
+import errno
+import importlib.util
+import textwrap
+from pathlib import Path
+
+from manual.reference.markdown import fenced, table
+
+from dfs import errors
+
+WIDTH = 110
+INTRODUCTION = """
+# Python API reference
+
+[Python](../python.md) has examples and explains durability, buffers, threads and forked processes.
+
+## Compatibility
+
+A name is public if one of the modules on this page defines it and it does not begin with an underscore. The same holds for
+the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
+They may add names, optional arguments and fields.
+
+All other modules are internal, including `dfs.cli`, `dfs.admin`, `dfs.rpc`, `dfs.wire` and the packages of the daemons. To
+automate administration, run the commands with [`--json`](json.md). Commands, flags and JSON fields are as stable as the
+public names.
+
+`tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
+`tests/integration/test_released.py` checks the code against every list.
+
+## Entry points
+
+The package `dfs` exports two asynchronous context managers for programs that run under trio.
+"""
+LOWER_LEVEL = {
+    "connect": "`Cluster`, a connection to a cluster.",
+    "diagnosis": "`reached` connects to the cluster of a cluster file. The other functions explain connection failures.",
+    "opening": "Find and open volumes.",
+    "registry": "Create, list and delete volumes.",
+    "snapshots": "Create, list and delete snapshots, and clone volumes.",
+    "states": "The records that describe snapshots and restore points.",
+    "rollback": "Roll a volume back to a snapshot.",
+    "filesystem": "`FileSystem`: access to files by inode and handle.",
+    "lifetime": "Open and close a `FileSystem`. Only `open_volume` loads the key of an encrypted volume, so use `Volume.fs` for those.",
+    "paths": "Path lookup and directory traversal on a `FileSystem`.",
+    "treeremoval": "Recursive removal on a `FileSystem`.",
+    "session.session": "`Session`: the metadata transactions of a `FileSystem`.",
+    "chunks.client": "`ChunkClient`: the file data of a `FileSystem`.",
+    "fsck": "Check and repair a volume.",
+    "membership": "Change the members of a cluster.",
+    "capacity": "Watch the free space of a cluster.",
+}
+OLD_PATHS = """
+## Import paths of release 0.1
+
+Release 0.1 had all modules directly in `dfs.client`. Those import paths still work and return the same objects as the
+current paths. [`dfs/compat`](../../dfs/compat/__init__.py) has the complete table.
+
+| In 0.1 | Current module |
+|---|---|
+| `Session` and `open_session` in `dfs.client.session` | `dfs.client.session.session` |
+| `dfs.client.chunkio` | `dfs.client.chunks.client` |
+| `dfs.client.attributes` | `dfs.client.posix.attributes` |
+| `open_filesystem` in `dfs.client.filesystem` | `dfs.client.lifetime`; the old name refuses encrypted volumes |
+| `remove_tree` in `dfs.client.paths` | `dfs.client.treeremoval` |
+
+The names in this table are public. The other modules of that release can still be imported, but classes that only the
+library constructs, such as `Committer`, `Files` and `Quota`, have changed. These internal hooks were removed or take other
+arguments: `absorb`, `end_lease`, `heard`, `lease` and `returned` of `Session`, `Cluster.silent` and `ChunkClient.proven`.
+"""
+FUNCTION = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def parse(module):
+    return ast.parse(Path(importlib.util.find_spec(module).origin).read_text())
+
+
+def public(parent):
+    """The public functions and classes that a module or class defines, by name."""
+    found = (node for node in parent.body if isinstance(node, FUNCTION | ast.ClassDef))
+    return {node.name: node for node in found if not node.name.startswith("_")}
+
+
+def signature(node, prefix=""):
+    """A function's signature as its caller uses it."""
+    decorators = " ".join(map(ast.unparse, node.decorator_list))
+    returns = ast.unparse(node.returns).strip("'").replace("builtins.", "")
+    if "property" in decorators:
+        return f"{prefix}{node.name}: {returns}"
+    arguments = ast.unparse(node.args).removeprefix("self").removeprefix("cls").removeprefix(", ")
+    use = "await " if isinstance(node, ast.AsyncFunctionDef) else ""
+    if "contextmanager" in decorators:
+        use, returns = "async with " if use else "with ", returns.partition("[")[2][:-1]
+    elif returns.startswith(("AsyncGenerator", "AsyncIterator")):
+        use = ""
+    line = f"{use}{prefix}{node.name}({arguments}) -> {returns}"
+    parts = line.replace(" ", "\0").replace(",\0", ", ")  # break only between arguments
+    wrapped = textwrap.fill(
+        parts, WIDTH, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False
+    )
+    return wrapped.replace("\0", " ")
+
+
+def fields(node):
+    """The annotated fields of a class, or its slots."""
+    for item in node.body:
+        if isinstance(item, ast.AnnAssign) and not item.target.id.startswith("_"):
+            yield item.target.id
+        elif isinstance(item, ast.Assign) and ast.unparse(item.targets[0]) == "__slots__":
+            yield from (name for name in ast.literal_eval(item.value) if not name.startswith("_"))
+
+
+def described(node, prefix=""):
+    """A function, or a class with its methods, with the docstrings."""
+    if isinstance(node, FUNCTION):
+        yield from (fenced(signature(node, prefix), "python"), ast.get_docstring(node))
+        return
+    yield from (f"### {node.name}", ast.get_docstring(node))
+    if names := ", ".join(f"`{name}`" for name in fields(node)):
+        yield textwrap.fill(f"Fields: {names}.", WIDTH)
+    if shared := [
+        f"`{n.targets[0].id}`"
+        for n in node.body
+        if isinstance(n, ast.Assign) and isinstance(n.value, ast.Call)
+    ]:
+        yield textwrap.fill(f"Methods with the same arguments: {', '.join(shared)}.", WIDTH)
+    for method in public(node).values():
+        yield from described(method, f"{node.name}.")
+
+
+def module_section(module, *, omit=()):
+    tree = parse(module)
+    yield from (f"## `{module}`", ast.get_docstring(tree))
+    nodes = [node for name, node in public(tree).items() if name not in omit]
+    for node in sorted(nodes, key=lambda node: isinstance(node, ast.ClassDef)):
+        yield from described(node)
+
+
+def outline(tree):
+    """The signatures of a module, without docstrings."""
+    for name, node in public(tree).items():
+        if isinstance(node, FUNCTION):
+            yield signature(node)
+            continue
+        names = ", ".join(fields(node))
+        yield textwrap.fill(
+            f"class {name}" + (f"  # {names}" if names else ""), WIDTH, subsequent_indent="    # "
+        )
+        yield from (
+            textwrap.indent(signature(m), "    ")
+            for m in public(node).values()
+            if isinstance(m, FUNCTION)
+        )
+
+
+def error_rows():
+    for name, node in public(parse("dfs.errors")).items():
+        if isinstance(node, ast.ClassDef):
+            error = getattr(errors, name)
+            number = "varies" if error is errors.FsError else errno.errorcode[error.errno]
+            text = " ".join(ast.get_docstring(node).split())
+            yield f"`{name}`", f"`{error.__base__.__name__}`", str(error.code), number, text
+
+
+def sections():
+    yield INTRODUCTION
+    yield from described(public(parse("dfs.client.opening"))["open_volume"], "dfs.")
+    yield from described(public(parse("dfs.client.kv"))["connect"], "dfs.")
+    yield from module_section("dfs.client.volume")
+    yield "## `dfs.client.posix.attributes`"
+    yield from described(public(parse("dfs.client.posix.attributes"))["Attr"])
+    yield from module_section("dfs.client.kv", omit=["connect"])
+    yield from module_section("dfs.blocking")
+    yield from ("## `dfs.errors`", ast.get_docstring(parse("dfs.errors")))
+    yield table(("Class", "Base", "Code", "errno", "Meaning"), error_rows())
+    yield "## Lower-level modules\n\nMost programs do not need these modules. `help()` shows their docstrings."
+    for name, text in LOWER_LEVEL.items():
+        yield from (f"### `dfs.client.{name}`", text)
+        yield fenced("\n".join(outline(parse(f"dfs.client.{name}"))), "python")
+    yield OLD_PATHS

@@ -1,0 +1,30 @@
+"""The generated reference pages match the code."""
+
+import re
+import subprocess
+
+import pytest
+from manual.generate import GENERATORS, generate
+from manual.pages import ROOT
+from manual.reference import configuration, metrics
+
+
+def git_grep(*words):
+    return subprocess.check_output(["git", "grep", *words], cwd=ROOT, text=True).split()
+
+
+@pytest.mark.parametrize("page", GENERATORS)
+def test_the_page_is_current(page):
+    current = (ROOT / page).read_text() == generate(page)
+    assert current, f"{page} is stale: run `python tests/manual/generate.py`"
+
+
+def test_every_environment_variable_is_described():
+    used = git_grep("-ohE", r"\bDFS_[A-Z_]+", "--", ":!tests", ":!*.md", ":!.ci")
+    described = re.findall(r"\bDFS_[A-Z_]+", configuration.VARIABLES)
+    assert set(described) == set(used)
+
+
+def test_every_module_that_defines_metrics_is_read():
+    found = git_grep("-lE", r"page\.(gauge|counter|summary|table)\(", "--", "*.py", ":!tests")
+    assert set(found) == set(metrics.SOURCES)
