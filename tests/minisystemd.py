@@ -116,12 +116,12 @@ def main(command, *names):
     names = [name for name in names if name != "--now"]
     if command == "daemon-reload":
         return 0
-    if command in ("stop", "restart"):
+    if command in ("stop", "disable", "restart"):
         for name in names:
             stop(name)
     if command in ("enable", "start", "restart"):
         return max(start(name) for name in names)
-    return 0 if command == "stop" else 2
+    return 0 if command in ("stop", "disable") else 2
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The commands of deploy/systemd/README.md, as they are written there, on machines that have only dfs."""
+"""The manual's commands for systemd, as they are written there, on machines that have only dfs."""
 
 import json
 import re
@@ -6,11 +6,12 @@ import re
 import pytest
 from localcluster import wait_until
 from machines import REPO, Machines
+from manual.pages import blocks
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
 
-README = (REPO / "deploy/systemd/README.md").read_text()
-BLOCKS = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
+PAGES = ("install.md", "operations.md", "disaster-recovery.md")
+BLOCKS = [text for page in PAGES for text in blocks((REPO / "docs" / page).read_text(), "sh")]
 
 
 def block(beginning):
@@ -32,16 +33,32 @@ def change(machine, beginning):
     return re.sub(r"--epoch \d+", f"--epoch {epoch}", apply)
 
 
+def apply(machine, command, newcomer):
+    """Apply a change, and run the join command that it prints on the new node's machine."""
+    with machine.begin(command) as applying:
+        said = []
+        for line in applying.stdout:
+            said.append(line)
+            for join in pasted(line).values():
+                newcomer.sh(join)
+    assert applying.returncode == 0, "".join(said) + machine.journal()
+
+
+def install(one, two, three):
+    """Create the cluster and its first volume; returns the command that mounts the volume."""
+    lines = pasted(one.sh(block("dfs cluster init --machines")))
+    assert list(lines) == ["node2", "node3"]
+    assert "once node3 has joined" in two.sh(lines["node2"])
+    assert "the cluster is complete" in three.sh(lines["node3"])
+    create, mount = block("dfs volume create").splitlines()
+    one.sh(create)
+    return mount
+
+
 def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
     with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
         one, two, three, four = machines.values()
-        lines = pasted(one.sh(block("dfs cluster init --machines")))
-        assert list(lines) == ["node2", "node3"]
-        assert "once node3 has joined" in two.sh(lines["node2"])
-        assert "the cluster is complete" in three.sh(lines["node3"])
-
-        create, mount = block("dfs volume create").splitlines()
-        one.sh(create)
+        mount = install(one, two, three)
         for machine in (one, three):
             machine.sh(mount)
         one.sh("seq 99999 > /mnt/dfs/photos/a && sync /mnt/dfs/photos/a")
@@ -58,16 +75,63 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
         wait_until(lambda: healthy(one), 60, "node3 is where it is now")
 
         two.destroy()
-        with one.begin(change(one, "dfs cluster node replace node2 node4")) as applying:
-            said = []
-            for line in applying.stdout:
-                said.append(line)
-                for join in pasted(line).values():
-                    four.sh(join)
-        assert applying.returncode == 0, "".join(said) + one.journal()
+        apply(one, change(one, "dfs cluster node replace node2 node4"), four)
         assert {node["name"] for node in healthy(one)} == {"node1", "node3", "node4"}
         assert four.sh("dfs cat photos:/a").endswith("\n99999\n")
         one.sh("dfs fsck --all-copies photos")
+
+
+@pytest.mark.full
+def test_failed_disks_are_replaced(tmp_path):
+    with Machines(tmp_path, ["node1", "node2", "node3"]) as machines:
+        one, two, three = machines.values()
+        install(one, two, three)
+        one.sh("seq 99999 > a && dfs put a photos:/a")
+
+        two.sh("systemctl stop dfs-chunkserver@node2")
+        two.sh("mount -t tmpfs -o mode=755 new /var/lib/dfs/node2/chunks")
+        two.sh("mkdir /var/lib/dfs/node2/chunks/lost+found")
+        chown, _ = block("chown dfs:dfs").splitlines()
+        two.sh(chown)
+        two.sh(one.sh("dfs cluster invite node2"))
+        wait_until(lambda: complete(one), 60, "the empty chunkserver has its replicas")
+
+        two.sh(block("systemctl disable --now"))
+        two.sh("rm -r /var/lib/dfs/node2/metadata; mkdir /var/lib/dfs/node5")
+        two.sh("mount -t tmpfs -o mode=755 new /var/lib/dfs/node5")
+        apply(one, change(one, "dfs cluster node replace node2 node5"), two)
+        assert {node["name"] for node in healthy(two)} == {"node1", "node3", "node5"}
+        assert two.sh("dfs cat photos:/a").endswith("\n99999\n")
+        assert complete(one)
+
+
+@pytest.mark.full
+def test_the_cluster_is_recovered_from_one_machine(tmp_path):
+    with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
+        one, two, three, four = machines.values()
+        mount = install(one, two, three)
+        one.sh("seq 99999 > a && dfs put a photos:/a")
+        wait_until(lambda: complete(one), 60, "every node has the file")
+        two.destroy()
+        three.destroy()
+
+        one.sh("echo y | " + block("dfs cluster recover"))
+        start, status = block("systemctl start").splitlines()
+        one.sh(start)
+        assert "available, 1 node" in one.sh(status)
+        one.sh("dfs fsck photos")
+        one.sh(mount)
+        assert one.sh("cat /mnt/dfs/photos/a").endswith("\n99999\n")
+
+        apply(one, change(one, "dfs cluster node add node4"), four)
+        assert json.loads(four.sh("dfs cluster status --json"))["copies"] == 2
+        assert complete(four)
+        one.sh("dfs cluster map --update")
+
+
+def complete(machine):
+    """Whether all replicas of the volume's data exist."""
+    return machine.sh("dfs fsck --all-copies photos", check=False).returncode == 0
 
 
 def healthy(machine):
