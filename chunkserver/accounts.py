@@ -70,9 +70,8 @@ class Accounts:
             self.refused += 1
             name, has = user.user or owner.hex(), human_size(self._sums.get(owner, 0))
             raise DiskFull(
-                f"user {name} has {has} here that no file names yet, and may have"
-                f" {human_size(limit)}, as others need room, too: what no file needs goes soon;"
-                " try again then",
+                f"user {name} has {has} of unreferenced chunks on this chunkserver (limit"
+                f" {human_size(limit)}); retry after the next GC cycle",
                 AGAIN,
             )
 

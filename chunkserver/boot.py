@@ -72,17 +72,18 @@ class ChunkBoot:
         boot, _, witness = max(later)
         if self.started:
             raise Usurped(
-                f"chunkserver {self._node.name} stops: {witness} has seen its boot number {boot}, "
-                f"this process has {self.boot}, so another process was started as the same server "
-                f"after it, on a copy of {self._env.disk.path()}. One of the two must go: remove "
-                "the copy, then start the server again"
+                f"chunkserver {self._node.name} is stopping: {witness} has seen its boot number"
+                f" {boot}, but this process has {self.boot}, so another process was started as the"
+                f" same chunkserver later, on a copy of {self._env.disk.path()}. Remove the copy,"
+                " then start the chunkserver again"
             )
         self.boot = boot + 1
         disk = self._env.disk
         await disk.run(disk.write_atomic, BOOT_FILE, b"%d\n" % self.boot)
         log.warning(
-            "this directory is an older copy, or its server ran elsewhere: %s has seen boot "
-            "number %d of %s; going on with %d, and any other process of it stops",
+            "this directory is an older copy, or its chunkserver ran elsewhere: %s has seen boot"
+            " number %d of %s; continuing with %d, which stops any other process of this"
+            " chunkserver",
             witness,
             boot,
             self._node.name,
@@ -101,6 +102,6 @@ class ChunkBoot:
         except ConfigError:  # this server was removed from the cluster
             raise
         except DfsError as e:
-            log.debug("node %s does not note the boot number: %s", node.name, e)
+            log.debug("node %s did not record the boot number: %s", node.name, e)
         else:
             seen.append((boot, nonce, node.name))

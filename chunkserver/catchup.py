@@ -226,9 +226,9 @@ class CatchUp(Worker):
             self.last_error = "; ".join(problems[:3])
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
         self._forget()
-        self.progress = f"{self.pulled} chunks pulled in all"
+        self.progress = f"{self.pulled} chunks pulled in total"
         if left := self.incomplete():
-            self.progress += f"; {left} partitions that move here are not complete"
+            self.progress += f"; {left} incoming partitions are incomplete"
             self._interval = 15.0
         else:
             self._interval = 180.0

@@ -97,7 +97,9 @@ class Compaction(Worker):
                 self._swept[space.number] = space.live
                 await self._sweep(space.number)
         while (next_one := emptiest(self._look(await store.space()), *self._bounds())) is not None:
-            self.progress = f"{self._dead >> 20} MiB are dead, emptying segment {next_one.number}"
+            self.progress = (
+                f"{self._dead >> 20} MiB reclaimable, compacting segment {next_one.number}"
+            )
             before = store.statistics()["moved_bytes"]
             if not await self.empty(next_one.number):
                 break  # a copy there is bad, until it is set aside
@@ -111,7 +113,7 @@ class Compaction(Worker):
             if sparse is None or not await self.empty(sparse.number):
                 break
             gone += 1
-        self.progress = f"{self._dead >> 20} MiB are dead"
+        self.progress = f"{self._dead >> 20} MiB reclaimable"
         return gone
 
     def _look(self, spaces: list[Space]) -> list[Space]:

@@ -116,7 +116,7 @@ class HandOver(Worker):
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
         left = self.foreign()
-        self.progress = f"{self.handed_over} chunks handed over in all, {left} to go"
+        self.progress = f"{self.handed_over} chunks handed over in total, {left} remaining"
         self._interval = 30.0 if left and not problems else 180.0
         return self.handed_over - before
 

@@ -118,5 +118,7 @@ class Peers:
                 said.append(f"{name(number)}: {e}")
             else:
                 return Copy(data, header.length, stamp, number)
-        text = f"no good copy of chunk {chunk_id.hex()[:16]}: {'; '.join(said) or 'no other node'}"
+        text = (
+            f"no good replica of chunk {chunk_id.hex()[:16]}: {'; '.join(said) or 'no other node'}"
+        )
         raise NoQuorum(text, *doubt) if doubt else NotFound(text)

@@ -21,7 +21,9 @@ def read_chunk(file: DiskFile, entry: Entry, first: int, count: int) -> list[Buf
     head = file.pread(chunks.header_size(entry.plain), entry.offset)
     header = chunks.Header.parse(head)
     if header.length != entry.plain:
-        raise Corrupt(f"chunk at {entry.offset} of segment {entry.segment} has another length")
+        raise Corrupt(
+            f"chunk at {entry.offset} of segment {entry.segment} has an unexpected length"
+        )
     if not 0 <= first < last:
         return [head]
     start, end = header.offsets[first], header.offsets[last]

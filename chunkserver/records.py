@@ -128,7 +128,7 @@ def segment_header(number: int, nonce: bytes) -> bytes:
 def parse_segment_header(data: bytes, number: int) -> bytes:
     """The nonce of segment `number`; raises `Corrupt`."""
     if len(data) < SEGMENT_HEADER:
-        raise Corrupt(f"the header of segment {number} is cut off")
+        raise Corrupt(f"the header of segment {number} is truncated")
     magic, version, _, _, found, nonce = _SEGMENT.unpack_from(data)
     if (
         magic != b"DFSG"
@@ -246,7 +246,9 @@ def decode_hint(data: bytes, number: int) -> tuple[bytes, int, memoryview]:
         or data[:4] != b"DFSH"
         or data[4] != VERSION
     ):
-        raise Corrupt(f"the hint file of segment {number} is no valid one of version {VERSION}")
+        raise Corrupt(
+            f"the hint file of segment {number} is not a valid hint file of version {VERSION}"
+        )
     _, _, _, _, found, nonce, covered, count = _HINT.unpack_from(body)
     log = body[_HINT.size :]
     if found != number or len(log) != count * ENTRY_SIZE:

@@ -138,7 +138,7 @@ def _load(
             disk.sync_dir(QUARANTINE)
             found.errors.append(f"{e}; moved to {disk.path(QUARANTINE)}, {size} bytes")
             return []
-        found.errors.append(f"{e}; it is read by its hint file")
+        found.errors.append(f"{e}; reading the segment through its hint file")
     if size == records.SEGMENT_HEADER:  # nothing relied on its name yet: is that durable?
         content = file.pread(size, 0)
         file.close()
@@ -322,5 +322,6 @@ def _take_out(segment: Segment, written: list[Record], offsets: set[int], found:
     left = [r for r in written if r.offset not in offsets]
     segment.log += b"".join(records.entry(*r) for r in left)
     found.notes.append(
-        f"segment {segment.number}: {len(offsets)} torn copies taken out, the older ones are good"
+        f"segment {segment.number}: dropped {len(offsets)} torn records; the older records of"
+        " these chunks are good"
     )

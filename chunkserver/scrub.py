@@ -61,12 +61,12 @@ class Scrub(Worker):
                 await trio.sleep(entry.stored / self._rate)
             cursor = page[-1][0]
             share = int.from_bytes(cursor[:2], "big") / 655.36
-            self.progress = f"{share:.0f} % of this round, {self.found} bad copies found"
+            self.progress = f"{share:.0f} % of this pass, {self.found} corrupt replicas found"
             if self._env.clock.monotonic() - saved > SAVE_EVERY:
                 await self._env.disk.run(self._save, cursor)
                 saved = self._env.clock.monotonic()
         await self._env.disk.run(self._save, b"")
-        self.progress = f"round done, {self.found} bad copies found"
+        self.progress = f"pass finished, {self.found} corrupt replicas found"
         return looked
 
     def _load(self) -> bytes:
@@ -77,7 +77,7 @@ class Scrub(Worker):
         try:
             version, cursor = unpack(file.pread(4096, 0))
         except (RemoteProtocolError, ValueError, TypeError):
-            self.last_error = "the saved cursor is unreadable; this round starts at the beginning"
+            self.last_error = "the saved cursor is unreadable; this pass starts at the beginning"
             return b""
         finally:
             file.close()
@@ -87,4 +87,4 @@ class Scrub(Worker):
         try:
             self._env.disk.write_atomic(FILE, pack((VERSION, cursor)))
         except DiskFull as e:
-            self.last_error = f"the cursor is not saved: {e}"
+            self.last_error = f"cannot save the cursor: {e}"

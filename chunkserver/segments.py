@@ -290,7 +290,7 @@ class Segments:
 
     def _check_failed(self) -> None:
         if self.failed:
-            raise StoreFailed(f"the chunk store accepts no writes any more: {self.failed}")
+            raise StoreFailed(f"the chunk store no longer accepts writes: {self.failed}")
 
     async def _append(self, writes: list[Write]) -> int:
         """Write records in one append and account for them; returns how many were new chunks."""
@@ -341,7 +341,7 @@ class Segments:
             self._fail(str(e))
             raise
         if at != expected:
-            self._fail(f"segment {active.number} was changed by somebody else")
+            self._fail(f"segment {active.number} was changed by another process")
             raise StoreFailed(self.failed)
         active.size = at
         new = self._account(active, writes)
@@ -520,7 +520,7 @@ class Segments:
         while True:
             entry = self.index.get(chunk_id)
             if entry is None:
-                raise NotFound(f"chunk {chunk_id.hex()[:16]} is not here")
+                raise NotFound(f"chunk {chunk_id.hex()[:16]} is not on this chunkserver")
             with self._segments[entry.segment] as segment:
                 try:
                     found = await self._disk.run(read_chunk, segment.file, entry, first, count)

@@ -298,7 +298,7 @@ class ChunkNode:
         for chunk_id in ids:
             self._check(ctx, chunk_id)
         if more and len(more[0]) != len(ids):
-            raise InvalidArgument(f"{len(more[0])} stamps for {len(ids)} chunks")
+            raise InvalidArgument(f"{len(more[0])} GC epochs for {len(ids)} chunks")
         if more:  # for copies no round is answered: servers of before take one value only
             stamps = [self._stamp(s) for s in more[0]]
             return (tuple(await self.store.touch(ids, stamps)),), b""
@@ -359,7 +359,7 @@ class ChunkNode:
             await self.store.check(chunk_id)
         except NotFound:
             if self.peers.is_home(chunk_id):
-                self.repair.add(chunk_id, "a reader missed it here")
+                self.repair.add(chunk_id, "a reader did not find it on this chunkserver")
             return "quarantined" if chunk_id in self.store.quarantine.ids else "absent"
         except Corrupt as e:
             await self.bad(chunk_id, f"reported by a reader: {e}")
@@ -412,7 +412,7 @@ class ChunkNode:
     async def bad(self, chunk_id: bytes, reason: str) -> None:
         """The copy here is bad: quarantine it, tell it, fetch a good one."""
         log.error("chunk %s is bad: %s", chunk_id.hex(), reason)
-        self._count("a copy of a chunk was bad and is quarantined until a good one is here")
+        self._count("a corrupt chunk replica is quarantined until a good replica is fetched")
         try:
             await self.store.set_aside(chunk_id, reason)
         except StoreFailed as e:  # nothing can be written any more; readers verify
@@ -501,14 +501,14 @@ class ChunkNode:
         """
         disk, pause = self._env.disk, TRY_AGAIN
         reason = await self.store.wait_failed()
-        log.error("writes are refused, reading goes on: %s", reason)
+        log.error("writes are refused, reads continue: %s", reason)
         while True:
             await trio.sleep(pause)
             pause = min(2 * pause, TRY_AT_LEAST)
             try:
                 await disk.run(disk.write_atomic, TRIAL, reason.encode())
             except DfsError as e:
-                log.warning("the disk takes no writes yet: %s", e)
+                log.warning("the disk does not accept writes yet: %s", e)
             else:
                 raise StoreFailed(reason)
 
@@ -525,11 +525,11 @@ class ChunkNode:
         if self.health.last_end:
             errors.append((self.health.last_end, 1))
         if self.repair.lost:
-            errors.append(("chunks of which no server has a good copy", len(self.repair.lost)))
+            errors.append(("chunks with no good replica on any chunkserver", len(self.repair.lost)))
         number, silent = self.repair.missing()
         if number:
             names = ", ".join(node_map.node(n).name for n in silent)
-            text = f"chunks without a good copy, unless {names} has one: bring that back"
+            text = f"chunks with no good replica, unless {names} has one: bring {names} back"
             errors.append((text, number))
         return {
             "role": ROLE,

@@ -61,49 +61,62 @@ def make_parser(role: str) -> argparse.ArgumentParser:
         description=f"The {role} daemon of a dfs node.",
     )
     parser.add_argument(
-        "--data", type=Path, required=True, metavar="DIR", help="data directory, with its MARKER"
+        "--data",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="data directory, which contains the MARKER file",
     )
     parser.add_argument(
-        "--map", type=Path, metavar="FILE", help="cluster map; the newer of it and DIR/map is used"
+        "--map",
+        type=Path,
+        metavar="FILE",
+        help="cluster map file; the daemon uses this file or DIR/map, whichever is newer",
     )
     parser.add_argument(
         "--config",
         metavar="FILE",
-        help="options that are not given here (default: $DFS_CONFIG, or dfs.toml beside the map)",
+        help="configuration file (default: $DFS_CONFIG, or dfs.toml beside the map)",
     )
     parser.add_argument(
-        "--listen", metavar="ADDRESS", help="listen here instead of at the map's address"
+        "--listen",
+        metavar="ADDRESS",
+        help="listen on this address instead of the address in the cluster map",
     )
     parser.add_argument(
         "--insecure-listen-any",
         action=argparse.BooleanOptionalAction,
         default=False,
-        help="allow an address that is not loopback, although nothing asks for credentials",
+        help="allow a non-loopback address without authentication",
     )
     parser.add_argument(
         "--local-users",
         metavar="USERS",
-        help="who of this machine may connect over loopback besides root and the daemon's own "
-        "user: names, numbers and @groups separated by commas, or any (the default for a daemon "
-        f"that has --insecure-listen-any and no credential); {VARIABLE} sets it, too",
+        help=(
+            "local users that may connect over loopback, in addition to root and the daemon's own"
+            " user: comma-separated names, UIDs and @groups, or any (the default with"
+            f" --insecure-listen-any and no credential); can also be set with {VARIABLE}"
+        ),
     )
     parser.add_argument(
         "--metrics",
         metavar="[HOST:]PORT",
-        help="serve numbers for Prometheus and /healthz here (without HOST: loopback only)",
+        help="serve Prometheus metrics and /healthz on this address (without HOST: loopback only)",
     )
     parser.add_argument(
         "--audit",
         type=Path,
         metavar="FILE",
-        help="append a line of JSON for each change of volumes, users, the map and the cluster's "
-        "keys, and for each request that is refused",
+        help=(
+            "append one JSON line to this file for each change to volumes, users, the cluster map"
+            " or the cluster's keys, and for each refused request"
+        ),
     )
     parser.add_argument(
         "--audit-opens",
         action=argparse.BooleanOptionalAction,
         default=False,
-        help="there, tell also who opens which volume",
+        help="also record in the audit log which client opens which volume",
     )
     parser.add_argument(
         "--log-level", default="info", choices=LEVELS, help="lowest level of the messages to log"

@@ -39,9 +39,11 @@ class Authority:
             key = load_pem_private_key(pem, None)
             self._certificate = x509.load_pem_x509_certificate(pem)
         except (ValueError, TypeError) as e:
-            raise ConfigError(f"the cluster's authority is damaged: {e}") from e
+            raise ConfigError(f"the cluster's certificate authority is damaged: {e}") from e
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise ConfigError("the cluster's authority is damaged: its key is of another kind")
+            raise ConfigError(
+                "the cluster's certificate authority is damaged: its key has an unsupported type"
+            )
         self._key = key
 
     @classmethod
@@ -93,9 +95,9 @@ class Authority:
         try:
             key = load_der_public_key(public)
         except ValueError as e:
-            raise InvalidArgument(f"this is no public key: {e}") from e
+            raise InvalidArgument(f"not a valid public key: {e}") from e
         if not isinstance(key, ec.EllipticCurvePublicKey):
-            raise InvalidArgument("only keys on elliptic curves are certified")
+            raise InvalidArgument("only elliptic-curve keys can be certified")
         certificate = (
             _builder(_name("dfs"), self._certificate.subject, key)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

@@ -76,7 +76,9 @@ class _Thread(Generic[S]):
         try:
             return trio.from_thread.run(fn, *args, trio_token=self._token)
         except trio.RunFinishedError:
-            raise ConfigError("it is closed: use it inside its `with` block") from self._error
+            raise ConfigError(
+                "this object is closed: use it inside its `with` block"
+            ) from self._error
 
     def clean_up(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T | None:
         """`run` for the end of a block; does nothing in a forked child, which owns nothing."""

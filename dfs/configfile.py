@@ -44,7 +44,7 @@ class ConfigFile:
         try:
             self.content = tomllib.loads(text)
         except tomllib.TOMLDecodeError as e:
-            raise ConfigError(f"{path} cannot be understood: {e}") from None
+            raise ConfigError(f"{path} cannot be parsed: {e}") from None
         self._lines: dict[tuple[str, str], int] = {}
         table = ""
         for number, line in enumerate(text.splitlines(), 1):
@@ -77,7 +77,8 @@ class ConfigFile:
                 wrong.append(f"{self.where('', name)} is a table: write [{name}] above its options")
             elif name == VOLUME:
                 wrong += [
-                    f"{self.where(VOLUME, volume)}: write [volume.NAME] above options of a volume"
+                    f"{self.where(VOLUME, volume)}: write [volume.NAME] above the options of a"
+                    " volume"
                     for volume, options in value.items()
                     if not isinstance(options, dict)
                 ]
@@ -137,7 +138,7 @@ def nearest(word: str, known: Iterable[str]) -> str:
     names = sorted(known)
     plain = word.lower().replace("_", "-")
     found = difflib.get_close_matches(plain, names, 1, 0.6)
-    return f"; perhaps {found[0]}" if found else f"; there are {', '.join(names)}"
+    return f"; did you mean {found[0]}?" if found else f"; the choices are {', '.join(names)}"
 
 
 # ------------------------------------------------------------------------------- kinds of values
@@ -161,7 +162,7 @@ def text(name: str, judge: Callable[[str], object], *, many: str = "") -> Check:
         parts = value if many and isinstance(value, list) else [value]
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, str | int):
-                kinds = "text, or a list of texts" if many else "text"
+                kinds = "a string or a list of strings" if many else "text"
                 raise ConfigError(f"must be {kinds}, not {short(value)}")
         joined = many.join(map(str, parts))
         judge(joined)
@@ -175,7 +176,7 @@ def one_of(*choices: str) -> Callable[[str], object]:
 
     def judge(text: str) -> None:
         if text not in choices:
-            raise ConfigError(f"{short(text)} is not possible{nearest(text, choices)}")
+            raise ConfigError(f"{short(text)} is not a valid value{nearest(text, choices)}")
 
     return judge
 
@@ -183,7 +184,7 @@ def one_of(*choices: str) -> Callable[[str], object]:
 def full_path(text: str) -> None:
     """A judge: whoever reads the file may work anywhere."""
     if not text.startswith("/"):
-        raise ConfigError(f"must be a path from / on, not {short(text)}")
+        raise ConfigError(f"must be an absolute path, not {short(text)}")
 
 
 def short(value: Any) -> str:

@@ -214,7 +214,7 @@ class _Service:
         while True:
             check_not_removed(keeper.current, node_id)
             if self.role == METADATA and era_of(keeper.current.epoch) > era:
-                raise Moved("the cluster went through a forced recovery: restarting to take part")
+                raise Moved("the cluster went through a forced recovery: restarting to rejoin it")
             self._check_address(keeper.current)
             await keeper.wait_for(keeper.current.epoch + 1)
 
@@ -224,14 +224,17 @@ class _Service:
         while True:
             await trio.sleep(1)
             if _signature(data) != before:
-                raise Moved("there is another credential: starting again with it")
+                raise Moved("the credential has changed: restarting to use it")
             if await trio.Path(data / RECOVERED_MAP).exists():
                 raise Moved("a forced recovery was ordered: restarting to carry it out")
 
     def _check_address(self, cluster: ClusterMap) -> None:
         address = cluster.node(self.number).address(self.role)
         if address != self.known_as:
-            raise Moved(f"the map of epoch {cluster.epoch} says {address}: starting again there")
+            raise Moved(
+                f"the cluster map of epoch {cluster.epoch} assigns the address {address}:"
+                " restarting to listen there"
+            )
 
     async def _look_for_address(self, keeper: MapKeeper) -> None:
         """Raise `Moved` if this node got another address while it was down: the others know."""
@@ -340,8 +343,8 @@ def load_map(disk: RealDisk, seed: Path | None, marker: Marker) -> ClusterMap:
     for path, m in zip(paths, found, strict=True):
         if m.cluster_id.hex() != marker.cluster_id:
             raise ConfigError(
-                f"the map in {path} is of cluster {m.cluster_id.hex()}, "
-                f"but {data} belongs to {marker.cluster_id}: give it the map of its own cluster"
+                f"the map in {path} belongs to cluster {m.cluster_id.hex()}, but {data} belongs to"
+                f" {marker.cluster_id}: use the map of the data directory's cluster"
             )
     newest = max(found, key=lambda m: m.epoch)
     if any(m.epoch == newest.epoch and m != newest for m in found):
@@ -382,9 +385,9 @@ def check_not_removed(cluster: ClusterMap, node_id: bytes) -> None:
     for number, banned in cluster.removed:
         if banned == node_id:
             raise ConfigError(
-                f"node {number} (id {node_id.hex()}) was removed from the cluster in epoch "
-                f"{cluster.epoch} or before, for ever: its data directory is not needed any more. "
-                "To use the machine again, format an empty directory and add it as a new node"
+                f"node {number} (id {node_id.hex()}) was removed from the cluster permanently, in"
+                f" epoch {cluster.epoch} or earlier: its data directory is no longer needed. To"
+                " use the machine again, format an empty directory and add it as a new node"
             )
 
 
@@ -404,12 +407,14 @@ def _signature(data: Path) -> tuple[int, bool]:
 def check_address(address: str, *, insecure: bool) -> None:
     """Refuse to listen where strangers can connect, unless there are credentials to ask for."""
     if not is_address(address):
-        raise ConfigError(f"{address!r} is no address: write tcp://HOST:PORT or unix:///PATH")
+        raise ConfigError(
+            f"{address!r} is not a valid address: write tcp://HOST:PORT or unix:///PATH"
+        )
     if not insecure and not is_local(address):
         raise ConfigError(
-            f"refusing to listen on {address}: without credentials anybody who can connect can "
-            "read and write everything. Join with an invitation (`dfs cluster invite`), use a "
-            "loopback address, or --insecure-listen-any where the network keeps strangers out"
+            f"refusing to listen on {address}: without credentials, any client that can connect"
+            " can read and write all data. Join with an invitation (`dfs cluster invite`), use a"
+            " loopback address, or pass --insecure-listen-any on a trusted network"
         )
 
 

@@ -17,10 +17,10 @@ from dfs.errors import ConfigError, DfsError, WrongVersion
 MARKER = "MARKER"
 RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
 AMNESIA = (
-    "A node that has served never starts blank, since it would vote without remembering its "
-    "promises: mount its disk, or replace it with `dfs cluster node replace` while a majority of "
-    f"the nodes runs. If most nodes are lost, run `dfs cluster recover` on a survivor ({GUIDE}). "
-    "Only a node that never served may be made with `dfs node format`"
+    "A node that has served must not start with an empty directory, because it would vote without"
+    " its earlier Paxos promises: mount its disk, or replace it with `dfs cluster node replace`"
+    " while a majority of the nodes is running. If most nodes are lost, run `dfs cluster recover`"
+    f" on a surviving node ({GUIDE}). Use `dfs node format` only for a node that has never served"
 )
 FORMAT = 1
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
@@ -52,8 +52,8 @@ def read_marker(directory: Path, role: str) -> Marker:
         text = path.read_text()
     except FileNotFoundError:
         raise ConfigError(
-            f"{directory} is no data directory of dfs (no {MARKER} file): is its disk mounted? "
-            f"{AMNESIA}"
+            f"{directory} is not a dfs data directory (no {MARKER} file): is its disk mounted?"
+            f" {AMNESIA}"
         ) from None
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
@@ -63,7 +63,8 @@ def read_marker(directory: Path, role: str) -> Marker:
         raise ConfigError(f"{path} is damaged ({e}): restore it, do not format over data") from e
     if marker.format != FORMAT:
         raise ConfigError(
-            f"{directory} has format {marker.format}, this program knows {FORMAT}: upgrade dfs"
+            f"{directory} has format {marker.format}, but this program reads format {FORMAT}:"
+            " upgrade dfs"
         )
     if marker.role != role:
         raise ConfigError(f"{directory} is a data directory for {marker.role}, not for {role}")

@@ -19,7 +19,7 @@ from dfs.ids import SYSTEM_VOLUME, USER_SPACE
 FORMAT = 1
 PREFIX = b"user/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-FOR_OPERATORS = "it is for operators"
+FOR_OPERATORS = "it requires operator access"
 _FREE = frozenset(
     [
         "ping",
@@ -113,19 +113,21 @@ class Grants:
         if method in _STORES:
             copies = any(args[_OF_COPIES.get(method, len(args)) :])
             writes = any(writes for _, writes in self.volumes.values())
-            return "" if writes and not copies else "no volume is granted for writing"
+            return "" if writes and not copies else "the user has no write grant for any volume"
         if method == "vol.usages":
             refusals = (self.refuses("vol.usage", (volume,)) for volume in args[0])
             return next(filter(None, refusals), "")
         if method in _READS or method in _CHANGES:
             if args[0] == SYSTEM_VOLUME:
-                return "the list of all volumes, and what they held before, are for operators"
+                return "the volume registry and its history require operator access"
             name, writes = self.volumes.get(args[0], ("", False))
             if not name:
-                return "this volume is not granted"
+                return "the user has no grant for this volume"
             changes = method in _CHANGES or (method in _OPENS and args[1] != "ro")
             if changes and not writes:
-                return f"volume {name} is granted for reading only: `dfs mount --read-only`"
+                return (
+                    f"the user has a read-only grant for volume {name}: use `dfs mount --read-only`"
+                )
             return ""
         if method in _KEYS and args[0] == USER_SPACE:
             mine = any(args[1].startswith(prefix) for prefix in self.keys)
@@ -134,17 +136,17 @@ class Grants:
 
     def _other_keys(self) -> str:
         if not self.keys:
-            return "no keys are granted"
+            return "the user has no grant for KV keys"
         prefixes = ", ".join(key.decode(errors="replace") for key in self.keys)
-        return f"only keys that begin with {prefixes} are granted"
+        return f"the user's grant covers only keys that begin with {prefixes}"
 
 
 def check_name(name: str) -> None:
     """Raise `InvalidArgument` unless a user can be called that."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
-            f"{name!r} is no user name: 1 to 63 letters (a to z), digits, dots, dashes and"
-            " underscores, beginning with a letter or digit"
+            f"{name!r} is not a valid user name: use 1 to 63 letters (a to z), digits, dots,"
+            " dashes and underscores, beginning with a letter or digit"
         )
 
 

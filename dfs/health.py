@@ -35,7 +35,7 @@ class Health:
         self._clock = clock
         self._asks: list[tuple[Ask, float]] = []
         self._since: dict[Ask, float] = {}
-        self.starting = "starting: reads what is on its disk"
+        self.starting = "starting: loading data from disk"
         self.last_end = ""  # see `last_end`: no reason to distrust this process, but to be told
 
     def add(self, ask: Ask, *, after: float = 0.0) -> None:
@@ -76,7 +76,9 @@ def watch_map(health: Health, keeper: MapKeeper) -> None:
     def behind() -> str:
         epoch = keeper.current.epoch
         newer = keeper.behind > epoch
-        return f"has the map of epoch {epoch}, and cannot get that of {keeper.behind}" * newer
+        return (
+            f"has the cluster map of epoch {epoch} and cannot fetch epoch {keeper.behind}" * newer
+        )
 
     health.add(lambda: keeper.alarm)
     health.add(behind, after=PATIENCE)
@@ -86,7 +88,8 @@ def broken_loops(workers: Iterable[Listed]) -> str:
     """Background loops that fail again and again."""
     broken = [w for w in workers if isinstance(w, Worker) and w.failures >= FAILURES]
     return "; ".join(
-        f"the loop {w.name} has failed {w.failures} times in a row: {w.last_error}" for w in broken
+        f"the worker {w.name} has failed {w.failures} times in a row: {w.last_error}"
+        for w in broken
     )
 
 
@@ -95,7 +98,7 @@ def note_end(disk: Disk, clock: Clock, reason: str) -> None:
     try:
         disk.write_atomic(ENDED, pack((FORMAT, clock.time_ns(), reason)))
     except DfsError as e:
-        log.warning("the reason cannot be kept for `dfs cluster status`: %s", e)
+        log.warning("cannot save the exit reason for `dfs cluster status`: %s", e)
 
 
 def last_end(disk: Disk, clock: Clock) -> str:
@@ -106,7 +109,7 @@ def last_end(disk: Disk, clock: Clock) -> str:
     try:
         version, at, reason = unpack(file.pread(file.size(), 0))
     except (DfsError, TypeError, ValueError) as e:
-        log.warning("the note %s is unreadable: %s", disk.path(ENDED), e)
+        log.warning("the exit reason in %s is unreadable: %s", disk.path(ENDED), e)
         return ""
     finally:
         file.close()
@@ -114,4 +117,4 @@ def last_end(disk: Disk, clock: Clock) -> str:
     if version != FORMAT or ago * 1e9 > REMEMBERED:
         return ""
     when = f"{ago / 3600:.1f} h" if ago >= 3600 else f"{max(1, round(ago / 60))} min"
-    return f"its process ended {when} ago and was started again: {reason}"
+    return f"its process exited {when} ago and was restarted: {reason}"

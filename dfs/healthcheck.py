@@ -18,7 +18,7 @@ def healthy(command_line: str) -> tuple[bool, str]:
     """Whether the program with this command line can do its work, and what it says."""
     found = re.findall(r"(?<!\S)--metrics[ =](\S+)", command_line)
     if not found:
-        return True, "it has no --metrics to ask at"
+        return True, "the daemon was started without --metrics, so it has no health endpoint"
     host, _, port = found[-1].rpartition(":")
     connection = http.client.HTTPConnection(f"{_ANY.get(host, host)}:{port}", timeout=TIMEOUT)
     try:

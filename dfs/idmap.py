@@ -25,7 +25,7 @@ class IdMap:
         for here, there, count in ranges:
             if count < 1 or min(here, there) < 0 or max(here, there) + count - 1 > LAST:
                 raise ConfigError(
-                    f"{here}:{there}:{count} maps nothing: numbers go from 0 to {LAST}"
+                    f"{here}:{there}:{count} is out of range: IDs go from 0 to {LAST}"
                 )
         self._inward = _sorted([(here, there - here, count) for here, there, count in ranges])
         self._outward = _sorted([(there, here - there, count) for here, there, count in ranges])
@@ -52,7 +52,7 @@ def parse_anonymous(text: str) -> tuple[int, int]:
     """`--anon UID:GID`; raises `ConfigError`."""
     uid, colon, gid = text.partition(":")
     if not colon or not _is_number(uid) or not _is_number(gid):
-        raise ConfigError(f"{text!r} is no UID:GID, such as {ANONYMOUS}")
+        raise ConfigError(f"{text!r} is not a UID:GID pair such as {ANONYMOUS}")
     return int(uid), int(gid)
 
 
@@ -63,7 +63,7 @@ def _is_number(text: str) -> bool:
 def _parse(text: str) -> Range:
     parts = text.split(":")
     if len(parts) not in (2, 3) or not all(part.isascii() and part.isdigit() for part in parts):
-        raise ConfigError(f"{text!r} is no mapping FROM:TO[:COUNT], such as 1000:2000")
+        raise ConfigError(f"{text!r} is not a mapping FROM:TO[:COUNT] such as 1000:2000")
     return int(parts[0]), int(parts[1]), int(parts[2]) if parts[2:] else 1
 
 

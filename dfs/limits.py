@@ -136,7 +136,7 @@ class DiskWatch:
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if nothing is taken any more that another node could keep."""
         self._check(
-            Level.BACKFILL, size, "it takes no data from other nodes; delete data or add capacity"
+            Level.BACKFILL, size, "it accepts no data from other nodes; delete data or add capacity"
         )
 
     def _check(self, limit: Level, size: int, advice: str) -> None:
@@ -146,6 +146,6 @@ class DiskWatch:
         if self.limits.level(total, max(0, free - size), level) >= limit:
             self.refused += 1
             raise DiskFull(
-                f"{self._path}: {free} of {total} bytes free, under the reserve of a disk that is "
-                f"{limit.label}; {advice}"
+                f"{self._path}: {free} of {total} bytes free, which is below the threshold for the"
+                f' disk level "{limit.label}"; {advice}'
             )

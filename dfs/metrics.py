@@ -209,7 +209,7 @@ class MetricsServer:
                     head = await _head(stream)
                     await stream.send_all(await self._answer(head))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            log.debug("a client of the metrics went away")
+            log.debug("a metrics client disconnected")
         finally:
             clients.pop(scope, None)
 

@@ -87,7 +87,7 @@ class Poller:
             self._next_deadline = task._runner.deadlines.next_deadline
             _ = task._cancel_status.effectively_cancelled
         except AttributeError as e:
-            log.warning("messages take longer with trio %s: %s", trio.__version__, e)
+            log.warning("RPC latency is higher with trio %s: %s", trio.__version__, e)
             return
         instrument: Any = _Runnable(self._runnable)
         trio.lowlevel.add_instrument(instrument)

@@ -30,5 +30,5 @@ class Repeats(logging.Filter):
         message = record.name, str(record.msg)
         count = self._counts[message] = self._counts.get(message, 0) + 1
         if count == LINES:
-            record.msg = f"{record.msg} (more like this are left out for up to a minute)"
+            record.msg = f"{record.msg} (similar messages are suppressed for up to a minute)"
         return count <= LINES

@@ -15,7 +15,9 @@ def parse_bytes(text: str) -> int:
         return 0
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise InvalidArgument(f"{text!r} is no size such as 500M or 10GiB, and not none")
+        raise InvalidArgument(
+            f"{text!r} is not a size: write a size such as 500M or 10GiB, or none"
+        )
     unit = 1024 ** (1 + UNITS.index(match[3].upper())) if match[3] else 1
     return _limit(text, int(match[1]) * unit + int(float(match[2] or 0) * unit))
 
@@ -25,11 +27,13 @@ def parse_number(text: str) -> int:
     if text.lower() == "none":
         return 0
     if not text.isdecimal():
-        raise InvalidArgument(f"{text!r} is no number, and not none")
+        raise InvalidArgument(f"{text!r} is not a number: write a whole number, or none")
     return _limit(text, int(text))
 
 
 def _limit(text: str, number: int) -> int:
     if not 0 < number <= MOST:
-        raise InvalidArgument(f"{text!r} is no limit: it is 1 to 2^63-1, or none")
+        raise InvalidArgument(
+            f"{text!r} is not a valid limit: write a value from 1 to 2^63-1, or none"
+        )
     return number

@@ -30,6 +30,6 @@ def read_state(disk: Disk, name: str, parse: Callable[[Any], T]) -> T | None:
     finally:
         file.close()
     raise Corrupt(
-        f"{disk.path(name)} has format {version!r}, and this program knows format {FORMAT}: run"
+        f"{disk.path(name)} has format {version!r}, but this program reads format {FORMAT}: run"
         " the newer version of dfs that wrote it"
     )

@@ -35,8 +35,8 @@ def decode(data: bytes, source: object) -> str:
     except UnicodeDecodeError as e:
         line = data.count(b"\n", 0, e.start) + 1
         raise ConfigError(
-            f"{source}, line {line}: {data[e.start : e.end]!r} is no {encoding.upper()}: "
-            "save the file as UTF-8"
+            f"{source}, line {line}: {data[e.start : e.end]!r} is not valid {encoding.upper()}:"
+            " save the file as UTF-8"
         ) from e
     return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 

@@ -263,9 +263,13 @@ def handlers(workers: Callable[[], Iterable[Listed]]) -> dict[str, Handler]:
         every = {w.name: w for w in workers()}
         worker = every.get(name)
         if worker is None:
-            raise NotFound(f"no worker {name!r} here; there are {', '.join(sorted(every))}")
+            raise NotFound(
+                f"this daemon has no worker {name!r}; its workers are {', '.join(sorted(every))}"
+            )
         if not isinstance(worker, Worker):
-            raise InvalidArgument(f"{name} works as it must and cannot be steered")
+            raise InvalidArgument(
+                f"{name} runs automatically and cannot be started, paused or resumed"
+            )
         if action == "run":
             worker.resume()
             worker.wake()

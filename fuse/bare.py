@@ -43,7 +43,9 @@ class BareEntry:
     def __init__(self) -> None:
         """Raises `RuntimeError` where it is not `SUPPORTED`."""
         if not SUPPORTED:
-            raise RuntimeError("this pyfuse3 keeps node numbers where nobody expects them")
+            raise RuntimeError(
+                "this version of pyfuse3 stores node numbers at an unexpected offset"
+            )
         self._entry = pyfuse3.EntryAttributes()
         self._node = ctypes.c_uint64.from_address(id(self._entry) + OFFSET)
 

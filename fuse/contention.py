@@ -131,4 +131,4 @@ class Contention:
         try:
             await self._fs.files.close(file)
         except DfsError as e:  # an orphan that stays is purged by another session
-            log.warning("inode %x is not closed cleanly: %s", file.ino, e)
+            log.warning("inode %x was not closed cleanly: %s", file.ino, e)

@@ -63,7 +63,9 @@ def guarded(device: str, holder: int = 0) -> Iterator[None]:
             start_new_session=True,
         )
     except OSError as e:
-        log.warning("no guard: programs may hang if this process is killed: %s", e)
+        log.warning(
+            "cannot start the guard process, so programs may hang if this process is killed: %s", e
+        )
         yield
         return
     try:

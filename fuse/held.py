@@ -120,7 +120,7 @@ class KeptDesk(Desk):
         try:
             self._slate.put(REQUEST, unique, self._slate.inbox[:size])
         except Full as e:  # after a crash its sender would hang
-            log.warning("request %d is not kept: %s", unique, e)
+            log.warning("request %d is not recorded for crash recovery: %s", unique, e)
         self._noted.add(unique)
 
     def minted(self, ino: int) -> None:
@@ -401,7 +401,9 @@ class Held:
         for _, kept in self.slate.records(ROOT):
             if kept[_WORD.size :] != fs.session.volume:
                 self._socket.send(END)
-                raise FsError("the volume was deleted, and another one has its name: mount again")
+                raise FsError(
+                    "the volume was deleted, and a different volume now has its name: mount again"
+                )
             return int(_WORD.unpack_from(kept)[0])
         root = await find()
         self.slate.put(ROOT, 0, _WORD.pack(root), fs.session.volume)
@@ -463,7 +465,10 @@ class Held:
         """Something went wrong that nobody expects: end as if killed, so that another goes on."""
         tasks = trio.lowlevel.current_task().child_nurseries
         errors = [e for nursery in tasks for e in getattr(nursery, "_pending_excs", ())]
-        log.critical("another process will go on", exc_info=(errors or [sys.exception()])[0])
+        log.critical(
+            "unexpected error; the supervisor will start a new mount process",
+            exc_info=(errors or [sys.exception()])[0],
+        )
         os.kill(os.getpid(), signal.SIGKILL)
 
     def serving(self) -> None:

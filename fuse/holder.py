@@ -146,13 +146,13 @@ class Holder:
                 break
             if self._served() < 0:
                 time.sleep(PAUSE)
-            self._say(f"the mount goes on with another process: status {status}")
+            self._say(f"the mount process exited with status {status}; starting a new one")
         self._spare.close()
         left = status != 0 and self._unmount()  # who ends in order has done that
         if status < 0:
             status = 0 if self._to_end and self._device < 0 else 1
         if left and not self._to_end:
-            self._say("error: no process came to serve the mount in time, so it ended")
+            self._say("error: no mount process started in time, so the mount has ended")
         return status
 
     @staticmethod
@@ -215,7 +215,7 @@ class Holder:
                 pass_fds=[fd for fd in (*passed, ready) if fd >= 0],
             )
         except OSError as e:  # no memory, or the program is just being replaced
-            self._say(f"no process can be started: {e}")
+            self._say(f"cannot start a mount process: {e}")
             return 0
         finally:
             if ready >= 0:  # whoever waits there shall learn of its end
@@ -245,7 +245,9 @@ class Holder:
             elif not self._starts_next or self._status(self._starts_next) is not None:
                 self._next.close()
                 self._next = None
-                self._say("the version that is installed now does not start: nothing is changed")
+                self._say(
+                    "the installed version does not start, so the running mount process is kept"
+                )
         elif self._spare.lives() or not self._spare.pid:
             self._spare_due = now + AGAIN
         elif now > self._spare_due:

@@ -290,8 +290,8 @@ class Invalidator:
         except OSError as e:
             if e.errno != errno.ENODEV:  # that is an unmount
                 log.info(
-                    "the kernel is not asked to forget inodes any more (%s): Linux 6.18 or newer"
-                    " can; this mount takes some %d MiB for each million files it has seen",
+                    "the kernel cannot be asked to evict inodes (%s), which needs Linux 6.18 or"
+                    " newer; this mount uses about %d MiB for each million files it has seen",
                     e.strerror,
                     MIB_PER_MILLION,
                 )

@@ -37,7 +37,7 @@ class LibfuseTransport(Transport):
             pyfuse3.init(operations, mountpoint, {*pyfuse3.default_options, *options})
         except RuntimeError as e:
             raise ConfigError(
-                f"cannot mount on {mountpoint}: {e}; the lines above tell what libfuse says"
+                f"cannot mount on {mountpoint}: {e}; see the libfuse messages above"
             ) from e
         self.device = min(devices() - before)
 

@@ -85,7 +85,7 @@ class Lineage(Succession):
             except BlockingIOError:
                 pass  # it lives
             except (OSError, ValueError) as e:
-                log.info("%s says nothing of the mount that left it: %s", path, e)
+                log.info("%s has no usable record of the previous mount: %s", path, e)
         return []
 
     def asking(self, nonce: bytes) -> None:

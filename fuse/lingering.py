@@ -130,7 +130,7 @@ class Lingering:
                 try:
                     await self._fs.files.close(file, purge=purge)
                 except DfsError as e:  # an orphan that stays is purged by another session
-                    log.warning("inode %x is not closed cleanly: %s", file.ino, e)
+                    log.warning("inode %x was not closed cleanly: %s", file.ino, e)
                 self._closed += 1
 
     async def catch_up(self) -> None:

@@ -103,7 +103,7 @@ def check_system(device: str = "/dev/fuse") -> None:
             " container the device"
         )
     if not os.access(device, os.R_OK | os.W_OK):
-        raise ConfigError(f"{device} may not be opened by this user")
+        raise ConfigError(f"this user has no permission to open {device}")
     paths = os.environ.get("PATH", os.defpath).split(os.pathsep)
     if not any(os.access(Path(p, "fusermount3"), os.X_OK) for p in paths):
         raise ConfigError("fusermount3 is not installed; install the package fuse3")
@@ -131,7 +131,7 @@ def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
         try:
             Path(path).write_text(str(value))
         except OSError as e:
-            log.debug("%s stays as it is: %s", path, e)
+            log.debug("%s was not changed: %s", path, e)
 
 
 def _operations(options: MountOptions, root: int, *args: Any, **more: Any) -> Operations:
@@ -244,7 +244,7 @@ async def mounted(
                     log.warning("access times are not committed: %s", e)
         if limit.cancelled_caught:
             log.warning(
-                "held inodes and access times are left as they are after %g s", TIDY_TIMEOUT
+                "gave up releasing open inodes and committing access times after %g s", TIDY_TIMEOUT
             )
     finally:
         invalidator.stop()
@@ -287,12 +287,12 @@ async def serve(
         with trio.move_on_after(FLUSH_TIMEOUT) as limit:
             await fs.shut_down()
         if limit.cancelled_caught:
-            raise FsError("data that was written could not be committed before the end", errno.EIO)
+            raise FsError("written data could not be committed before the unmount", errno.EIO)
 
 
 def _wrong(fs: FileSystem) -> str:
     """What keeps the mount from its work, "" if nothing does."""
-    return "" if fs.session.in_touch else "the volume's home does not answer"
+    return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 
 async def _hand_over(mountpoint: str, transport: Transport) -> None:
@@ -306,8 +306,8 @@ async def _hand_over(mountpoint: str, transport: Transport) -> None:
 
 
 _LOST = (
-    "the exclusive session was lost, and with it what was not on stable storage: mount again, and"
-    " let the programs recover as after a crash"
+    "the exclusive session was lost, together with changes that were not yet on stable storage:"
+    " mount again, and let the programs recover as after a crash"
 )
 
 
@@ -337,7 +337,7 @@ async def _when_served(fs: FileSystem, options: MountOptions, ready: Callable[[]
 
 async def _give_way(fs: FileSystem) -> None:
     """Let another process go on, perhaps of a newer version; what is left it finds on the slate."""
-    log.info("another process will go on")
+    log.info("handing the mount over to a new process")
     try:
         with trio.move_on_after(FLUSH_TIMEOUT):
             await fs.shut_down()

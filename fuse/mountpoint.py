@@ -83,8 +83,9 @@ async def _lock(directory: int, mountpoint: str) -> None:
         except BlockingIOError:
             if trio.current_time() >= give_up:
                 raise ConfigError(
-                    f"mount point {mountpoint} is locked by another process, which has been about"
-                    f" to mount there for {PATIENCE:g} s: `lslocks` shows it, stop it or wait"
+                    f"mount point {mountpoint} is locked by another process, which has been"
+                    f" preparing to mount there for {PATIENCE:g} s: find it with `lslocks`, then"
+                    " stop it or wait"
                 ) from None
             await trio.sleep(POLL)
         except OSError as e:  # not every file system can lock a directory

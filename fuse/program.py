@@ -46,47 +46,58 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         help="cluster file (default: $DFS_CLUSTER or cluster.json)",
     )
     parser.add_argument("--volume", required=True, metavar="NAME")
-    parser.add_argument("--folder", default="/", metavar="PATH", help="mount this part of it (/)")
+    parser.add_argument(
+        "--folder",
+        default="/",
+        metavar="PATH",
+        help="mount only this directory of the volume (default: /)",
+    )
     access = parser.add_mutually_exclusive_group()
-    access.add_argument("--read-only", action="store_true", help="refuse changes")
+    access.add_argument("--read-only", action="store_true", help="mount read-only")
     access.add_argument(
         "--at",
         metavar="TIME",
-        help="the volume as it was then, or the name of a snapshot; refuses changes",
+        help="mount a point in time or a snapshot, read-only",
     )
     access.add_argument(
         "--exclusive",
         action="store_true",
-        help="be the volume's only writer, with the kernel's writeback cache; for databases",
+        help=(
+            "mount as the volume's only writer and use the kernel's writeback cache; for databases"
+        ),
     )
     parser.add_argument(
         "--xattrs",
         action="store_true",
-        help="serve extended attributes",
+        help="enable extended attributes",
     )
     parser.add_argument(
         "--acls",
         action="store_true",
-        help="serve and enforce POSIX access control lists; includes --xattrs",
+        help="enable and enforce POSIX access control lists; implies --xattrs",
     )
     parser.add_argument(
         "--relatime",
         action="store_true",
-        help="keep access times, as seldom as relatime does; without: noatime",
+        help="update access times, as with relatime (default: noatime)",
     )
     parser.add_argument(
         "--require-encryption", action="store_true", help="refuse a volume that is not encrypted"
     )
-    parser.add_argument("--noexec", action="store_true", help="let nobody run programs from it")
-    parser.add_argument("--source", default="", help="what /proc/mounts calls it (dfs:VOLUME)")
     parser.add_argument(
-        "--root-squash", action="store_true", help="do what root asks for as an anonymous user"
+        "--noexec", action="store_true", help="do not allow programs on the mount to be executed"
+    )
+    parser.add_argument(
+        "--source", default="", help="source name in /proc/mounts (default: dfs:VOLUME)"
+    )
+    parser.add_argument(
+        "--root-squash", action="store_true", help="map requests from root to an anonymous user"
     )
     parser.add_argument(
         "--anon",
         default=ANONYMOUS,
         metavar="UID:GID",
-        help=f"who that is here ({ANONYMOUS})",
+        help=f"UID and GID that root is mapped to with --root-squash (default: {ANONYMOUS})",
     )
     for what in ("uid", "gid"):
         parser.add_argument(
@@ -94,40 +105,52 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
             action="append",
             default=[],
             metavar="FROM:TO[:COUNT]",
-            help=f"who has {what} FROM here has TO in the volume; may be repeated",
+            help=f"map the local {what} FROM to TO in the volume; may be repeated",
         )
     parser.add_argument(
         "--gid",
         type=int,
         metavar="GID",
-        help="the group of all files here, which may do what their owners may",
+        help="show this group for all files, and give it the permissions of each file's owner",
     )
     parser.add_argument(
         "--transport",
         choices=NAMES,
         default=default(),
-        help="who speaks the kernel's protocol: dfs itself, or libfuse (%(default)s)",
+        help="FUSE implementation: the one built into dfs, or libfuse (default: %(default)s)",
     )
     parser.add_argument(
         "--metrics",
         metavar="[HOST:]PORT",
-        help="serve numbers for Prometheus there",
+        help="serve Prometheus metrics on this address",
     )
-    parser.add_argument("--cache", type=int, default=64, metavar="MIB", help="data cache (64)")
-    parser.add_argument("--log", metavar="FILE", help="write messages there instead of stderr")
+    parser.add_argument(
+        "--cache", type=int, default=64, metavar="MIB", help="size of the data cache (default: 64)"
+    )
+    parser.add_argument(
+        "--log", metavar="FILE", help="write the log to this file instead of stderr"
+    )
     parser.add_argument(
         "--sessions",
         metavar="DIR",
-        help="remember there which session it has: a mount after a crash takes its place at once",
+        help=(
+            "record the session in this directory, so that a mount after a crash can take it over"
+            " at once"
+        ),
     )
     parser.add_argument(
         "--survive",
         action="store_true",
-        help="let programs go on when the process that serves the mount is killed",
+        help="restart the mount process if it is killed, so that programs keep running",
     )
     parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.holder`
     parser.add_argument("--verbose", action="store_true")
-    parser.add_argument("--ready-fd", type=int, metavar="N", help="write one line when mounted")
+    parser.add_argument(
+        "--ready-fd",
+        type=int,
+        metavar="N",
+        help="write one line to this file descriptor when the volume is mounted",
+    )
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--foreground", action="store_true", help="stay in the foreground (default)")
     group.add_argument("--daemon", action="store_true", help="go to the background once mounted")

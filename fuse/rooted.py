@@ -42,7 +42,7 @@ async def find_folder(fs: FileSystem, path: bytes, what: str) -> int:
             raise
         raise ConfigError(f"{what} does not exist") from None
     if not attr.is_dir:
-        raise ConfigError(f"{what} is no directory, and only those can be mounted")
+        raise ConfigError(f"{what} is not a directory, and only directories can be mounted")
     return attr.ino
 
 

@@ -67,7 +67,9 @@ class Slate:
             self._words[1] = VERSION
             self._words[0] = MAGIC
         if not readable(file):
-            raise ConfigError("what the last process left is of another version of dfs")
+            raise ConfigError(
+                "the previous mount process left its state in the format of another dfs version"
+            )
         self.inbox = self._view[INBOX:SPACES]
         self._index: dict[int, tuple[int, int]] = {}  # key -> where its content is
         self._live = 0  # bytes of these records
@@ -136,7 +138,7 @@ class Slate:
         limit = self._room - 8 - (0 if size <= SMALL or not key else RESERVE)
         if self._end + size > limit:
             if self._live + size > limit:
-                raise Full(f"{self._live} bytes wait to be committed")
+                raise Full(f"{self._live} bytes are waiting to be committed")
             self._move()
         view, start = self._view, self._base() + self._end
         _HEAD.pack_into(view, start, size, key)

@@ -199,12 +199,16 @@ class KeptChanges(Unsaved):
             try:
                 await fs.session.redo(lacking)
             except DfsError as e:
-                log.warning("what was done before cannot be done again: %s", e)
+                log.warning("cannot replay the operations of the previous mount process: %s", e)
                 known = False
         if unknown:  # what was appended there may be in the file or not
             fs.files.lose(unknown, dirty=False)
         if lacking or pieces:
-            log.info("%d operations and %d writes were not committed", len(lacking), len(pieces))
+            log.info(
+                "the previous mount process left %d operations and %d writes uncommitted",
+                len(lacking),
+                len(pieces),
+            )
         if not known:
             await self._rewrite(fs, pieces)  # first, so that who has these files open is told
             durable = dict(sent).get(WITNESSED, 0)

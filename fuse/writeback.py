@@ -36,11 +36,11 @@ async def write_back(
     if not there or there[-1].kind != KIND:
         return  # detached: there is no way to its files any more
     if why := await visit("sync", "--file-system", "--", mountpoint):
-        log.warning("what is written to files that are open may be lost: %s", why)
+        log.warning("data written to open files may be lost: %s", why)
     with trio.move_on_after(PATIENCE):
         await wait_idle()
         if forget is not None:
             await forget()
             await wait_idle()
         return
-    log.warning("programs go on writing: the last of it may be lost")
+    log.warning("programs are still writing: their last writes may be lost")

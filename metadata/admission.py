@@ -48,8 +48,9 @@ class Admission:
     def _read_or_refuse(self) -> bytes:
         if not (authority := self._read()):
             raise ConfigError(
-                "the cluster has no authority, so nobody gets a credential: it was made by an older"
-                " version, or with --spec and without --secure; `dfs cluster secure` gives it one"
+                "the cluster has no certificate authority, so it cannot issue credentials: it was"
+                " created by an older version, or with --spec and without --secure; `dfs cluster"
+                " secure` creates one"
             )
         return authority
 
@@ -79,8 +80,8 @@ class Admission:
         node_id, end = self._invited.pop(token, (b"", 0.0))
         if end <= self._env.clock.monotonic():
             raise Forbidden(
-                "this invitation was used, has expired, or the node that gave it has started again:"
-                " `dfs cluster invite NODE` gives another"
+                "this invitation was used, has expired, or was issued by a node that has restarted"
+                " since: create another with `dfs cluster invite NODE`"
             )
         node, authority = self._node(node_id), self._read()
         uri = Peer(NODE, node_id.hex()).uri()

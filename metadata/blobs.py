@@ -124,7 +124,7 @@ class Blobs:
         """
         for row, data in rows:
             if row[:1] != PREFIX or digest(data) != row[1:]:
-                raise Corrupt(f"blob {row[1:9].hex()} arrived with other bytes")
+                raise Corrupt(f"blob {row[1:9].hex()} does not match its hash")
         held = self.held
         await self._store_all([(row[1:], data) for row, data in rows])
         return len(rows) - (self.held - held)
@@ -231,7 +231,7 @@ class Blobs:
             blob = bytes(data[at : at + length])
             at += length
             if digest(blob) != blob_hash:
-                raise Corrupt(f"blob {blob_hash.hex()[:16]} arrived with other bytes; send again")
+                raise Corrupt(f"blob {blob_hash.hex()[:16]} does not match its hash; send it again")
             blobs.append((blob_hash, blob))
         if at != len(data):
             raise InvalidArgument(f"{len(data) - at} bytes of data belong to no blob")

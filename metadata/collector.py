@@ -92,9 +92,9 @@ class Collector(Worker):
             try:  # it may be gone, and on a quiet cluster nobody else would notice
                 await self._homes.see_to_owner(SYSTEM_VOLUME)
             except DfsError as e:
-                nobody = f"nobody collects: {e}"
+                nobody = f"garbage collection is not running: {e}"
         if not self._homes.leads(SYSTEM_VOLUME):
-            self.progress = nobody or "the owner of the system volume collects"
+            self.progress = nobody or "garbage collection runs on the leader of the system volume"
             self.report = {}
             self._interval = min(self._usual, FOLLOW)
             return 0
@@ -112,7 +112,7 @@ class Collector(Worker):
             self.wake()
         held = f"; {report['held_up'][0]}" if report["held_up"] else ""
         self.progress = (
-            f"round {report['round']}: {count(report['deleted'], 'thing')} deleted,"
+            f"GC cycle {report['round']}: {count(report['deleted'], 'object')} deleted,"
             f" {human_size(report['deleted_bytes'])}{held}"
         )
         self.did(report["deleted"], report["deleted_bytes"])

@@ -101,7 +101,7 @@ def partition_of_row(table: int, row: bytes) -> int:
             return partition
     if table == BLOBS and row[:1] == b"b" and len(row) == 1 + DIGEST:
         return int.from_bytes(row[1:3], "big") >> 4
-    raise ValueError(f"{row[:40]!r} is no row of table {table}")
+    raise ValueError(f"{row[:40]!r} is not a row of table {table}")
 
 
 def rows_of(

@@ -43,7 +43,7 @@ def loops(clock: Clock, store: Store, journals: JournalHost, homes: Homes) -> tu
 
     def checkpoint() -> dict[str, Any]:
         s = homes.statistics()
-        return {"progress": f"{s['owned']} of {s['volumes']} volumes are sequenced here"}
+        return {"progress": f"this node leads {s['owned']} of {s['volumes']} volumes"}
 
     return (
         Observed("store-flush", clock, flush),

@@ -326,8 +326,8 @@ class MetadataNode:
             names = ", ".join(store.quarantined)
             return names and f"quarantined tables: {names}"
 
-        health.add(lambda: store.failed and f"the store takes no writes: {store.failed}")
-        health.add(lambda: f"the journals ended: {e}" if (e := journals.failed) else "")
+        health.add(lambda: store.failed and f"the store accepts no writes: {store.failed}")
+        health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "")
         health.add(quarantined)
         watch_disk(health, self._env.disk, self._room)
         health.add(lambda: broken_loops(self.workers))

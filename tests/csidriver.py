@@ -39,7 +39,7 @@ class Driver:
                 stdout=log,
                 stderr=log,
             )
-        wait_until(self.answers, 60, "the driver answers")
+        wait_until(self.answers, 60, "the driver is listening")
         return self
 
     def answers(self):

@@ -19,7 +19,9 @@ def plan(
     if chunking != "fixed":
         raise InvalidArgument(f"unknown chunking method {chunking!r}; known: 'fixed'")
     if not BLOCK <= chunk_size <= MAX_CHUNK or chunk_size % BLOCK:
-        raise InvalidArgument(f"chunk size {chunk_size} is no multiple of {BLOCK} <= {MAX_CHUNK}")
+        raise InvalidArgument(
+            f"chunk size {chunk_size} must be a multiple of {BLOCK} and at most {MAX_CHUNK}"
+        )
     if offset < 0 or length < 0:
         raise InvalidArgument(f"negative range {offset}+{length}")
     out = []

@@ -232,7 +232,7 @@ class Header:
         """Parse the header at the start of `buf`; raises `Corrupt` when its form is wrong."""
         view = memoryview(buf)
         if len(view) < FIXED_SIZE:
-            raise Corrupt(f"chunk header cut off after {len(view)} bytes")
+            raise Corrupt(f"chunk header is truncated after {len(view)} bytes")
         magic, version, flags, reserved, length, salt = _FIXED.unpack_from(view)
         if magic != MAGIC or version not in (VERSION, SEALED) or flags or reserved:
             raise Corrupt(f"not a chunk header of a version up to {SEALED}: {bytes(view[:8])!r}")
@@ -241,7 +241,7 @@ class Header:
             raise Corrupt(f"chunk header with the impossible length {length}")
         count = block_count(length)
         if len(view) < FIXED_SIZE + count * PER_BLOCK:
-            raise Corrupt(f"chunk header cut off after {len(view)} bytes")
+            raise Corrupt(f"chunk header is truncated after {len(view)} bytes")
         stored = struct.unpack_from(f">{count}I", view, FIXED_SIZE)
         last = length - (count - 1) * BLOCK
         for i, value in enumerate(stored):
@@ -346,7 +346,7 @@ class Header:
         sealed if there is no key.
         """
         if self.sealed and self.sealer is None:
-            raise Forbidden("this data is encrypted, and there is no key for it here")
+            raise Forbidden("this data is encrypted, and no key was provided")
         first = offset // BLOCK
         count = block_count(offset + length) - first
         if not count:

@@ -51,7 +51,7 @@ class Sealer:
                 _NONCE, view[SEED:], None
             )
         except InvalidTag:
-            raise Corrupt(f"block {number} of a chunk was sealed with another key") from None
+            raise Corrupt(f"block {number} of a chunk was encrypted with another key") from None
 
     def _key(self, seed: bytes, place: bytes) -> AESGCM:
         return AESGCM(blake3(seed + place, key=self._keys).digest())

@@ -164,7 +164,7 @@ class ClusterWatch:
                 if epoch > known.epoch:
                     await self._cluster.refresh_map(address)
             except DfsError as e:
-                log.debug("no answer to a look for a newer map: %s", e)
+                log.debug("the request for a newer cluster map failed: %s", e)
 
     async def _follow_space(self) -> None:
         """Look at the disks of the servers that answer; more often when one is nearly full."""
@@ -207,7 +207,7 @@ class ClusterWatch:
                 if why and why not in before:
                     log.warning("%s", why)
             if any(before[:2]) and not any(told[:2]):
-                log.warning("there is space again")
+                log.warning("disk space is available again")
             self._refuse(*told[:2], coming=told[2])
 
     def _comes(self, *, missed: bool) -> bool:
@@ -254,8 +254,8 @@ class ClusterWatch:
         )
         what = "chunkservers" if role == CHUNK else "metadata nodes of the volume"
         return (
-            f"{len(numbers) - len(full)} of {len(numbers)} {what} have room and {wanted} must;"
-            f" disk full: {names}; delete data or add capacity (`dfs cluster status`)"
+            f"{len(numbers) - len(full)} of {len(numbers)} {what} have free space, but {wanted}"
+            f" must; disk full: {names}; delete data or add capacity (`dfs cluster status`)"
         )
 
 
@@ -271,7 +271,7 @@ async def _look(
             priority=Priority.BACKGROUND,
         )
     except DfsError as e:
-        log.debug("node %s does not tell its space: %s", node.name, e)
+        log.debug("node %s did not report its free space: %s", node.name, e)
     else:
         found[role, node.number] = status
 
@@ -310,8 +310,8 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
         f"{known.node(n).name} {found[METADATA, n].get('disk_path', '')}".strip() for n in full
     )
     return (
-        f"{len(full)} of {len(homes)} metadata nodes of the volume can write nothing, their disks"
-        f" have no room: {names}; make room there (`dfs cluster status`), then it goes on"
+        f"{len(full)} of {len(homes)} metadata nodes of the volume cannot write because their disks"
+        f" are full: {names}; writes resume when you free space there (`dfs cluster status`)"
     )
 
 

@@ -59,15 +59,15 @@ class ClusterRef:
                 if not text:
                     raise ConfigError(
                         f"cluster file {path} "
-                        + ("lacks its first line, which has the addresses" if pem else "is empty")
+                        + ("lacks its first line, which lists the addresses" if pem else "is empty")
                         + ": copy it from a machine where it works"
                     )
                 value = json.loads(text)
                 owner = os.fstat(file.fileno()).st_uid
         except FileNotFoundError:
             raise ConfigError(
-                f"cluster file {path} does not exist; make one with `dfs cluster init`"
-                " or name another with --cluster or DFS_CLUSTER"
+                f"cluster file {path} does not exist; create one with `dfs cluster init`, or"
+                " select another with --cluster or DFS_CLUSTER"
             ) from None
         except OSError as e:
             raise ConfigError(f"cluster file {path} cannot be read: {e.strerror}") from e

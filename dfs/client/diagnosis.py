@@ -164,13 +164,13 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
     told = grouped((address, reason(e, address)) for address, e in sorted(failures.items()))
     if any(isinstance(e, WrongCluster) for e in failures.values()):
         return WrongCluster(
-            f"{file} is not of the cluster that answers ({told}): its ports are another cluster's,"
-            " choose the right file with --cluster or DFS_CLUSTER"
+            f"{file} does not belong to the cluster that answers ({told}): another cluster uses"
+            " these ports; select the right file with --cluster or DFS_CLUSTER"
         )
     if all(isinstance(e, ProtocolError | WrongVersion) for e in failures.values()):
         return WrongVersion(
-            f"no node of the cluster in {file} can be talked to ({told}): check the addresses in"
-            " it, and the releases of dfs on both sides"
+            f"no node of the cluster in {file} speaks a compatible protocol ({told}): check the"
+            " addresses in the file, and the dfs releases on both sides"
         )
     return Unreachable(
         f"no node of the cluster in {file} answers ({told}): start it with `dfs cluster up`;"
@@ -190,7 +190,7 @@ async def explain_silence(
         told = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
         step = (
             "start them with `dfs cluster up`; `dfs cluster status` shows what is down. If they are"
-            f" lost for good, see `dfs cluster recover` ({GUIDE})"
+            f" permanently lost, see `dfs cluster recover` ({GUIDE})"
         )
     else:
         told = f"{', '.join(names.values())} are up, but did not agree in time"

@@ -75,7 +75,7 @@ def unwrap(value: bytes, secret: bytes) -> bytes:
 
 def _stretch(secret: bytes, salt: bytes, cost: int) -> bytes:
     if not 0 < cost <= 20:
-        raise Forbidden(f"the volume's key asks for the impossible cost {cost}")
+        raise Forbidden(f"the volume's key record has an invalid key derivation cost: {cost}")
     n = 1 << cost
     with _derivations:
         return hashlib.scrypt(secret, salt=salt, n=n, r=8, p=1, maxmem=1100 * n, dklen=KEY_SIZE)

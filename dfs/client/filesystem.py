@@ -573,7 +573,7 @@ class FileSystem:
         if attr.kind == DIR:
             raise fs_error(errno.EISDIR)
         if not attr.nlink and not self.files.is_open(ino):  # it may be purged at any moment
-            raise fs_error(errno.ESTALE, f"inode {ino:x} has no name any more")
+            raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
         handle = self._open(ino, readable=readable, writable=writable)
         if truncate:  # an empty file too: its times change
             try:

@@ -139,7 +139,7 @@ class Report:
             *(f"repaired {invariant}: {text}" for invariant, text in self.repaired),
             f"volume {self.volume} at commit {self.seq}: {verdict}{done}",
             f"  {self.inodes} inodes, {self.directories} of them directories, {self.size} bytes",
-            f"  {self.chunks} chunks with {self.copies} verified copies",
+            f"  {self.chunks} chunks with {self.copies} verified replicas",
             *(f"  {invariant}: {text}" for invariant, text in self.problems),
             *(f"  with --repair, {invariant}: {text}" for invariant, text in self.planned),
             *(f"  lost: {loss}" for loss in self.lost),
@@ -152,10 +152,10 @@ class Report:
             return []
         first, last = (local_time(self.damaged[i].time) for i in (0, -1))
         names = ", ".join(state.name for state in self.damaged if state.name)
-        named = f", snapshots among them: {names}" if names else ""
+        named = f" (including the snapshots {names})" if names else ""
         return [
-            f"  {_count(len(self.damaged), 'past state')} from {first} to {last} lack nodes, too"
-            f"{named}; the rest of them can be read"
+            f"  {_count(len(self.damaged), 'restore point')} from {first} to {last}{named} also"
+            " lost tree nodes; their other contents can be read"
         ]
 
     def _older_lines(self) -> list[str]:
@@ -164,8 +164,8 @@ class Report:
         place = f"{self.volume}:PATH"
         return [
             *(f"  older: {o.path}: {o.what} as of {local_time(o.time)}" for o in self.older),
-            f"  what changed since then is lost; `dfs log {place}` lists what else is kept of a"
-            f" file, `dfs restore {place} --at TIME` brings it back",
+            f"  later changes are lost; `dfs log {place}` lists the other versions of a file, and"
+            f" `dfs restore {place} --at TIME` restores one",
         ]
 
 
@@ -228,20 +228,20 @@ async def _check(
 def _tell(report: Report, saved: Salvaged, *, repair: bool) -> None:
     """Say what became of a tree that lacked nodes, or will."""
     nodes = _count(saved.lost, "tree node")
-    how = "as it was: nothing is lost" if saved.exact else "with what past states have"
+    how = "exactly: nothing is lost" if saved.exact else "from restore points"
     if repair:
-        text = f"{nodes} lost on all homes: put the volume together {how}"
+        text = f"{nodes} lost on all replicas: rebuilt the volume {how}"
         report.repaired.insert(0, ("V3", text))
     else:
         command = f"`dfs fsck --repair {report.volume}`"
-        text = f"{nodes} lost on all homes: {command} puts the volume together {how}"
+        text = f"{nodes} lost on all replicas: {command} rebuilds the volume {how}"
         report.problems.insert(0, ("V3", text))
     report.older, report.damaged = saved.outcome.older, saved.damaged
     advice = "restore it from a backup, or write it again"
-    gone = "no state that is kept has it"
+    gone = "no restore point contains it"
     wholly = [Loss(path, 0, 0, gone, advice) for path in saved.outcome.gone]
     if saved.outcome.unknown:
-        why = "no state that is kept has some parts of the tree: more files may have been there"
+        why = "parts of the tree are in no restore point, so more files may be lost"
         wholly.append(Loss("/", 0, 0, why, "compare with a backup"))
     report.lost = _joined(report.lost + wholly)
 
@@ -400,7 +400,7 @@ async def _check_chunks(
         for chunk_id, before in poor.items():
             now = found[chunk_id].good
             if now > before:
-                text = f"chunk {chunk_id.hex()} has {now} good copies again, it had {before}"
+                text = f"chunk {chunk_id.hex()} has {now} good replicas again; it had {before}"
                 report.repaired.append(("C1", text))
     report.copies = sum(copies.good for copies in found.values())
     for chunk_id, copies in sorted(found.items()):
@@ -411,7 +411,10 @@ async def _check_chunks(
                 for n, state in {**copies.homes, **copies.others}.items()
             )
             report.problems.append(
-                ("C1", f"chunk {chunk_id.hex()} has {copies.good} of {wanted} good copies ({told})")
+                (
+                    "C1",
+                    f"chunk {chunk_id.hex()} has {copies.good} of {wanted} good replicas ({told})",
+                )
             )
         if copies.lost:
             silent = [node_map.node(n).name for n in copies.silent()]
@@ -429,17 +432,18 @@ def _explain(chunk_id: bytes, copies: Copies, silent: list[str]) -> tuple[str, s
     """Why a chunk cannot be had, and what to do about it."""
     if chunk_id == LOST_CHUNK:
         return (
-            "it was lost with nodes of the tree, and no state that is kept has it",
-            "restore it from a backup, or write it again; reading it is an error until then",
+            "it was lost with tree nodes, and no restore point contains it",
+            "restore it from a backup, or write it again; reads fail until then",
         )
     short = chunk_id.hex()[:16]
     if silent:
         return (
-            f"no server that answers has a good copy of chunk {short}",
+            f"no reachable chunkserver has a good replica of chunk {short}",
             f"bring back {', '.join(silent)} and check again",
         )
     bad = sum(state == "quarantined" for state in {**copies.homes, **copies.others}.values())
     return (
-        f"no server has a good copy of chunk {short}" + (f", {bad} have a bad one" if bad else ""),
-        "restore it from a backup, or write it again; reading it is an error until then",
+        f"no chunkserver has a good replica of chunk {short}"
+        + (f", {bad} have a corrupt one" if bad else ""),
+        "restore it from a backup, or write it again; reads fail until then",
     )

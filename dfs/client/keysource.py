@@ -36,11 +36,11 @@ def read_secret(*, new: bool = False) -> bytes:
         found, source = read_file(Path(path)), path
     else:
         raise ConfigError(
-            f"this volume is encrypted: name the file with its key in {FILE}, or a command that"
-            f" prints it in {COMMAND}"
+            f"this volume is encrypted: set {FILE} to its key file, or {COMMAND} to a command that"
+            " prints the key"
         )
     if not (canonical(found) if new else found.strip()):
-        raise ConfigError(f"{source}: there is nothing in it")
+        raise ConfigError(f"{source}: the key is empty")
     return found
 
 

@@ -158,8 +158,8 @@ class KV:
         value = _as_bytes(value, "value")
         if len(value) > MAX_VALUE:
             raise InvalidArgument(
-                f"the value of {key!r:.60} has {len(value)} bytes, at most {MAX_VALUE} are kept in "
-                "a register: put large things into a volume"
+                f"the value of {key!r:.60} has {len(value)} bytes, but the limit for a KV entry is"
+                f" {MAX_VALUE}: store large data in a volume"
             )
         return await self._write(key, value, context, options)
 
@@ -204,10 +204,12 @@ class KV:
 
     async def _ask(self, key: bytes, method: str, args: tuple[Any, ...], options: Any) -> Any:
         if not 0 < len(key) <= MAX_KEY:
-            raise InvalidArgument(f"a key has 1 to {MAX_KEY} bytes, not {len(key)}")
+            raise InvalidArgument(f"a key must have 1 to {MAX_KEY} bytes, not {len(key)}")
         level = options.get("level")
         if level is not None and level not in LEVELS:
-            raise InvalidArgument(f"no level {level!r}; there are {', '.join(LEVELS)}")
+            raise InvalidArgument(
+                f"unknown consistency level {level!r}; the levels are {', '.join(LEVELS)}"
+            )
         partition = partition_of_key(key, self._space)
         own = (self._space, key, *args, options)
         return await self._call(None, method, own, partition)

@@ -168,9 +168,9 @@ class Membership:
                 continue
             if status.get("number") == node.number and (single := status.get("single", 0)):
                 raise ConfigError(
-                    f"{node.name} may have the only copy of {count(single, 'chunk')} that other"
-                    " nodes are to have: drain it and remove it once `dfs cluster status` shows no"
-                    " chunks to move, or stop its chunkserver first if they do not matter"
+                    f"{node.name} may hold the only replica of {count(single, 'chunk')} that must"
+                    " move to other nodes: drain it, and remove it once `dfs cluster status` shows"
+                    " no chunks to move; to discard these chunks, stop its chunkserver first"
                 )
 
     async def _at(self, epoch: int) -> ClusterMap:
@@ -178,8 +178,8 @@ class Membership:
         present = await self.newest()
         if present.epoch + 1 != epoch:
             raise StaleEpoch(
-                f"the cluster's map has epoch {present.epoch} and the next is {present.epoch + 1}, "
-                f"not {epoch}: look at `dfs cluster plan` again"
+                f"the cluster map has epoch {present.epoch}, so the next epoch is"
+                f" {present.epoch + 1}, not {epoch}: run `dfs cluster plan` again"
             )
         return present
 
@@ -238,7 +238,9 @@ def _decode(value: bytes) -> tuple[Edit, ...]:
         why = f"have format {version}"
     except (RemoteProtocolError, TypeError, ValueError) as e:
         why = f"cannot be read ({e})"
-    raise Corrupt(f"staged changes {why}: upgrade dfs, or `dfs cluster node reset` drops them")
+    raise Corrupt(
+        f"staged changes {why}: upgrade dfs, or discard them with `dfs cluster node reset`"
+    )
 
 
 def _split(present: ClusterMap, edits: Sequence[Edit]) -> tuple[tuple[Add, ...], tuple[Edit, ...]]:

@@ -62,8 +62,8 @@ async def registry(
         if opened is not None:  # the error is about another volume
             raise
         raise VolumeNotFound(
-            "the cluster has no system volume yet, in which all others are listed: `dfs cluster"
-            " bootstrap` makes it once all metadata nodes run"
+            "the cluster has no system volume yet, which lists all other volumes: run `dfs cluster"
+            " bootstrap` once all metadata nodes are running"
         ) from e
 
 
@@ -95,9 +95,14 @@ async def find_volume(
     check_name(volume)
     if volume not in granted:
         names = ", ".join(sorted(granted)) or "none"
-        raise VolumeNotFound(f"no volume is granted under the name {volume!r}; there is: {names}")
+        raise VolumeNotFound(
+            f"this user has no grant for a volume named {volume!r}; granted volumes: {names}"
+        )
     if at is not None:
-        raise Forbidden(f"the past of volume {volume} is for operators: ask one to have it back")
+        raise Forbidden(
+            f"only operators can read the history of volume {volume}: ask an operator to restore"
+            " the data"
+        )
     return VolumeInfo(volume, granted[volume], CREATED, {}), None
 
 
@@ -239,8 +244,8 @@ async def _unlock(
             )
         if required:
             raise Forbidden(
-                f"the servers say that volume {info.name} is not encrypted, so it is not opened:"
-                f" encryption is required by {REQUIRE_ENCRYPTION}, by the option"
+                f"the servers report that volume {info.name} is not encrypted, so it is not"
+                f" opened: encryption is required by {REQUIRE_ENCRYPTION}, by the option"
                 " require-encryption, or by a key for this volume in dfs.toml"
             )
         return

@@ -97,7 +97,7 @@ async def resolve_parent(fs: FileSystem, path: bytes) -> tuple[int, bytes]:
     """(directory, last name) of a path; raises EINVAL for the root or a path that ends in `..`."""
     names = split(path)
     if not names or names[-1] in (b".", b".."):
-        raise FsError(f"{path!r}: it names no entry of a directory", errno.EINVAL)
+        raise FsError(f"{path!r}: the path does not name a directory entry", errno.EINVAL)
     above = await resolve(fs, b"/" + b"/".join(names[:-1]))
     if not above.is_dir:
         raise fs_error(errno.ENOTDIR, repr(path))

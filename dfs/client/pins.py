@@ -138,10 +138,10 @@ async def _keep(
                     held[:] = [mine.state]
                 await _renew(volumes, mine, held)
         except NotFound as e:
-            log.warning("%s: what is read of it may be gone soon", e)
+            log.warning("%s: the data being read may be garbage-collected soon", e)
             return
         except DfsError as e:
-            log.info("a state of volume %s is not pinned: %s", info.name, e)
+            log.info("cannot pin a restore point of volume %s: %s", info.name, e)
             pause = AGAIN
 
 

@@ -72,11 +72,13 @@ def check_name(name: str) -> None:
     """Raise `InvalidArgument` for what cannot name a volume."""
     volume, colon, _ = name.partition(":")
     if colon and _NAME.fullmatch(volume):
-        raise InvalidArgument(f"{name!r} is a place in a volume: give the volume alone, {volume}")
+        raise InvalidArgument(
+            f"{name!r} is a path in a volume: give only the volume name, {volume}"
+        )
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
-            f"{name!r} is no volume name: 1 to 63 letters, digits, dots, dashes and underscores,"
-            " beginning with a letter or digit"
+            f"{name!r} is not a valid volume name: use 1 to 63 letters, digits, dots, dashes and"
+            " underscores, beginning with a letter or digit"
         )
 
 
@@ -109,13 +111,13 @@ class Registry:
         info = await self.there(name)
         if info.state == CREATING and RECEIVING in info.params:
             raise VolumeNotFound(
-                f"volume {name!r} has not arrived completely: `dfs receive {name}` goes on with it,"
-                f" `dfs volume delete {name}` gives it up"
+                f"volume {name!r} was not received completely: resume with `dfs receive {name}`,"
+                f" or discard it with `dfs volume delete {name}`"
             )
         if info.state == CREATING:
             command = f"clone ... {name}" if ROOT in info.params else f"create {name}"
             raise VolumeNotFound(
-                f"volume {name!r} is not created completely; run `dfs volume {command}` again,"
+                f"volume {name!r} was not created completely; run `dfs volume {command}` again,"
                 " with the same options"
             )
         if info.state == DELETING:
@@ -225,7 +227,9 @@ class Registry:
         while True:
             info = await self.there(name)
             if volume_id not in (None, info.volume_id):
-                raise VolumeNotFound(f"volume {name!r} was deleted; another one has its name now")
+                raise VolumeNotFound(
+                    f"volume {name!r} was deleted, and a different volume now has its name"
+                )
             if not force:
                 await self._check_past(info)
             await end_volume(
@@ -251,7 +255,10 @@ class Registry:
             found = [state for state in await self.read(snapshots) if state.name not in read]
         if found:
             readers = brief([name for state in found for name in state.made_by])
-            raise InUse(f"volume {info.name} is in use: its past is read by {readers}; end that")
+            raise InUse(
+                f"volume {info.name} is in use: its history is being read by {readers}; stop these"
+                " readers first"
+            )
 
     async def genesis(self, info: VolumeInfo) -> None:
         """Make the journal at the volume's homes: all are asked, a majority must have it.
@@ -287,8 +294,8 @@ class Registry:
             name = cluster_map.name_of
             told = "; ".join(f"{name(home)}: {why}" for home, why in sorted(failures.items()))
             raise NoQuorum(
-                f"volume {info.name!r}: {done} of {len(homes)} homes made its journal ({told});"
-                " create it again when more nodes are up"
+                f"volume {info.name!r}: only {done} of {len(homes)} replicas created its journal"
+                f" ({told}); create the volume again when more nodes are up"
             )
 
 
@@ -333,7 +340,9 @@ def _get(txn: Txn, name: str) -> VolumeInfo | None:
 def _there(txn: Txn, name: str) -> VolumeInfo:
     info = _get(txn, name)
     if info is None:
-        raise VolumeNotFound(f"no volume is named {name!r}; `dfs volume list` shows those that are")
+        raise VolumeNotFound(
+            f"no volume is named {name!r}; `dfs volume list` shows the existing volumes"
+        )
     return info
 
 
@@ -354,7 +363,8 @@ def begin(txn: Txn, new: VolumeInfo, *, any_root: bool = False) -> VolumeInfo:
     if started != starts or (ROOT in starts and there.params["salt"] != new.params["salt"]):
         raise AlreadyExists(
             f"volume {new.name!r} exists: it is being created with other options; if that was"
-            f" interrupted, create it with those or `dfs volume delete {new.name}` first"
+            f" interrupted, repeat it with the same options or run `dfs volume delete {new.name}`"
+            " first"
         )
     return there
 
@@ -371,8 +381,8 @@ def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
     same = all(there.params.get(key) == new.params.get(key) for key in ("salt", ROOT))
     if RECEIVING not in there.params or not same:
         raise AlreadyExists(
-            f"volume {new.name!r} exists: it is being created from something else; choose another"
-            f" name or `dfs volume delete {new.name}` first"
+            f"volume {new.name!r} exists: it is being created from a different source; choose"
+            f" another name or run `dfs volume delete {new.name}` first"
         )
     there = there._replace(params={**there.params, RECEIVING: new.params[RECEIVING]})
     _put(txn, there)
@@ -409,7 +419,7 @@ def change_params(
 
 
 def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
-    return VolumeNotFound(f"volume {info.name!r} was deleted while it was created")
+    return VolumeNotFound(f"volume {info.name!r} was deleted while it was being created")
 
 
 def _chosen(params: dict[str, Any]) -> dict[str, Any]:
@@ -428,7 +438,9 @@ def _remove(txn: Txn, info: VolumeInfo) -> bool:
     """Remove the name of a volume that has ended; False if it was only created meanwhile."""
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:
-        raise VolumeNotFound(f"volume {info.name!r} was deleted by somebody else meanwhile")
+        raise VolumeNotFound(
+            f"volume {info.name!r} was deleted by another client during this operation"
+        )
     if there.state != info.state:
         return False
     txn.delete(items.volume_key(info.name.encode()))

@@ -89,8 +89,9 @@ async def roll_back(
             raise
         except Fenced as e:
             raise Fenced(
-                f"volume {volume} was taken over by force meanwhile, perhaps by another rollback:"
-                f" see what it holds, and do it again if need be; {before.name} is what it held"
+                f"another client took over volume {volume} by force, perhaps for another rollback:"
+                f" check the volume's contents and repeat the rollback if necessary; {before.name}"
+                " has the previous contents"
             ) from e
 
     def noted(params: dict[str, Any]) -> dict[str, Any]:

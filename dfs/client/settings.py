@@ -109,7 +109,11 @@ async def present_for(past: FixedSession) -> Present | None:
     except FsError as e:
         if (await read_settings(past)).secret:
             raise
-        log.warning("the present settings cannot be read, so those of the state are used: %s", e)
+        log.warning(
+            "the current settings cannot be read, so the settings of the restore point are used:"
+            " %s",
+            e,
+        )
         return None
 
 

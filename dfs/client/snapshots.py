@@ -34,7 +34,7 @@ from dfs.volume.view import Txn
 T = TypeVar("T")
 Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
-_OLD = "a metadata daemon is of a version without snapshots: upgrade all of them"
+_OLD = "a metadata daemon runs a version without snapshots: upgrade all metadata daemons"
 # Parameters that describe one volume.  "csi" and "docker" say who created it, and for what.
 _NOT_CLONED = frozenset(("n", "w", "name", "created", RECEIVED, PENDING, "csi", "docker"))
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,126}")
@@ -44,8 +44,8 @@ def check_snapshot_name(name: str) -> None:
     """Raise `InvalidArgument` for what cannot name a snapshot."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
-            f"{name!r} is no name of a snapshot: 1 to 127 letters, digits, dots, dashes and"
-            " underscores, beginning with a letter or digit"
+            f"{name!r} is not a valid snapshot name: use 1 to 127 letters, digits, dots, dashes"
+            " and underscores, beginning with a letter or digit"
         )
 
 
@@ -85,7 +85,7 @@ async def create_snapshot(
 
     def write_then(txn: Txn, then: State) -> State:
         if not states.names(txn, info.volume_id, then.root):
-            raise NotFound(f"that state of volume {volume} is not kept any more")
+            raise NotFound(f"that restore point of volume {volume} no longer exists")
         return write(txn, then)
 
     if state is None:
@@ -157,7 +157,9 @@ async def clone_volume(
 
     def check_kept(txn: Txn, then: State) -> None:
         if not states.is_kept(txn, info.volume_id, then):
-            raise NotFound(f"what was to be cloned of volume {volume} is not kept any more")
+            raise NotFound(
+                f"the restore point of volume {volume} that was to be cloned no longer exists"
+            )
 
     def start_then(txn: Txn, then: State) -> VolumeInfo:
         check_kept(txn, then)
@@ -223,7 +225,7 @@ def check_there(txn: Txn, info: VolumeInfo) -> None:
     """Raise `NotFound` if the volume was deleted since it was looked up."""
     value = txn.get(items.volume_key(info.name.encode()))
     if value is None or items.decode_volume(value)[0] != info.volume_id:
-        raise NotFound(f"volume {info.name} was deleted by somebody else meanwhile")
+        raise NotFound(f"volume {info.name} was deleted by another client during this operation")
 
 
 def _get(txn: Txn, info: VolumeInfo, name: str) -> State:
@@ -231,7 +233,7 @@ def _get(txn: Txn, info: VolumeInfo, name: str) -> State:
     if found is None:
         raise NotFound(
             f"volume {info.name} has no snapshot {name!r}; `dfs snapshot list {info.name}` shows"
-            " those that it has"
+            " its snapshots"
         )
     return found
 

@@ -186,7 +186,7 @@ class Volume:
         """
         kind = "".join(sorted(mode.replace("b", "")))
         if mode not in MODES and f"{mode}b" not in MODES:
-            raise InvalidArgument(f"no mode {mode!r}; there are {', '.join(MODES)}")
+            raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
         readable = "r" in kind or "+" in kind
         if "r" in kind:
             attr = await resolve(self.fs, os.fsencode(path))

@@ -148,7 +148,7 @@ def decide(
             problem = _problem(m, role, members[role], away[role], rules)
             if not problem and past.calm(role, now) < after:
                 names = ", ".join(m.node(number).name for number in away[role])
-                problem = f"many nodes were away until now: {names} may be back soon, too"
+                problem = f"many nodes were down until recently: {names} may also return soon"
             problem = problem or _moment(m, away[role], rules.moment(after))
             if problem:
                 waits[role] = problem
@@ -196,8 +196,8 @@ def _larger(
 
     if len(away) > rules.most(len(members)) and hosts(away) > rules.most(hosts(members)):
         return (
-            f"{len(away)} of {count(len(members), f'{role} node')} are away at once, as after a "
-            "network or power failure"
+            f"{len(away)} of {count(len(members), f'{role} node')} are down at once, as after a"
+            " network or power failure"
         )
     for what, parts in (("zone", 1), ("rack", 2)):
         domains: dict[tuple[str, ...], list[int]] = {}
@@ -207,8 +207,8 @@ def _larger(
         for domain, inside in domains.items():
             if rules.whole(hosts(inside)) and set(away).issuperset(inside):
                 return (
-                    f"all {role} nodes of {what} {' '.join(domain)} are away at once, as after a "
-                    "failure of its network or power"
+                    f"all {role} nodes of {what} {' '.join(domain)} are down at once, as after a"
+                    " failure of its network or power"
                 )
     return ""
 
@@ -227,17 +227,17 @@ def _problem(
     stay = [m.node(number) for number in members if number not in away]
     if len(stay) < m.n:
         return (
-            f"{m.n} copies need {m.n} {role} nodes, and without {names} there are {len(stay)}: "
-            "bring it back or add a node"
+            f"{m.n} replicas need {m.n} {role} nodes, but without {names} there are {len(stay)}:"
+            " bring it back or add a node"
         )
     everybody = [m.node(number) for number in members]
     for what, labels in (("zone", ["zone"]), ("rack", ["zone", "rack"]), ("host", ["host"])):
         before, then = (len(set(map(attrgetter(*labels), nodes))) for nodes in (everybody, stay))
         if min(m.n, then) < min(m.n, before):
             return (
-                f"without {names} there are {role} nodes in {count(then, what)} only, and copies "
-                f"would share one: bring it back, add a node in another {what}, or have them "
-                "share it: `dfs cluster node drain` takes the node out for good"
+                f"without {names} there are {role} nodes in only {count(then, what)}, so replicas"
+                f" would share one: bring it back, add a node in another {what}, or accept the"
+                " sharing and take the node out permanently with `dfs cluster node drain`"
             )
     if role == METADATA:
         # a transition needs what reads, writes and journals need at the old homes
@@ -256,7 +256,7 @@ def _moment(m: ClusterMap, away: Mapping[int, float], moment: float) -> str:
     fresh = [m.node(number).name for number, seconds in away.items() if seconds < moment]
     if not fresh:
         return ""
-    return f"{', '.join(fresh)} may only be starting again: others take over after that"
+    return f"{', '.join(fresh)} may only be restarting: re-replication starts after a grace period"
 
 
 def with_out(encoded: bytes, metadata: tuple[int, ...], chunk: tuple[int, ...]) -> bytes:

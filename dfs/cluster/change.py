@@ -168,8 +168,9 @@ def _uneven(role: str, members: Sequence[Node], deviations: Sequence[float]) -> 
         if abs(worst) > 2 * TOLERANCE:
             much = "more" if worst > 0 else "less"
             yield (
-                f"zone {zone}: its {role} nodes get up to {abs(worst):.0%} {much} than their "
-                "weight, because copies must be in different zones: make the zones equally big"
+                f"zone {zone}: its {role} nodes get up to {abs(worst):.0%} {much} than their"
+                " weight, because replicas must be in different zones: give the zones equal total"
+                " weights"
             )
 
 
@@ -177,8 +178,9 @@ def _few_zones(role: str, members: Sequence[Node], copies: int) -> Iterable[str]
     zones = sorted({node.zone for node in members})
     if len(zones) < copies:
         yield (
-            f"{copies} {role} copies but {len(zones)} zone{'s' * (len(zones) != 1)} "
-            f"({', '.join(zones)}): some copies share a zone and are lost or cut off with it"
+            f"{copies} {role} replicas but {len(zones)} zone{'s' * (len(zones) != 1)}"
+            f" ({', '.join(zones)}): some replicas share a zone and become unavailable together if"
+            " it fails"
         )
 
 
@@ -194,9 +196,9 @@ def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str
     none = sum(not any(x in staying for x in row) for row in rows)
     if weak:
         yield (
-            f"{weak} {role} partitions have fewer than {needed} homes without "
-            f"{', '.join(gone)}{f', {none} of them none at all' if none else ''}: keep these "
-            "nodes running until the change is complete, or remove fewer at a time"
+            f"{weak} {role} partitions have fewer than {needed} replicas without"
+            f" {', '.join(gone)}{f', {none} of them none at all' if none else ''}: keep these"
+            " nodes running until the change is complete, or remove fewer at a time"
         )
 
 
@@ -209,8 +211,9 @@ def _without_room(
         left = max(0, free - share.move_bytes)
         if share.move_bytes and Limits().level(total, left) >= Level.BACKFILL:
             yield (
-                f"{share.name} has no room for the {share.role} data that would move there, and no"
-                " other change can begin before it has: delete data, or add a node first"
+                f"{share.name} lacks free space for the {share.role} data that would move there,"
+                " and no other change can begin until that data has moved: delete data, or add a"
+                " node first"
             )
 
 
@@ -226,8 +229,8 @@ def _liars(nodes: Sequence[Node]) -> Iterable[str]:
         if len({(node.zone, node.rack) for node in found}) > 1 and names not in told:
             told.add(names)
             yield (
-                f"nodes {', '.join(names)} are on the same host {machine} but have different "
-                "zones or racks: their copies are lost together, whatever the labels say"
+                f"nodes {', '.join(names)} are on the same host {machine} but have different zones"
+                " or racks: their replicas are lost together if that host fails"
             )
 
 

@@ -91,7 +91,7 @@ def sharing_warning(sharing: dict[str, int]) -> str:
     if not roles:
         return ""
     return (
-        f"{roles} partitions of {PARTITIONS} have two copies on one host, because nodes of one host"
-        " are in different zones or racks. Losing that host can lose acknowledged data. To move the"
-        " copies apart, run `dfs cluster node place --by-host`, then `dfs cluster plan`"
+        f"{roles} partitions of {PARTITIONS} have two replicas on one host, because nodes of one"
+        " host are in different zones or racks. Losing that host can lose acknowledged data. To"
+        " move the replicas apart, run `dfs cluster node place --by-host`, then `dfs cluster plan`"
     )

@@ -259,8 +259,8 @@ class _Draft:
             raise ConfigError(f"there is a node {new.name} already: give the new one another name")
         if any(node_id == new.node_id for _, node_id in self._map.banned):
             raise ConfigError(
-                f"node {new.name} has the id of a removed node, which is banned for ever: "
-                "empty its data directories and let it make a new id"
+                f"node {new.name} has the id of a removed node, which is permanently banned: empty"
+                " its data directories so that it gets a new id"
             )
         self.nodes.append(Node(self._number, *astuple(new)))
         self._number += 1
@@ -304,8 +304,8 @@ class _Draft:
             # Who has the old map finds the others, and they tell it of the new one.  Were several
             # to move at once, those that know of it and those that do not might never meet again.
             raise ConfigError(
-                f"{self._moved} and {name} cannot change their addresses together: apply the one "
-                "change, and stage the other when that node answers again"
+                f"{self._moved} and {name} cannot change their addresses together: apply one"
+                " change, and stage the other when that node answers again"
             )
         self._moved = name
         for role, address in zip(ROLES, (metadata, chunk), strict=True):

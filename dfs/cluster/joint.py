@@ -216,7 +216,7 @@ def lacking(
     transition.
     """
     if not m.phase(role):
-        raise ConfigError(f"no {role} homes are changing in epoch {m.epoch}")
+        raise ConfigError(f"no {role} replicas are moving in epoch {m.epoch}")
     if role == CHUNK:
         return _chunks(m, reports, rules, away)
     return (
@@ -352,9 +352,9 @@ def _journals(
         if len(holders) < needed:
             volumes.append(volume)
             reasons.append(
-                f"the journal of volume {volume.hex()} (partition {partition}) has "
-                f"{len(holders)} of {needed} new homes: waiting for "
-                f"{_names(m, [b for b in homes if b not in holders])}"
+                f"the journal of volume {volume.hex()} (partition {partition}) is on"
+                f" {len(holders)} of {needed} new replicas: waiting for"
+                f" {_names(m, [b for b in homes if b not in holders])}"
             )
     return volumes, reasons
 
@@ -383,7 +383,7 @@ class _Waits:
             self._add(p, f"node {self._map.node(a).name} has not listed all its journals")
 
     def fill(self, p: int, b: int) -> None:
-        self._add(p, f"node {self._map.node(b).name} has not got all chunks")
+        self._add(p, f"node {self._map.node(b).name} has not received all chunks")
 
     def _add(self, p: int, what: str) -> None:
         self._partitions[p] = None

@@ -274,10 +274,10 @@ class ClusterMap:
         """
         transition = self.transition
         if transition is None or not self.leaving_voters:
-            raise ConfigError(f"nobody who leaves votes in epoch {self.epoch}")
+            raise ConfigError(f"no leaving node is a voter in epoch {self.epoch}")
         voters = next_voters(self.nodes, self.voters, transition.leaving, self.out(METADATA))
         if voters == self.voters:
-            raise ConfigError("no node that stays can vote on the cluster map: add one first")
+            raise ConfigError("no remaining node can vote on the cluster map: add one first")
         return self._step(
             nodes=self.nodes,
             voters=voters,
@@ -313,7 +313,8 @@ class ClusterMap:
         if self.ends_with(role) and self.leaving_voters:
             names = ", ".join(self.node(v).name for v in self.leaving_voters)
             raise ConfigError(
-                f"{names} still vote on the cluster map: their votes go before they do"
+                f"{names} still vote on the cluster map: they must stop being voters before they"
+                " leave"
             )
         return self._step(
             nodes=self.nodes,
@@ -444,7 +445,8 @@ class ClusterMap:
         number = max(numbers) + 1
         if number >= 1 << NODE_BITS:
             raise ConfigError(
-                f"all {1 << NODE_BITS} node numbers have been used: make a new cluster and copy"
+                f"all {1 << NODE_BITS} node numbers have been used: create a new cluster and copy"
+                " the data to it"
             )
         return number
 

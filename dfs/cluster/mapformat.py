@@ -76,8 +76,8 @@ def decode(data: bytes) -> dict[str, Any]:
     (version,) = unpack(">H", data[len(_MAGIC) : _HEADER])
     if version not in FORMATS:
         raise WrongVersion(
-            f"the cluster map has format {version}, this program knows up to {FORMATS[-1]}: "
-            "upgrade dfs"
+            f"the cluster map has format {version}, but this program reads formats up to"
+            f" {FORMATS[-1]}: upgrade dfs"
         )
     if digest(data[:-DIGEST_SIZE]) != data[-DIGEST_SIZE:]:
         raise Corrupt("the cluster map's checksum is wrong")
@@ -143,7 +143,7 @@ def _pack_rows(rows: Sequence[Row], width: int) -> bytes:
 
 def _unpack_rows(data: bytes, width: int) -> Table:
     if not 0 < width < 256 or len(data) != PARTITIONS * width * 2:
-        raise ValueError(f"a placement table of {len(data)} bytes for {width} copies")
+        raise ValueError(f"a placement table of {len(data)} bytes for {width} replicas")
     rows = tuple(iter_unpack(f">{width}H", data))
     if pack(">H", _PADDING) in data:
         return tuple(tuple(number for number in row if number != _PADDING) for row in rows)
@@ -329,7 +329,8 @@ def _validate_node(node: Node) -> None:
     for address in addresses:
         _require(
             is_address(address),
-            f"node {node.name}: {address!r} is no address: write tcp://HOST:PORT or unix:///PATH",
+            f"node {node.name}: {address!r} is not a valid address: write tcp://HOST:PORT or"
+            " unix:///PATH",
         )
 
 

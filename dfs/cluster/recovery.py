@@ -95,6 +95,6 @@ def _check(m: ClusterMap, leader: int, serving: dict[str, set[int]]) -> None:
     if m.n > 3 and len(serving[METADATA]) > 1:
         # Two survivors of one journal would be no majority, and each could have the longer log.
         raise ConfigError(
-            f"a cluster with {m.n} copies is recovered from one metadata node: name the other"
-            " survivors with --chunks-of"
+            f"a cluster with replication factor {m.n} is recovered from one metadata node: name"
+            " the other survivors with --chunks-of"
         )

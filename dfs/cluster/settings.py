@@ -47,17 +47,17 @@ def decode(values: Sequence[bytes]) -> Settings:
         rate = float(others.pop(_GC_RATE, 0.0))
     except (RemoteProtocolError, TypeError, ValueError) as e:
         raise Corrupt(
-            f"the settings of the cluster cannot be read ({e}): set them again by "
-            "`dfs cluster set --out-after`"
+            f"the settings of the cluster cannot be read ({e}): set them again with `dfs cluster"
+            " set --out-after`"
         ) from e
     if not 0 <= seconds < float("inf"):
         raise Corrupt(
-            f"the settings of the cluster say that nodes are out after {seconds} s: set that again "
-            "by `dfs cluster set --out-after`"
+            f"the settings of the cluster have an invalid out-after time of {seconds} s: set it"
+            " again with `dfs cluster set --out-after`"
         )
     if not 0 <= rate < float("inf"):
         raise Corrupt(
-            f"the settings of the cluster say that {rate} things a second are deleted: set that "
-            "again by `dfs gc rate`"
+            f"the settings of the cluster have an invalid deletion rate of {rate} per second: set"
+            " it again with `dfs gc rate`"
         )
     return Settings(seconds, others, rate)

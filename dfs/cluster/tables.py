@@ -48,9 +48,9 @@ def place(
         if width < needed:
             names = ", ".join(node.name for node in able if node.number in away)
             raise ConfigError(
-                f"{needed} copies need {needed} {role} nodes of weight > 0, but there are "
-                f"{len(usable)}{names and f' besides {names}, which is away'}: "
-                "add nodes or ask for fewer copies"
+                f"{needed} replicas need {needed} {role} nodes of weight > 0, but there are"
+                f" {len(usable)}{names and f' besides {names}, which is down'}: add nodes or lower"
+                " the replication factor"
             )
         weights = {node.number: node.weight(role) for node in able} | dict(start)
         seen = candidates(usable, role, tuple(weights.items()))

@@ -57,7 +57,10 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     if there and there[-1].device == device:
         read_only = read_only or bool(os.statvfs(source).f_flag & MS_RDONLY)  # binds inherit it
         if bool(os.statvfs(where).f_flag & MS_RDONLY) != read_only:
-            raise Refused("ALREADY_EXISTS", f"{target} has the volume in another way")
+            raise Refused(
+                "ALREADY_EXISTS",
+                f"the volume is already published at {target} with a different read-only setting",
+            )
         return
     if there and not is_of(there[-1], volume):
         raise Refused("ALREADY_EXISTS", f"{target} has {there[-1]} mounted on it")
@@ -65,7 +68,7 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     if single and others:
         raise Refused(
             "FAILED_PRECONDITION",
-            f"volume {volume} is for a single pod, and published at {others[0]}",
+            f"volume {volume} is limited to a single pod and is already published at {others[0]}",
         )
     if not there:
         where.mkdir(mode=0o750, parents=True, exist_ok=True)
@@ -84,7 +87,7 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
 
 def _check(where: Path, device: str) -> None:
     if mounts_at(where)[-1].device != device:
-        raise Unreachable(f"what {where} shows was mounted anew meanwhile: ask again")
+        raise Unreachable(f"the mount at {where} was replaced during the call: retry")
 
 
 def unbind(target: str, volume: str) -> None:
@@ -122,7 +125,7 @@ def _mount(source: Path, where: Path, flags: int) -> None:
 def _unmount(where: Path) -> None:
     if _libc.umount2(os.fsencode(where), UMOUNT_NOFOLLOW):
         if ctypes.get_errno() == errno.EBUSY:
-            raise InUse(f"programs use {where} still")
+            raise InUse(f"{where} is still in use by programs")
         raise _failed("unmount", where)
 
 

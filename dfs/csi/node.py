@@ -76,7 +76,7 @@ class Node:
             return (await trio.Path(memory).read_text()).strip()
         except OSError as e:
             raise ConfigError(
-                f"cannot keep this machine's zone in {memory}: {e.strerror}; make its directory"
+                f"cannot save this machine's zone in {memory}: {e.strerror}; make its directory"
                 " writable, or start the driver with --zone"
             ) from e
 
@@ -107,7 +107,9 @@ class Node:
             async with acting(self._file, request.secrets) as cluster:
                 info, _ = await find_volume(cluster, wanted.name)
             if wanted.id not in ("", info.volume_id.hex()):
-                raise VolumeNotFound(f"volume {wanted.name} was deleted; another has its name now")
+                raise VolumeNotFound(
+                    f"volume {wanted.name} was deleted, and a different volume now has its name"
+                )
             # A user's credential cannot read the registry, so the volume context says it too.
             shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
             mount = Mount(
@@ -169,8 +171,8 @@ class Node:
             if _groups(staged.options) != _groups(access.options) + group:
                 raise Refused(
                     "FAILED_PRECONDITION",
-                    f"volume {name} is used on this node with another group of its files:"
-                    " pods that share a volume there need the same fsGroup",
+                    f"volume {name} is already used on this node with another group: pods that"
+                    " share a volume on a node need the same fsGroup",
                 )
             if staged.healthy:
                 return
@@ -210,7 +212,7 @@ class Node:
         size = {"total": found.total, "available": found.available, "used": found.used}
         return {
             "usage": [{"unit": "BYTES", **size}, {"unit": "INODES", **inodes}],
-            "volume_condition": {"abnormal": False, "message": "it answers"},
+            "volume_condition": {"abnormal": False, "message": "the mount responds"},
         }
 
     def _published(self, name: str, path: str) -> Path:

@@ -62,10 +62,10 @@ class Access:
             raise invalid(f"access mode {mode or 'UNKNOWN'} is not supported: {', '.join(MODES)}")
         mount = capability.mount
         if mount.fs_type not in KINDS:
-            raise invalid(f"fs_type {mount.fs_type!r} is none of dfs: leave it out")
+            raise invalid(f"fs_type {mount.fs_type!r} is not supported by dfs: omit it")
         group = mount.volume_mount_group
         if group and not (group.isascii() and group.isdecimal() and int(group) < 2**32 - 1):
-            raise invalid(f"volume_mount_group {group!r} is no number of a group")
+            raise invalid(f"volume_mount_group {group!r} is not a numeric group ID")
         exclusive, read_only = MODES[mode]
         options = [one for flag in mount.mount_flags for one in flag.split(",") if one]
         try:
@@ -115,9 +115,9 @@ class Room:
         """From the capacity_range of a request, which may have none."""
         given = request.capacity_range
         if given.required_bytes < 0 or given.limit_bytes < 0:
-            raise invalid("a capacity_range has no negative numbers")
+            raise invalid("capacity_range must not be negative")
         if 0 < given.limit_bytes < given.required_bytes:
-            raise Refused("OUT_OF_RANGE", "limit_bytes are less than required_bytes")
+            raise Refused("OUT_OF_RANGE", "limit_bytes is less than required_bytes")
         return cls(given.required_bytes, given.limit_bytes)
 
     @property
@@ -132,13 +132,13 @@ class Room:
 
 def _flag(name: str, text: str) -> bool:
     if text.lower() not in ("true", "false"):
-        raise invalid(f"parameter {name} is true or false, not {text!r}")
+        raise invalid(f"parameter {name} must be true or false, not {text!r}")
     return text.lower() == "true"
 
 
 def _number(name: str, text: str) -> int:
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 2**62):
-        raise invalid(f"parameter {name} is a number above 0, not {text!r}")
+        raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
     return int(text)
 
 
@@ -170,7 +170,7 @@ def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, 
             read, own = known[name]
             found[own] = read(name, text)
         elif mutable or not name.startswith(_FOREIGN):
-            raise invalid(f"there is no parameter {name!r} here, but {', '.join(known)}")
+            raise invalid(f"unknown parameter {name!r}; the parameters are {', '.join(known)}")
     return found
 
 
@@ -188,7 +188,7 @@ def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
     if most < 0:
         raise invalid("max_entries is negative")
     if token and not token.startswith(MARK):
-        raise Refused("ABORTED", "starting_token is none of ours: begin again without one")
+        raise Refused("ABORTED", "starting_token is not valid: start again without one")
     left = [item for item in items if not token or item[0] > token.removeprefix(MARK)]
     shown = left[:most] if most else left
     more = len(shown) < len(left)

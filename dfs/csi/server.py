@@ -34,7 +34,7 @@ def socket_of(endpoint: str) -> str:
     path = path.removeprefix("//") if path.startswith("///") else path
     if not path.startswith("/"):
         raise ConfigError(
-            f"the endpoint {endpoint!r} is no unix socket, such as unix:///run/csi.sock"
+            f"the endpoint {endpoint!r} is not a Unix socket such as unix:///run/csi.sock"
         )
     return path
 
@@ -86,7 +86,7 @@ async def serve(
     finally:
         os.umask(mask)
     server.start()
-    log.info("the driver answers at %s", path)
+    log.info("the driver is listening at %s", path)
     task_status.started()
     try:
         await trio.sleep_forever()
@@ -105,7 +105,7 @@ def _handle(
         fields = trio.from_thread.run(method, request, trio_token=token)
         answer = CLASSES[f"{call}Response"](**fields)
     except (trio.RunFinishedError, trio.Cancelled):
-        refused = Refused("UNAVAILABLE", "the driver stops")
+        refused = Refused("UNAVAILABLE", "the driver is stopping")
     except Exception as e:
         refused = refusal(e) or Refused("INTERNAL", f"internal error: {type(e).__name__}")
         if refused.code == "INTERNAL":

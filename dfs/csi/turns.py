@@ -28,7 +28,7 @@ class Turns:
             with trio.move_on_after(PATIENCE) as scope:
                 await lock.acquire()
             if scope.cancelled_caught:
-                raise Refused("ABORTED", f"another call for {name} is under way: ask again later")
+                raise Refused("ABORTED", f"another call for {name} is in progress: retry later")
             try:
                 yield
             finally:

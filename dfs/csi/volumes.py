@@ -78,7 +78,7 @@ class Wanted:
         record, params = there.params.get(RECORD, {}), there.params
         why = ""
         if record.get("name") != self.given:
-            why = "it was made by somebody else"
+            why = "it was not created for this request"
         elif record.get("source") != self.source:
             why = f"it was made from {record.get('source') or 'nothing'}"
         elif not self.room.fits(size := params.get("quota_bytes", 0)):
@@ -92,7 +92,7 @@ class Wanted:
             for name, default in (("copies", 0), ("compress", True))
             if name in self.params or not self.source
         ):
-            why = "its parameters are others"
+            why = "it has other parameters"
         if why:
             raise AlreadyExists(f"volume {there.name} exists, and {why}")
 
@@ -149,7 +149,9 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
     wanted = VolumeId.parse(text)
     info = await volumes.find(wanted.name)
     if wanted.id not in ("", info.volume_id.hex()):
-        raise VolumeNotFound(f"volume {wanted.name} was deleted; another one has its name now")
+        raise VolumeNotFound(
+            f"volume {wanted.name} was deleted, and a different volume now has its name"
+        )
     return info
 
 
@@ -210,10 +212,12 @@ class Volumes:
         copies = source.params.get("copies", 0)
         if wanted.params.get("copies", copies) != copies:
             raise invalid(
-                "a clone has as many copies as its source: leave out the parameter copies"
+                "a clone has the replication factor of its source: omit the parameter copies"
             )
         if wanted.params.pop(SEALED_KEY, b"") and SEALED_KEY not in source.params:
-            raise invalid(f"a clone of {source.name} is not encrypted, as that is not")
+            raise invalid(
+                f"a clone of {source.name} cannot be encrypted, because the source is not encrypted"
+            )
         params = wanted.registered()
         if size := await clone_size(volumes, source, state, wanted.room):
             params["quota_bytes"] = size
@@ -305,7 +309,7 @@ class Volumes:
             info = await find(volumes, request.volume_id)
             size = info.params.get("quota_bytes", 0)
             if size and room.most and size > room.most:
-                raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes, and never shrinks")
+                raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes and cannot shrink")
             if size and size < room.least:
                 size, _ = await change_limits(volumes, name, room.least)
             return {"capacity_bytes": size or room.size}

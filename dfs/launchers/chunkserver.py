@@ -4,6 +4,6 @@ import runpy
 
 if __name__ != "__main__":
     raise ModuleNotFoundError(
-        "no module chunkserver: that of dfs is dfs.chunkserver", name="chunkserver"
+        "no module chunkserver: import dfs.chunkserver instead", name="chunkserver"
     )
 runpy.run_module("dfs.chunkserver", run_name="__main__", alter_sys=True)

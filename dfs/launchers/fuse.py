@@ -3,5 +3,5 @@
 import runpy
 
 if __name__ != "__main__":
-    raise ModuleNotFoundError("no module fuse: that of dfs is dfs.fuse", name="fuse")
+    raise ModuleNotFoundError("no module fuse: import dfs.fuse instead", name="fuse")
 runpy.run_module("dfs.fuse", run_name="__main__", alter_sys=True)

@@ -3,5 +3,5 @@
 import runpy
 
 if __name__ != "__main__":
-    raise ModuleNotFoundError("no module metadata: that of dfs is dfs.metadata", name="metadata")
+    raise ModuleNotFoundError("no module metadata: import dfs.metadata instead", name="metadata")
 runpy.run_module("dfs.metadata", run_name="__main__", alter_sys=True)

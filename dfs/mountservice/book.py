@@ -47,8 +47,8 @@ class Book:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError, DfsError) as e:
             raise ConfigError(
-                f"the list of mounts {path} is unreadable ({e}): what it had is still mounted; move"
-                " it away, and unmount what nobody needs with `dfs umount`"
+                f"the list of mounts {path} is unreadable ({e}): its volumes are still mounted;"
+                " move the file away, and unmount unused volumes with `dfs umount`"
             ) from e
         if written[0] != FORMAT:
             raise ConfigError(

@@ -63,7 +63,7 @@ class MountService:
             try:
                 status, answer = await exchange(self._socket, method, path, value)
             except Unreachable as e:
-                raise Unreachable(f"the mount service does not run: {e}") from e
+                raise Unreachable(f"the mount service is not running: {e}") from e
         if scope.cancelled_caught:
             raise DeadlineExceeded(f"the mount service has not answered in {wait + GRACE:g} s")
         if status == 200:

@@ -100,9 +100,9 @@ class Containers:
             helper.kill()  # and do not wait: it ends only when the FUSE mount answers
             problem = f"a mount did not answer within {PATIENCE:g} s"
         if problem:
-            log.warning("%s keeps a dead mount; restart that container: %s", copy, problem)
+            log.warning("%s still has a dead mount; restart that container: %s", copy, problem)
         else:
-            log.info("%s has the new mount, too", copy)
+            log.info("%s now has the new mount", copy)
         return not problem
 
 

@@ -193,7 +193,11 @@ class Plugin:
                 known.ids.clear()
             wanted, receipts = parse(name, known.options), self._volumes.receipts
             if name not in receipts:
-                log.info("Docker forgets %s; volume %s stays in the cluster", name, wanted.name)
+                log.info(
+                    "removed the Docker volume %s; volume %s stays in the cluster",
+                    name,
+                    wanted.name,
+                )
             elif other := self._other_name(name, wanted):
                 log.info("volume %s stays in the cluster until %s is removed", wanted.name, other)
                 receipts[other] = receipts[name]
@@ -270,7 +274,7 @@ class Plugin:
                 if known.ids == [mount_id]:
                     await self._keeper.detach(self._target(name), WAIT)
             except InUse as e:
-                log.warning("%s; it is unmounted when that has ended", e)
+                log.warning("%s; it will be unmounted when it is no longer in use", e)
                 await self._keeper.give_up(self._target(name))
             except DfsError:
                 await self._keeper.give_up(self._target(name))

@@ -52,14 +52,14 @@ class Wanted(NamedTuple):
 def parse(name: str, options: Mapping[str, str]) -> Wanted:
     """Raises `InvalidArgument` that says what there is."""
     if not _NAME.fullmatch(name):
-        raise InvalidArgument(f"{name!r} is no name of a volume")
+        raise InvalidArgument(f"{name!r} is not a valid volume name")
     left = dict(options)
     usual = name
     if len(name) > LONGEST:
         usual = f"docker-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
     volume, mode = left.pop("volume", usual), left.pop("mode", MODES[0])
     if mode not in MODES:
-        raise InvalidArgument(f"there is no mode {mode!r}, but {', '.join(MODES)}")
+        raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
     params = {}
     for option, read, param in (
         ("size", parse_bytes, "quota_bytes"),
@@ -75,7 +75,7 @@ def parse(name: str, options: Mapping[str, str]) -> Wanted:
         program_arguments([one for one in mounted if not one.endswith("=false")])
     except InvalidArgument as e:
         own = "size, files, copies, mode, volume, cluster"
-        raise InvalidArgument(f"{e}; and for Docker {own}") from None
+        raise InvalidArgument(f"{e}; the Docker options are {own}") from None
     mount_options = tuple(one for one in mounted if not one.endswith("=false"))
     return Wanted(volume, params, mode, mount_options, cluster)
 
@@ -115,8 +115,8 @@ async def create(file: Path, wanted: Wanted) -> str:
         other = [key for key, value in params.items() if info.params.get(key) != value]
         if other and info.params:
             raise AlreadyExists(
-                f"volume {name} is there already, with another {', '.join(other)}: leave that out,"
-                f" and change it with `dfs volume set {name}`"
+                f"volume {name} already exists with a different {', '.join(other)}: omit that"
+                f" option, and change the setting with `dfs volume set {name}`"
             )
         return ""
 

@@ -28,9 +28,9 @@ async def exchange(socket: Path, method: str, path: str, value: Any = None) -> t
             status, answer = await _answer(http, stream)
         return status, json.loads(answer) if answer else None
     except (OSError, trio.BrokenResourceError) as e:
-        raise Unreachable(f"nobody answers at {socket}: {e}") from e
+        raise Unreachable(f"nothing answers at {socket}: {e}") from e
     except (h11.RemoteProtocolError, ValueError) as e:
-        raise RemoteProtocolError(f"what answers at {socket} makes no sense: {e}") from e
+        raise RemoteProtocolError(f"the response from {socket} is not valid: {e}") from e
 
 
 async def _answer(http: h11.Connection, stream: trio.SocketStream) -> tuple[int, bytes]:

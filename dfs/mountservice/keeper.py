@@ -135,8 +135,8 @@ class Keeper:
         with trio.move_on_at(end) as scope:
             await turn.acquire()
         if scope.cancelled_caught:
-            what = self._problems.get(target) or "somebody else mounts or unmounts there"
-            raise DeadlineExceeded(f"{target} could not be had in time: {what}")
+            what = self._problems.get(target) or "another mount or unmount is in progress there"
+            raise DeadlineExceeded(f"timed out waiting for {target}: {what}")
         try:
             yield
         finally:
@@ -245,7 +245,7 @@ class Keeper:
                 return True
             problem = await self._machine.look(target)
             if problem in (GONE, DEAD):
-                log.warning("%r: %s; it is mounted again", entry.mount, problem)
+                log.warning("%r: %s; mounting it again", entry.mount, problem)
                 await self._bring(target, entry.mount, trio.current_time() + AGAIN)
             else:
                 self._note(target, problem)

@@ -88,7 +88,7 @@ class MountProcess:
         with contextlib.suppress(ProcessLookupError):
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
         if not select.select([self._descriptor], [], [], END)[0]:
-            raise DfsError(f"process {self.pid} serves a mount that is over, and does not end")
+            raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
 
     def __del__(self) -> None:
         """Let go of it."""
@@ -180,7 +180,8 @@ class Machine:
             await self._keyed.acquire()
         if waiting.cancelled_caught:
             raise DeadlineExceeded(
-                f"{mount.volume} waits for {KEYED} other encrypted volumes to be mounted: try again"
+                f"{mount.volume} is waiting for {KEYED} other encrypted volumes to be mounted: try"
+                " again"
             )
         try:
             return await self._run(run)
@@ -224,8 +225,8 @@ class Machine:
         file = Path(chosen) if chosen else self._cluster
         if file is None:
             raise ConfigError(
-                "no cluster is chosen: name its file in the request, or by --cluster when the mount"
-                " service is started"
+                "no cluster is selected: name its file in the request, or start the mount service"
+                " with --cluster"
             )
         return file
 
@@ -255,7 +256,7 @@ class Machine:
             _, answer = visitor.communicate(timeout=ANSWER)
         except subprocess.TimeoutExpired:
             self._visitors[target] = visitor
-            return f"it does not answer; {self._place.log} has its log"
+            return f"it does not answer; see its log, {self._place.log}"
         said = answer.decode(errors="replace").strip()
         return DEAD if any(text in said for text in _DEAD) else said
 
@@ -304,7 +305,7 @@ class Machine:
                 text = with_cluster(pem, self.cluster_file(mount.cluster))
             replace_file(self._secret(target), text, secret=True)
         except OSError as e:
-            raise ConfigError(f"the secrets of a mount cannot be kept: {e}") from e
+            raise ConfigError(f"the secrets of a mount cannot be saved: {e}") from e
 
     def forget_secret(self, target: str) -> None:
         """The mount is over."""

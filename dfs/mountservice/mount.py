@@ -37,11 +37,13 @@ class Mount:
         if not self.volume:
             raise InvalidArgument("a mount needs a volume")
         if not PurePath(self.target).is_absolute() or ".." in PurePath(self.target).parts:
-            raise InvalidArgument(f"the target {self.target!r} is no absolute path without `..`")
+            raise InvalidArgument(
+                f"the target {self.target!r} must be an absolute path without `..`"
+            )
         if self.exclusive and self.read_only:
             raise InvalidArgument("a mount cannot be exclusive and read-only")
         if self.group is not None and not 0 <= self.group < 2**32 - 1:
-            raise InvalidArgument(f"{self.group} is no number of a group")
+            raise InvalidArgument(f"{self.group} is not a valid group ID")
 
     def __repr__(self) -> str:
         """Without secrets: this is what logs show."""
@@ -83,7 +85,9 @@ class Mount:
         for name, part in value.items():
             kind = kinds.get(name)
             if kind is None:
-                raise InvalidArgument(f"a mount has no {name!r}, but {', '.join(kinds)}")
+                raise InvalidArgument(
+                    f"a mount has no field {name!r}; the fields are {', '.join(kinds)}"
+                )
             if not isinstance(part, kind) or (kind is int and isinstance(part, bool)):
                 raise InvalidArgument(f"{name!r} of a mount must be a {kind.__name__}")
         if not all(isinstance(option, str) for option in value.get("options", ())):
@@ -92,7 +96,7 @@ class Mount:
             secrets = {name: value[name].encode("latin-1") for name in SECRETS if name in value}
             return cls(**{**value, **secrets})
         except (TypeError, UnicodeEncodeError) as e:
-            raise InvalidArgument(f"this is no mount: {e}") from None
+            raise InvalidArgument(f"not a valid mount: {e}") from None
 
 
 @dataclass(frozen=True, slots=True)

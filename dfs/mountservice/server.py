@@ -116,11 +116,13 @@ async def _answer(request: h11.Request, body: bytes, routes: Routes) -> tuple[in
     route = routes.get((method, path.partition("?")[0]))
     if route is None:
         known = ", ".join(f"{method} {path}" for method, path in routes)
-        return 404, _said(UnknownMethod(f"there is no {method} {path}, but {known}"))
+        return 404, _said(
+            UnknownMethod(f"unknown request {method} {path}; the requests are {known}")
+        )
     try:
         value = json.loads(body) if body.strip() else {}
     except ValueError as e:
-        return 400, _said(InvalidArgument(f"the request is no JSON: {e}"))
+        return 400, _said(InvalidArgument(f"the request is not valid JSON: {e}"))
     try:
         return 200, _encode(await route(value))
     except DfsError as e:

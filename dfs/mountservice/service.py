@@ -57,7 +57,9 @@ class Requests:
         """End a mount."""
         wait = _wait(value, 60.0)
         if set(value) != {"target"} or not isinstance(value["target"], str):
-            raise InvalidArgument("say which mount is to end, by its `target`, and nothing else")
+            raise InvalidArgument(
+                "the request must contain only the `target` of the mount to detach"
+            )
         await self._keeper.detach(value["target"], wait)
         return {}
 
@@ -124,7 +126,7 @@ async def _run(sockets: Sequence[Path], machine: Machine, keeper: Keeper, plugin
             for path in sockets:
                 await nursery.start(serve_at, path, routes)
             notify(READY)
-            log.info("the mount service answers at %s", ", ".join(map(str, sockets)))
+            log.info("the mount service is listening at %s", ", ".join(map(str, sockets)))
             async for _ in signals:
                 break
             nursery.cancel_scope.cancel()

@@ -85,5 +85,5 @@ def _parse(cursor: bytes) -> tuple[Any, ...]:
     try:
         run, last, number, at = unpack(cursor)
     except (DfsError, TypeError, ValueError) as e:
-        raise InvalidArgument(f"not a cursor of ours: {cursor[:40]!r}") from e
+        raise InvalidArgument(f"invalid cursor: {cursor[:40]!r}") from e
     return run, last, number, at

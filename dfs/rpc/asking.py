@@ -54,7 +54,7 @@ async def first_answer(
         return None
     for one in asked:
         if one != found[0][0] and one not in failures:
-            failures[one] = DeadlineExceeded("silent while another one answered")
+            failures[one] = DeadlineExceeded("no answer, although another node answered")
     return found[0]
 
 
@@ -66,7 +66,7 @@ async def all_answers(
     When `enough` have answered, the others are given `PATIENCE` more.
     """
     found: dict[K, T | DfsError] = {
-        one: DeadlineExceeded(f"no answer within {PATIENCE:g} s after others gave theirs")
+        one: DeadlineExceeded(f"no answer within {PATIENCE:g} s after the other nodes answered")
         for one in whom
     }
     answers = 0

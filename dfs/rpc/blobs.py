@@ -85,8 +85,8 @@ class BlobClient:
                 flight = await self.inflight.acquire(sum(map(len, todo.values())))
             if flight is None:
                 raise Busy(
-                    f"{self.inflight.used} bytes of writes have been under way here for "
-                    f"{timeout:g} s: the homes of blobs are slow; try again"
+                    f"{self.inflight.used} bytes of writes have been in flight for {timeout:g} s:"
+                    " the blob replicas are slow; try again"
                 )
             try:
                 await _Put(self, todo, timeout, flight).run()
@@ -259,7 +259,7 @@ class _Put(_Batch):
         if inflight.has_room(node, sum(len(self.todo[name]) for name in names), now):
             return True
         if inflight.slow(node, now):
-            self.failed(node, Busy("takes writes too slowly: too many bytes wait for it"))
+            self.failed(node, Busy("accepts writes too slowly: too many bytes are queued for it"))
         else:
             self.retry_at[node] = now + _PAUSE[0]
         return False
@@ -308,8 +308,8 @@ class _Put(_Batch):
         why = self.reasons(silent)
         full = any(isinstance(e, DiskFull) for e in self.failures.values())
         text = (
-            f"{len(self.todo)} of {self.count} blobs are on fewer than {self.client.get_map().w} "
-            f"of their homes after {self.timeout:g} s: {why}"
+            f"{len(self.todo)} of {self.count} blobs are on fewer than {self.client.get_map().w} of"
+            f" their replicas after {self.timeout:g} s: {why}"
         )
         return DiskFull(text) if full else NoQuorum(text)
 
@@ -407,7 +407,7 @@ class _Get(_Batch):
             at += length
             if digest(blob) != name:
                 self.absent[name].add(node)
-                self.failures[node] = Corrupt(f"sent other bytes as blob {name.hex()}")
+                self.failures[node] = Corrupt(f"sent wrong contents for blob {name.hex()}")
             elif self.todo.pop(name, None) is not None:
                 self.found[name] = blob
 
@@ -417,7 +417,7 @@ class _Get(_Batch):
             lost = [n for n in self.todo if self.absent[n].issuperset(self.homes(n))]
             corrupt = {n for n, e in self.failures.items() if isinstance(e, Corrupt)}
             shown = ", ".join(n.hex()[:16] for n in lost[:3])
-            text = f"{len(lost)} blobs are on none of their homes, e.g. {shown}"
+            text = f"{len(lost)} blobs are on none of their replicas, e.g. {shown}"
             if corrupt:
                 raise Corrupt(f"{text}; {self.reasons(corrupt)}", *lost)
             raise NotFound(text, *lost)

@@ -62,8 +62,8 @@ class Breaker:
         self.refused += 1
         left = max(0.0, self._until - now)
         return (
-            f"its circuit breaker is {self.state}: it kept failing for the last "
-            f"{now - self._since:.0f} s, the next try is in {left:.1f} s"
+            f"its circuit breaker is {self.state}: requests have failed for the last"
+            f" {now - self._since:.0f} s; the next attempt is in {left:.1f} s"
         )
 
     def answered(self, now: float, *, urgent: bool) -> None:

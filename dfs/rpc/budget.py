@@ -119,8 +119,8 @@ class InFlight:
         if self.used and self.used + size > self.limit:
             self.refused += 1
             raise Busy(
-                f"{self.used} bytes of writes are under way here already, of {self.limit} allowed; "
-                "try again"
+                f"{self.used} bytes of writes are already in flight, and the limit is"
+                f" {self.limit}; try again"
             )
 
     def charge(self, size: int) -> "Flight":
@@ -167,8 +167,8 @@ class InFlight:
             if self.slow(peer, now):
                 self.refused += 1
                 raise Busy(
-                    f"node {peer} is slow: {self._peers[peer]} bytes have waited for it for "
-                    f"{self.patience:g} s"
+                    f"node {peer} is slow: {self._peers[peer]} bytes have been queued for it for"
+                    f" {self.patience:g} s"
                 )
             with trio.move_on_after(self._full[peer][0] + self.patience - now):
                 await self._room.park()

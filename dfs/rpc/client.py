@@ -198,7 +198,7 @@ class Link:
             and (why := breaker.refuse(now))
         ):
             if wanted:
-                refused = Unreachable(f"{self.address} is left alone: {why}")
+                refused = Unreachable(f"{self.address} was not contacted: {why}")
                 pending.timer = self._timers.at(now, self._fail, pending, refused)
             return
         if channel is not None and not self._held and channel.connection.queue.size < QUEUE_LIMIT:
@@ -212,7 +212,9 @@ class Link:
             return
         if self._held_bytes + pending.size > HELD_LIMIT:
             if wanted:
-                busy = Busy(f"{self.address} is slow: {self._held_bytes} bytes wait for it already")
+                busy = Busy(
+                    f"{self.address} is slow: {self._held_bytes} bytes are already queued for it"
+                )
                 pending.timer = self._timers.at(now, self._fail, pending, busy)
             return
         if wanted:
@@ -266,7 +268,12 @@ class Link:
 
     def _expire(self, pending: Pending) -> None:
         state = (
-            "" if pending.stream else "; it was not even sent: still connecting, or a full queue"
+            ""
+            if pending.stream
+            else (
+                "; the request was not sent, because the connection is not established yet or its"
+                " queue is full"
+            )
         )
         self.forget(pending)
         if pending.timeout >= BRIEF:
@@ -426,8 +433,9 @@ class Link:
             return
         if is_local(self.address) and (stranger := await self._trust.find_stranger(channel.sock)):
             raise Forbidden(
-                f"served by {stranger}, neither by root nor by you, so nothing was asked; has "
-                f"somebody taken the port? If the daemon is meant to be his, name him in {VARIABLE}"
+                f"the port is served by {stranger}, which is neither root nor your user, so no"
+                " request was sent; another program may have taken the port. If the daemon is"
+                f" meant to run as that user, add the user to {VARIABLE}"
             )
 
     def _revoked(self) -> str:

@@ -60,7 +60,9 @@ class Peer(NamedTuple):
             role, _, name = rest.partition(":")
             if (names[0], scheme) == ("URI", "dfs") and role in _SENDERS:
                 return cls(role, unquote(name))
-        raise Forbidden("the certificate names nobody that this version knows: upgrade dfs")
+        raise Forbidden(
+            "the certificate has a kind of identity that this version does not know: upgrade dfs"
+        )
 
     def uri(self) -> str:
         """As it stands in the certificate."""
@@ -87,13 +89,13 @@ def everybody(_peer: Peer) -> str:
 def refuse_banned(cluster: ClusterMap, peer: Peer) -> str:
     """Why the cluster map revokes the certificate of a peer; "" if it does not."""
     if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
-        return f"node {peer.name} was removed from the cluster, for ever"
+        return f"node {peer.name} was removed from the cluster permanently"
     if peer.kind == OPERATOR and (peer.name or FIRST_OPERATOR.hex()) not in {
         good.hex() for good in cluster.operators
     }:
         return (
-            "this credential of the operator was replaced (`dfs cluster credential rotate`): have"
-            " the new one copied, or make another on the machine of a node"
+            "this operator credential was replaced (`dfs cluster credential rotate`): copy the new"
+            " one, or create another on a node's machine"
         )
     return ""
 
@@ -121,8 +123,8 @@ class Credential:
             raise ConfigError(f"credential {path} cannot be read: {e}") from e
         if len(blocks) != 2:
             raise ConfigError(
-                f"credential {path} is damaged: it was cut off, or is none; copy it from where it"
-                " works"
+                f"credential {path} is damaged: it is truncated or is not a credential; copy it"
+                " from a machine where it works"
             )
         self._authority = blocks[1]
         self.client  # noqa: B018 - raises now, and not as if nodes did not answer
@@ -136,7 +138,7 @@ class Credential:
         try:
             newer = Credential(self.path, everywhere=self.everywhere)
         except ConfigError as e:
-            log.warning("going on with the credential from before: %s", e)
+            log.warning("continuing with the previous credential: %s", e)
             return
         vars(self).pop("server", None)  # made from the old one
         vars(self).update(vars(newer))
@@ -155,7 +157,7 @@ class Credential:
             return given
         if os.access(path, os.R_OK):
             return cls(path)
-        log.debug("no credential: %s does not exist, or is not for us", path)
+        log.debug("no credential: %s does not exist or is not readable by this user", path)
         return None
 
     @cached_property
@@ -171,7 +173,7 @@ class Credential:
         """The node at the other end; raises `Forbidden` if the server is not a node."""
         peer = Peer.of(tls.getpeercert())
         if peer.kind != NODE:
-            raise Forbidden(f"served by {peer}, who is no node of the cluster")
+            raise Forbidden(f"served by {peer}, which is not a node of the cluster")
         return peer
 
     @cached_property
@@ -193,7 +195,7 @@ class Credential:
                 context.load_verify_locations(cadata=self._authority)
         except (OSError, ValueError) as e:
             raise ConfigError(
-                f"credential {self.path} is damaged ({e}): copy it from where it works"
+                f"credential {self.path} is damaged ({e}): copy it from a machine where it works"
             ) from e
         return context
 

@@ -67,7 +67,9 @@ def decode(packet: bytes) -> tuple[int, bytes | bool]:
         and type(value[1]) is int
         and isinstance(value[2], bytes | bool)
     ):
-        raise RemoteProtocolError(f"no message about descriptors of version {VERSION}: {value!r}")
+        raise RemoteProtocolError(
+            f"not a descriptor-passing message of version {VERSION}: {value!r}"
+        )
     return value[1], value[2]
 
 

@@ -229,8 +229,9 @@ class RpcEndpoint:
             guarded = self._secret or self.credential is not None
             if not (guarded or self._insecure or is_local(actual)):
                 raise ConfigError(
-                    f"refusing to listen at {actual} without a credential: anybody there could "
-                    "read and delete data; give it one, or listen at 127.0.0.1"
+                    f"refusing to listen at {actual} without a credential: any client on that"
+                    " network could read and delete data; provide a credential, or listen at"
+                    " 127.0.0.1"
                 )
             server = Server(
                 handlers,

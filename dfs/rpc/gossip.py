@@ -57,8 +57,9 @@ def next_boot(disk: Disk) -> int:
             file.close()
         if not text.strip().isdigit():
             raise Corrupt(
-                f"{disk.path(BOOT_FILE)} holds {text!r} instead of a number: write a number into "
-                "it that is higher than the boot this node was last seen with"
+                f"{disk.path(BOOT_FILE)} contains {text!r} instead of a number: write a number"
+                " into it that is higher than the last boot number that other nodes saw for this"
+                " node"
             )
         last = int(text)
     disk.write_atomic(BOOT_FILE, b"%d\n" % (last + 1))
@@ -205,7 +206,7 @@ class Gossip:
             fn(*args)
         except Exception:  # one bad subscriber must not end the membership of the whole daemon
             self._counts["callback_errors"] += 1
-            log.exception("a subscriber of the membership failed")
+            log.exception("a membership subscriber failed")
 
     # ----------------------------------------------------------------------------- map and info
 
@@ -239,8 +240,8 @@ class Gossip:
     def _say_lonely(self, seconds: float) -> None:
         tried = [m.address for m in self.core.members()]
         log.warning(
-            "no other daemon has answered for %.0f s; tried %s: do they run, and does the network "
-            "let us through?", seconds, ", ".join(tried[:10]),
+            "no other daemon has answered for %.0f s; tried %s: check that they are running and"
+            " that the network and its firewalls allow the traffic", seconds, ", ".join(tried[:10]),
         )  # fmt: skip
 
     # -------------------------------------------------------------------------------------- views

@@ -75,8 +75,8 @@ class Trust:
                     users.add(int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid)
             except KeyError:
                 raise ConfigError(
-                    f"this machine has no {name!r}: name its users and @groups who may connect "
-                    f"over loopback, separated by commas, or {EVERYBODY!r}"
+                    f"this machine has no user or group {name!r}: list the users and @groups that"
+                    f" may connect over loopback, separated by commas, or write {EVERYBODY!r}"
                 ) from None
         return cls(frozenset(users), frozenset(groups), EVERYBODY in names)
 
@@ -112,11 +112,10 @@ class Trust:
         except ConnectionError:
             raise
         except OSError as e:
-            return f"somebody whom the kernel does not tell ({e.strerror or e})"
+            return f"a user that the kernel does not identify ({e.strerror or e})"
         if uid == NOBODY:
             return (
-                f"uid {uid} (nobody, and whoever has no number here: "
-                f"only {EVERYBODY!r} lets them in)"
+                f"uid {uid} (the user `nobody` or an unmapped user; only {EVERYBODY!r} admits it)"
             )
         trusted = uid in self.users
         if self.groups and not trusted:
@@ -215,7 +214,7 @@ def _ends(sock: socket.socket) -> tuple[_End, _End]:
 
 
 def _gone() -> ConnectionError:
-    return ConnectionError(errno.ENOTCONN, "no process has the other end")
+    return ConnectionError(errno.ENOTCONN, "no process owns the other end of the connection")
 
 
 def _end(name: tuple[str, int]) -> _End:

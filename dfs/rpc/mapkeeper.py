@@ -108,8 +108,9 @@ class MapKeeper:
             new = ClusterMap.decode(new)
         if new.cluster_id != old.cluster_id:
             raise WrongCluster(
-                f"a map of cluster {new.cluster_id.hex()} was offered to a member of "
-                f"{old.cluster_id.hex()}: some address leads to another cluster"
+                f"a map of cluster {new.cluster_id.hex()} was offered to a member of"
+                f" {old.cluster_id.hex()}: one of the configured addresses belongs to another"
+                " cluster"
             )
         self._check_chain(new)
         if new.epoch <= old.epoch:
@@ -195,11 +196,11 @@ class MapKeeper:
     def _fork(self, epoch: int, other: bytes, source: str) -> None:
         here = self._digests.get(epoch, b"").hex()[:16] or "none"
         text = (
-            f"two different cluster maps of epoch {epoch} exist: {here} here, {other.hex()[:16]} "
-            f"{'at ' + source if source else 'elsewhere'}. Writes are refused. Find out which one "
-            "most voters have (`dfs cluster map --history` shows the digests that they agreed on). "
-            "Stop every node that says this, remove its file `fork`, where the map is the other "
-            "one its file `map` too, and start it again"
+            f"two different cluster maps of epoch {epoch} exist: {here} here, {other.hex()[:16]}"
+            f" {'at ' + source if source else 'elsewhere'}. Writes are refused. Find out which map"
+            " most voters have (`dfs cluster map --history` shows the agreed digests). Then, on"
+            " every node that reports this error: stop the node, remove its file `fork`, also"
+            " remove its file `map` if it has the other map, and start it again"
         )
         if not self.forked:
             log.error("%s", text)
@@ -208,7 +209,7 @@ class MapKeeper:
                 try:
                     self._note(text)
                 except (DfsError, OSError) as e:  # it is forked all the same, until a restart
-                    log.error("the fork cannot be noted on the disk: %s", e)  # noqa: TRY400 - no traceback: the disk's fault
+                    log.error(("cannot record the map fork on disk: %s"), e)  # noqa: TRY400 - no traceback: the disk's fault
 
     # ---------------------------------------------------------------------------------- catching up
 
@@ -245,8 +246,8 @@ class MapKeeper:
                     await switched.wait()
         if self.current.epoch < epoch:
             raise Busy(
-                f"this node has the cluster map of epoch {self.current.epoch} and cannot get the "
-                f"one of epoch {epoch}, which the request was made with; try again"
+                f"this node has the cluster map of epoch {self.current.epoch} and cannot fetch"
+                f" epoch {epoch}, which the request uses; try again"
             )
 
     def _ask(self, first: list[str]) -> None:
@@ -281,12 +282,12 @@ class MapKeeper:
 
     def _answered(self, answer: tuple[Any, Buffer] | DfsError) -> None:
         if isinstance(answer, DfsError):
-            log.debug("asked for the map: %s", answer)
+            log.debug("the request for the cluster map failed: %s", answer)
             return
         try:
             self.offer(answer[0][0])
         except (DfsError, IndexError, TypeError) as e:
-            log.warning("a map that was asked for is not usable: %s", e)
+            log.warning("a fetched cluster map is not usable: %s", e)
 
     async def poll(self, every: float = POLL) -> None:
         """Until cancelled: ask a random member for its map now and then."""
@@ -301,7 +302,7 @@ class MapKeeper:
             except ForkedMap:
                 pass  # noted and told by `offer`
             except DfsError as e:
-                log.debug("asked for the map: %s", e)
+                log.debug("the request for the cluster map failed: %s", e)
 
     # ------------------------------------------------------------------------------------ fencing
 
@@ -407,7 +408,13 @@ class MapKeeper:
         """For the `errors` of `node.status`."""
         found = [(self.alarm, 1)] if self.forked else []
         if self.behind > self.current.epoch:
-            found.append((f"the map is of epoch {self.current.epoch}, others have newer ones", 1))
+            found.append(
+                (
+                    f"the cluster map has epoch {self.current.epoch}, but other nodes have a newer"
+                    " one",
+                    1,
+                )
+            )
         return found
 
 
@@ -457,7 +464,7 @@ class _Admitted:
 def stale(current: ClusterMap, epoch: int, changed: int) -> StaleEpoch:
     """The refusal of a request of `epoch`, with the map that the caller lacks."""
     return StaleEpoch(
-        f"epoch {epoch} is older than the last change of the homes, in epoch {changed}: "
-        "the newer map comes with this error",
+        f"epoch {epoch} is older than the last change of replica placement, in epoch {changed}:"
+        " the newer map comes with this error",
         current.encode(),
     )

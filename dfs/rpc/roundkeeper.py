@@ -56,8 +56,8 @@ class RoundKeeper:
             version, number, told = e, None, None
         if version != VERSION or not isinstance(number, int) or not isinstance(told, int):
             raise Corrupt(
-                f"{self._disk.path(FILE)} holds no round of the collector ({version}): remove the"
-                " file; the collector will tell this node the present one"
+                f"{self._disk.path(FILE)} does not contain a valid GC cycle number ({version}):"
+                " remove the file; the garbage collector will send this node the current number"
             )
         return number, told
 
@@ -96,7 +96,7 @@ class RoundKeeper:
                 except UnknownMethod:
                     number = 0  # of a version without rounds
                 except DfsError as e:
-                    log.debug("no round from %s: %s", address, e)
+                    log.debug("cannot get the GC cycle number from %s: %s", address, e)
                     continue
                 answers += 1
                 await self.learn(number)

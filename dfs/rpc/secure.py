@@ -155,8 +155,8 @@ class SecureChannel(Channel):
                     self._blocked = False
                 if scope.cancelled_caught:
                     raise DeadlineExceeded(
-                        f"{self.connection.queue.size + len(self._rest)} bytes wait for it, and it"
-                        f" took none for {self.patience:g} s"
+                        f"{self.connection.queue.size + len(self._rest)} bytes are queued for the"
+                        f" peer, which has accepted none for {self.patience:g} s"
                     ) from None
 
     def _encrypt(self) -> bool:
@@ -204,10 +204,11 @@ def _explained(error: ssl.SSLError) -> Forbidden:
     reason = error.reason or str(error)
     if "VERIFY" in reason or "UNKNOWN_CA" in reason:
         return Forbidden(
-            "its certificate and ours are of different clusters: is the credential right?"
+            "its certificate and the local certificate belong to different clusters: check that"
+            " the credential is the right one"
         )
     if "CERTIFICATE_REQUIRED" in reason or "PEER_DID_NOT_RETURN" in reason:
-        return Forbidden("no certificate was shown")
+        return Forbidden("no certificate was presented")
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
-        return DoesNotEncrypt("it does not encrypt: it has no credential, or is no daemon of dfs")
+        return DoesNotEncrypt("it does not use TLS: it has no credential, or is not a dfs daemon")
     return Forbidden(f"no encrypted connection: {reason}")

@@ -69,8 +69,9 @@ GREETING_LIMIT = 1024  # connections that have not greeted
 STANDSTILL = 60.0  # seconds without a byte that we have memory for
 REPLY_LIMIT = 64 << 20  # bytes of answers queued before no more requests are read
 _WHERE = (
-    f": use a user's file (`dfs user add` writes one), copy {FILE} from beside the cluster file of"
-    " one where it works, or join as a node with an invitation (`dfs cluster invite`)"
+    f": use a user's cluster file (`dfs user add` writes one), copy {FILE} from the directory of"
+    " the cluster file on a machine where it works, or join as a node with an invitation (`dfs"
+    " cluster invite`)"
 )
 TASK_LIMIT = 4096  # coroutine handlers running for one connection
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
@@ -219,7 +220,7 @@ class _Session:
         except* EOFError:
             log.debug("%s closed its connection", self._peer)
         except* trio.TooSlowError:
-            log.warning("closed the connection of %s: no greeting came", self._peer)
+            log.warning("closed the connection of %s: no handshake was received", self._peer)
         except* OSError as group:
             error = first_error(group)
             # Clients end by a reset (`transport.connect`), so that is no news.
@@ -265,7 +266,9 @@ class _Session:
         elif credential is not None and credential.lenient and not is_loopback(sock):
             server.plain.add(self)
         elif credential is not None and not is_loopback(sock):
-            connection.refusal = Forbidden(f"other machines need a credential here{_WHERE}")
+            connection.refusal = Forbidden(
+                f"connections from other machines need a credential{_WHERE}"
+            )
         return None
 
     def _permit(self, grants: "Grants", method: str, args: tuple[Any, ...]) -> None:
@@ -279,11 +282,13 @@ class _Session:
         if self._unwelcome:
             return Forbidden(self._unwelcome)
         if Sender.STRANGER in self._senders:
-            return Forbidden(f"other machines need a credential here{_WHERE}")
+            return Forbidden(f"connections from other machines need a credential{_WHERE}")
         if self._grants is not None:
             user = self._who.rpartition("/")[0]  # which of his credentials that is helps nobody
-            return Forbidden(f"{method} is not for {user}: {why or FOR_OPERATORS}")
-        return Forbidden(f"{method} is not for {self._peer}: {why or 'it asks for other rights'}")
+            return Forbidden(f"{method} is not permitted for {user}: {why or FOR_OPERATORS}")
+        return Forbidden(
+            f"{method} is not permitted for {self._peer}: {why or 'it requires other permissions'}"
+        )
 
     def judge(self, peer: Peer) -> None:
         """Have somebody ask what his certificate allows, or next to nothing if he is unwelcome."""
@@ -292,7 +297,7 @@ class _Session:
         if peer.kind == USER:
             try:
                 if users is None:
-                    raise Forbidden("this server knows no users")  # noqa: TRY301 - as another would
+                    raise Forbidden("this server does not support users")  # noqa: TRY301 - as another would
                 grants = users.granted(peer.name)
                 self._grants = None if grants.admin else grants
                 senders = OPERATORS if grants.admin else senders
@@ -340,7 +345,7 @@ class _Session:
         with trio.move_on_after(STANDSTILL):
             return await self._channel.receive()
         raise DeadlineExceeded(
-            f"nothing came of a request of {self._charge} bytes for {STANDSTILL:g} s"
+            f"a request of {self._charge} bytes made no progress for {STANDSTILL:g} s"
         )
 
     def _progress(self) -> None:
@@ -387,7 +392,8 @@ class _Session:
             handler = handlers.get(method)
             if handler is None:
                 error: DfsError = UnknownMethod(
-                    f"the server knows no method {method!r}; is it of another version or role?"
+                    f"the server does not know the method {method!r}; it may have another version"
+                    " or role"
                 )
                 self._refuse(wanted, stream, priority, method, error)
                 continue
@@ -418,7 +424,7 @@ class _Session:
             elif self._tasks >= TASK_LIMIT:
                 if not isinstance(made, Deferred):
                     made.close()  # type: ignore[attr-defined]  # what is neither is a coroutine
-                busy = Busy(f"{self._tasks} requests of this connection are under way; try again")
+                busy = Busy(f"{self._tasks} requests of this connection are in flight; try again")
                 self._refuse(wanted, stream, priority, method, busy)
             else:
                 self._tasks += 1
@@ -526,6 +532,6 @@ def _of_this_machine(sock: socket.socket) -> str:
 def _refusal(stranger: str) -> Forbidden:
     """What somebody of this machine is told who may not come in."""
     return Forbidden(
-        f"this daemon lets in root and its own user, not {stranger}: use a mount, or have the "
-        "daemon started with --local-users USER"
+        f"this daemon accepts only root and its own user, not {stranger}: use a mount, or start"
+        " the daemon with --local-users USER"
     )

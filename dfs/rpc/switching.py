@@ -21,14 +21,16 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
 
     async def key(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(FILE):
-            raise AlreadyExists("this daemon has a credential")
+            raise AlreadyExists("this daemon already has a credential")
         private, public = await trio.to_thread.run_sync(authority.new_key)
         disk.write_atomic(_KEY, private)
         return (public,), b""
 
     def adopt(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(FILE) or not disk.exists(_KEY):
-            raise AlreadyExists("this daemon has a credential, or has not been asked for a key")
+            raise AlreadyExists(
+                "this daemon already has a credential, or no key was requested from it"
+            )
         file = disk.open(_KEY)
         private = bytes(file.pread(file.size(), 0))
         file.close()
@@ -39,7 +41,9 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
 
     def keep(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if not disk.exists(FILE):
-            raise ConfigError("who has no credential keeps no authority")
+            raise ConfigError(
+                "a daemon without a credential cannot store the certificate authority"
+            )
         disk.write_atomic(authority.FILE, args[0])
         return (), b""
 

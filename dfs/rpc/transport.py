@@ -46,7 +46,9 @@ def parse_address(address: str) -> tuple[str, int] | str:
     host, _, port = rest.rpartition(":")
     if scheme == "tcp" and host and port.isdecimal() and int(port) < 1 << 16:
         return host.strip("[]"), int(port)
-    raise InvalidArgument(f"{address!r} is no address; write tcp://HOST:PORT or unix:///PATH")
+    raise InvalidArgument(
+        f"{address!r} is not a valid address; write tcp://HOST:PORT or unix:///PATH"
+    )
 
 
 def _tune(sock: socket.socket, *, bulk: bool) -> None:
@@ -120,7 +122,7 @@ def explain(error: OSError) -> str:
     if isinstance(error, socket.gaierror):
         return f"the host name is unknown ({error.strerror}); check the address and DNS"
     hint = {
-        errno.ECONNREFUSED: "nobody listens there; is the node running?",
+        errno.ECONNREFUSED: "nothing is listening at that address; is the node running?",
         errno.ENOENT: "the socket does not exist; is the node running?",
         errno.ETIMEDOUT: "the host does not answer; check the host, the network and its firewalls",
         errno.EHOSTUNREACH: "no route to the host; check the network",
@@ -185,7 +187,7 @@ def listening(address: str) -> Iterator[tuple[socket.socket, str]]:
 def _remove_stale(path: Path) -> None:
     try:
         if not stat.S_ISSOCK(path.stat().st_mode):
-            raise ConfigError(f"{path} exists and is no socket; choose another path")
+            raise ConfigError(f"{path} exists and is not a socket; choose another path")
     except FileNotFoundError:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
@@ -337,7 +339,8 @@ class Channel:
                     self._blocked = False
                 if scope.cancelled_caught:
                     raise DeadlineExceeded(
-                        f"{queue.size} bytes wait for it, and it took none for {self.patience:g} s"
+                        f"{queue.size} bytes are queued for the peer, which has accepted none for"
+                        f" {self.patience:g} s"
                     ) from None
                 continue
             queue.sent(n)

@@ -48,9 +48,9 @@ class Users:
         name, _, credential = who.rpartition("/")
         grants = self._known.get(name)
         if grants is None or grants.credential.hex() != credential:
-            raise Forbidden(f"the credential of user {name} is not good any more")
+            raise Forbidden(f"the credential of user {name} is no longer valid")
         if 0 < grants.until < self._clock.time_ns():
-            raise Forbidden(f"the rights of user {name} have expired")
+            raise Forbidden(f"the grants of user {name} have expired")
         return grants
 
     async def run(self, connected: Callable[[], set[str]], changed: Callable[[], None]) -> None:
@@ -63,7 +63,12 @@ class Users:
                 try:
                     self._known[name] = await self._read(name)
                 except DfsError as e:
-                    log.info("the rights of user %s are as they were: %s", name, e)
+                    log.info(
+                        "cannot refresh the grants of user %s, so the cached grants stay in use:"
+                        " %s",
+                        name,
+                        e,
+                    )
             changed()
 
     async def _read(self, name: str) -> Grants | None:
@@ -97,9 +102,9 @@ class Users:
             grants = merged(found[0])
             return None if grants is None else replace(grants, user=name)
         for error in failures:
-            log.info("asked what user %s may do: %s", name, error)
+            log.info("cannot look up the grants of user %s: %s", name, error)
         raise Unreachable(
-            f"no majority of the metadata nodes can tell what user {name} may do: try again soon;"
-            " an operator sees with `dfs cluster status` which are down",
+            f"cannot read the grants of user {name} from a majority of the metadata nodes: try"
+            " again soon; an operator can see which nodes are down with `dfs cluster status`",
             UNKNOWN,
         )

@@ -153,7 +153,7 @@ def _read_extent(ino: int, offset: int, value: bytes, found: Findings, state: _S
         if chunk_offset + extent[0] > chunk_length:
             found.problem("C1", f"inode {ino} at {offset} reads past the end of its chunk")
             where = ino, offset, extent[0]
-            found.damaged.append((where, "more bytes are named than their chunk has"))
+            found.damaged.append((where, "an extent extends past the end of its chunk"))
         found.chunks[chunk_id] = chunk_length
         found.references.setdefault(chunk_id, []).append((ino, offset, extent[0]))
 
@@ -167,15 +167,17 @@ def _check_names(found: Findings, state: _State) -> None:
             continue
         for parent, name in links:
             if state.kinds.get((parent, name), items.REG) != inode.kind:
-                found.problem("V1", f"name {name!r} of directory {parent} tells a wrong kind")
+                found.problem(
+                    "V1", f"name {name!r} of directory {parent} records the wrong file type"
+                )
             holder = state.inodes.get(parent)
             if holder is None or holder.kind != items.DIR:
-                found.problem("V1", f"name {name!r} stands in {parent}, which is no directory")
+                found.problem("V1", f"name {name!r} is in inode {parent}, which is not a directory")
         if inode.kind == items.DIR:
             if len(links) != 1:
                 found.problem("V1", f"directory {ino} has {len(links)} names")
             if inode.parent not in {parent for parent, _ in links}:
-                found.problem("V1", f"directory {ino} names {inode.parent} as its parent wrongly")
+                found.problem("V1", f"directory {ino} records the wrong parent {inode.parent}")
         else:
             _check_links(ino, inode, links, found, state)
     for ino in state.orphans:

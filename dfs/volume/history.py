@@ -35,8 +35,8 @@ def parse(text: str) -> tuple[Tier, ...]:
         why = str(e)
     if why:
         raise InvalidArgument(
-            f"{text!r} is no policy of history: {why}. Write `{NONE}`, or steps and for how long to"
-            f" keep them, such as `{DEFAULT}` (one state a minute for an hour, and so on)"
+            f"{text!r} is not a valid retention policy: {why}. Write `{NONE}`, or STEP:SPAN pairs"
+            f" such as `{DEFAULT}` (one restore point a minute for an hour, and so on)"
         )
     return tiers
 
@@ -60,7 +60,7 @@ def storable(text: str) -> str:
         return text
     words = [":".join(durations.spell(ns // 10**9, "ydhms") for ns in tier) for tier in tiers]
     if not all(map(_STORED.fullmatch, words)):
-        raise InvalidArgument(f"history policy {text!r} is too precise: round it to whole hours")
+        raise InvalidArgument(f"retention policy {text!r} is too precise: round it to whole hours")
     return " ".join(words)
 
 

@@ -291,7 +291,9 @@ def decode(value: Buffer, size: int) -> tuple[Any, ...]:
     except DfsError as e:
         raise Corrupt(f"undecodable item value: {e}") from e
     if type(fields) is not tuple or len(fields) != size or fields[0] != VERSION:
-        raise Corrupt(f"item value is no version {VERSION} tuple of {size}: {bytes(value[:16])!r}")
+        raise Corrupt(
+            f"item value is not a version {VERSION} tuple of {size}: {bytes(value[:16])!r}"
+        )
     return fields
 
 

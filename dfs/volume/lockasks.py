@@ -43,7 +43,7 @@ def check(asks: Sequence[Any], *, whole: bool) -> None:
     """Raise `InvalidArgument` unless these are asks; `whole`: all that a session has."""
     if not whole and len(asks) > MANY:
         raise InvalidArgument(
-            f"{len(asks)} asks for locks are more than {MANY}: send them in parts"
+            f"{len(asks)} lock requests exceed the limit of {MANY}: send them in parts"
         )
     for asked in asks:
         if (
@@ -53,7 +53,7 @@ def check(asks: Sequence[Any], *, whole: bool) -> None:
             or not 0 <= asked[5] <= EXCLUSIVE
             or not 0 <= asked[6] <= asked[7] <= END
         ):
-            raise InvalidArgument(f"this asks for no lock: {asked!r:.100}")
+            raise InvalidArgument(f"malformed lock request: {asked!r:.100}")
     if whole:
         for one, two in pairwise(sorted((*asked[2:5], *asked[6:]) for asked in asks)):
             if one[:3] == two[:3] and one[4] >= two[3]:

@@ -127,7 +127,7 @@ class _Repair:
         elif kind == items.INODE:
             inode = Inode.decode(value)
             if inode.kind not in items.KINDS or not all(type(f) is int for f in inode.fields()):
-                raise Corrupt("an inode of no kind")
+                raise Corrupt("an inode of unknown type")
             self.inodes[ino] = inode
             self.before[key] = value
         elif kind == items.ENTRY:
@@ -136,9 +136,9 @@ class _Repair:
             bucket = items.suffix_u64(key)
             for name, child, child_kind in records:
                 if items.name_hash(self.salt, name) != bucket:
-                    self.note("V1", f"moved the name {name!r} to where it is looked for", ino)
+                    self.note("V1", f"moved the name {name!r} to the correct bucket", ino)
                 if name in names:
-                    self.note("V1", f"dropped the name {name!r}, which was there already", ino)
+                    self.note("V1", f"dropped the duplicate name {name!r}", ino)
                 else:
                     names[name] = (name, child, child_kind)
             if not records:
@@ -149,7 +149,7 @@ class _Repair:
             further = [(parent, name) for name in items.decode_backlinks(value)]
             bucket = int.from_bytes(suffix[8:16], "big")
             if any(items.name_hash(self.salt, name) != bucket for _, name in further):
-                self.note("V2", "moved a backlink to where it is looked for", ino)
+                self.note("V2", "moved a backlink to the correct bucket", ino)
             self.extra.setdefault(ino, []).extend(further)
             self.before[key] = value
         elif kind == items.SYMLINK:
@@ -187,7 +187,7 @@ class _Repair:
         )  # fmt: skip
         self.made[ino] = None
         what = {DIR: "directory", REG: "file", LNK: "symbolic link"}[kind]
-        self.note("V1", f"made the inode of a {what} again, for root only", ino)
+        self.note("V1", f"recreated the inode of a {what}, accessible only to root", ino)
 
     def _remove(self, ino: int) -> None:
         """Drop an inode with all that belongs to it; its items are found missing in the end."""
@@ -203,7 +203,7 @@ class _Repair:
             records = self.names[parent]
             if holder is None or holder.kind != DIR:
                 for name in records:
-                    self.note("V1", f"dropped the name {name!r}: this is no directory", parent)
+                    self.note("V1", f"dropped the name {name!r}: this is not a directory", parent)
                 del self.names[parent]
                 continue
             for name, (_, ino, kind) in list(records.items()):
@@ -214,7 +214,7 @@ class _Repair:
                     del records[name]
                     continue
                 if inode.kind != kind:
-                    self.note("V1", f"corrected what kind the name {name!r} stands for", parent)
+                    self.note("V1", f"corrected the file type of the name {name!r}", parent)
                     records[name] = (name, ino, inode.kind)
                 self.links.setdefault(ino, []).append((parent, name))
         for ino in self.made:
@@ -270,12 +270,12 @@ class _Repair:
         for ino in directories:
             if ino in self.orphans:
                 del self.orphans[ino]
-                self.note("V2", "dropped the mark of an orphan from a directory", ino)
+                self.note("V2", "dropped the orphan mark from a directory", ino)
             links = self.links.get(ino, [])
             if len(links) > 1:
                 mine = [link for link in links if link[0] == self.inodes[ino].parent]
                 for link in [x for x in links if x != (mine or links)[0]]:
-                    self.note("V1", f"dropped the name {link[1]!r} of it, one of several", ino)
+                    self.note("V1", f"dropped its extra name {link[1]!r}", ino)
                     self._unlink(ino, link)
         reached = self._reach({ROOT_INO}, [ROOT_INO])
         for ino in directories:
@@ -331,18 +331,20 @@ class _Repair:
                 self._attach(ino, "a file without a name")
                 links = self.links[ino]
             elif self.orphans.pop(ino, 0) is None:
-                self.note("V2", "dropped the mark of an orphan from a file with a name", ino)
+                self.note("V2", "dropped the orphan mark from a file with a name", ino)
             if inode.nlink != len(links):
                 self.note("V2", f"corrected nlink {inode.nlink} to {len(links)}", ino)
                 inode.nlink = len(links)
             self._choose_primary(ino, inode, links)
             if self.end.get(ino, 0) > inode.size and inode.kind == REG:
                 end = self.end[ino]
-                self.note("V2", f"extended it from {inode.size} to {end} bytes, its data", ino)
+                self.note(
+                    "V2", f"extended it from {inode.size} to {end} bytes to cover its data", ino
+                )
                 inode.size = end
         for ino in sorted(self.orphans.keys() - self.inodes.keys()):
             del self.orphans[ino]
-            self.note("V2", "dropped the mark of an orphan that is gone", ino)
+            self.note("V2", "dropped the orphan mark of an inode that is gone", ino)
 
     def _choose_primary(self, ino: int, inode: Inode, links: list[Link]) -> None:
         """One name is the primary one, in the directory that the inode names; others backlinks."""

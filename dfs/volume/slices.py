@@ -65,7 +65,7 @@ def slices(
             yield effects[begin:end], place(effects[end]) if end < len(effects) else high
             begin = end
     if count:
-        raise ValueError(f"{count} effects were not there any more when they were read again")
+        raise ValueError(f"{count} effects were missing when they were read again")
 
 
 def _bounds(samples: list[bytes], parts: int, ranged: dict[bytes, None]) -> list[bytes]:

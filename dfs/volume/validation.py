@@ -53,7 +53,7 @@ def validate(effects: Any, *, system: bool = False) -> None:
     `system` admits items of the system volume.  Raises `InvalidArgument`.
     """
     if type(effects) is not tuple or len(effects) > MAX_EFFECTS:
-        raise InvalidArgument(f"effects are no tuple of at most {MAX_EFFECTS}")
+        raise InvalidArgument(f"effects must be a tuple of at most {MAX_EFFECTS}")
     for effect in effects:
         try:
             _check(effect, system)
@@ -65,7 +65,7 @@ def validate(effects: Any, *, system: bool = False) -> None:
 
 def _check(effect: Effect, system: bool) -> None:
     if type(effect) is not tuple or not effect:
-        raise InvalidArgument(f"effect is no tuple: {repr(effect)[:80]}")
+        raise InvalidArgument(f"effect is not a tuple: {repr(effect)[:80]}")
     op = effect[0]
     if op == PUT and type(op) is int and len(effect) == 3:  # the most by far
         _, key, value = effect
@@ -95,7 +95,7 @@ def _check_put(key: bytes, value: bytes, system: bool) -> None:
     kind = check_key(key, system)
     fields = unpack(value)
     if type(fields) is not tuple or not fields or fields[0] != items.VERSION:
-        raise InvalidArgument(f"value of {key!r} is no version {items.VERSION} tuple")
+        raise InvalidArgument(f"value of {key!r} is not a version {items.VERSION} tuple")
     if not _VALUES[kind](key, fields):
         raise InvalidArgument(f"value of {key!r} is malformed: {repr(fields)[:80]}")
     if pack(fields) != value:

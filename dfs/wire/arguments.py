@@ -102,7 +102,7 @@ def _wrong(name: str, method: Method, args: tuple[Any, ...]) -> str:
     names = ", ".join(field for field, _ in method.takes)
     for (field, kind), value in zip(method.takes, args, strict=False):
         if not kind.test(value):
-            return f"{name}({names}): {field} is {kind.words}, not {value!r:.60}"
+            return f"{name}({names}): {field} must be {kind.words}, not {value!r:.60}"
     if len(args) > len(method.takes):
         return f"{name}({names}) got {len(args)} arguments; is the caller of a newer version?"
-    return f"{name}({names}) misses {method.takes[len(args)][0]}"
+    return f"{name}({names}) is missing {method.takes[len(args)][0]}"

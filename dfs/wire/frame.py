@@ -273,7 +273,7 @@ class Decoder:
             header
         )
         if magic != MAGIC:
-            text = f"bytes {header[:8]!r} start no frame; is the peer a dfs node?"
+            text = f"bytes {header[:8]!r} are not the start of a frame; is the peer a dfs node?"
         elif version != VERSION and not self._seen:
             return self._fail(
                 WrongVersion(
@@ -287,5 +287,5 @@ class Decoder:
                 f"the limits of {self._max_meta} and {self._max_data}"
             )
         else:
-            text = f"frame of version {version}, kind {kind}, priority {priority} makes no sense"
+            text = f"invalid frame of version {version}, kind {kind}, priority {priority}"
         return self._fail(RemoteProtocolError(text))

@@ -152,7 +152,7 @@ class RequestLoop:
             await self.wait_request()
         head = wire.Head(*wire.HEAD.unpack_from(self._buffer))
         if head.opcode != Opcode.INIT:
-            raise OSError(errno.EPROTO, f"the kernel begins with request {head.opcode}")
+            raise OSError(errno.EPROTO, f"the kernel sent request {head.opcode} instead of INIT")
         body = memoryview(self._buffer)[wire.HEAD.size : size]
         self.agreement, answer = wire.negotiate(body, self._wanted)
         log.debug("the kernel speaks 7.%d: %s", *self.agreement)
@@ -167,7 +167,7 @@ class RequestLoop:
             else:
                 self._desk.answered(wire.HEAD.unpack_from(request)[2])
         if left:
-            log.info("%d requests are left of the process before", len(left))
+            log.info("%d requests are pending from the previous mount process", len(left))
         under_way = set(range(len(left)))
         done = trio.Event()
 
@@ -334,7 +334,7 @@ class RequestLoop:
         try:
             taken = begin(head, body, learned)
         except Exception:
-            log.exception("request %s could not be begun", wire.Head(*head))
+            log.exception("request %s could not be started", wire.Head(*head))
             taken = unique not in begun  # it may have been answered before
         if not taken:
             begun.discard(unique)
@@ -413,4 +413,4 @@ class RequestLoop:
             os.writev(self.device, parts)
         except OSError as e:
             if e.errno not in _GONE:
-                log.error("the kernel does not take an answer: %s", e.strerror)  # noqa: TRY400 - nobody's fault here
+                log.error("the kernel rejected a reply: %s", e.strerror)  # noqa: TRY400 - nobody's fault here

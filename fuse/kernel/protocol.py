@@ -217,8 +217,8 @@ def negotiate(offer: Buffer, wanted: Feature) -> tuple[Agreement, bytes]:
     major, minor, readahead, offered = INIT_IN.unpack_from(offer)
     if major != MAJOR or minor < OLDEST:
         raise ConfigError(
-            f"this kernel speaks version {major}.{minor} of FUSE, and {MAJOR}.{OLDEST} (Linux 5.15)"
-            " is needed: `--transport pyfuse3` works with older ones"
+            f"this kernel supports FUSE {major}.{minor}, but {MAJOR}.{OLDEST} (Linux 5.15) is"
+            " required: `--transport pyfuse3` works with older kernels"
         )
     if offered & Feature.INIT_EXT:
         offered |= MORE_FEATURES.unpack_from(offer, INIT_IN.size)[0] << 32

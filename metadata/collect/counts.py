@@ -146,7 +146,7 @@ class Counts:
         found: dict[bytes, tuple[int, ...]] = {}
         for part in _pages(full):
             marks = ",".join("?" * len(part))
-            rows = self._db.execute(f"SELECT * FROM size WHERE id IN ({marks})", part)  # noqa: S608 - it is ours
+            rows = self._db.execute((f"SELECT * FROM size WHERE id IN ({marks})"), part)  # noqa: S608 - it is ours
             found.update((full[short], tuple(size)) for short, *size in rows)
         return found
 
@@ -183,7 +183,7 @@ class Counts:
         found: set[bytes] = set()
         for part in _pages(names):
             marks = ",".join("?" * len(part))
-            rows = self._db.execute(f"SELECT id FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
+            rows = self._db.execute((f"SELECT id FROM {table} WHERE id IN ({marks})"), part)  # noqa: S608 - both are ours
             found.update(row[0] for row in rows)
         return found
 
@@ -350,15 +350,17 @@ def opened(path: str) -> Iterator[Counts]:
             raise
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
             raise DiskFull(
-                f"{path}: {error}: make room on this disk by hand; nothing is collected before"
+                f"{path}: {error}: free space on this disk manually; garbage collection cannot run"
+                " until then"
             ) from error
         if not isinstance(error, sqlite3.OperationalError):  # that is: the file itself is damaged
             for end in ("", "-wal", "-shm"):
                 Path(path + end).unlink(missing_ok=True)
             raise Corrupt(
-                f"{path}: {error}: it was removed, and the next round counts anew"
+                f"{path}: {error}: the file was removed, and the next GC cycle recounts all"
+                " references"
             ) from error
-        raise StoreFailed(f"{path}: {error}; see whether the disk is well") from error
+        raise StoreFailed(f"{path}: {error}; check the health of the disk") from error
 
 
 def _connect(path: str) -> sqlite3.Connection:

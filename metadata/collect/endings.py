@@ -44,7 +44,7 @@ async def forget(cluster: Cluster, names: Names) -> int:
     nodes = [node.number for node in cluster.get_map().nodes if node.metadata_addr]
     held = await _ask_all(cluster, "jrnl.volumes", dict.fromkeys(nodes, ()))
     if held is None:
-        log.info("journals of deleted volumes are kept: a node is of a version that needs them")
+        log.info("journals of deleted volumes are kept: a node runs a version that needs them")
         return 0
     named = {SYSTEM_VOLUME, *(info.volume_id for info in await names.list())}
     gone = sorted(set().union(*held.values()) - named)

@@ -117,7 +117,11 @@ class Quotas:
             said = (0, 0) if usage is None else items.decode_usage(usage)
             wrong = size.files - said[0], size.inodes - said[1]
             if any(wrong) or (self._is_closed(info) and not was_closed):
-                log.warning("volume %s held (bytes, inodes) %s more than it said", info.name, wrong)
+                log.warning(
+                    "volume %s held (bytes, inodes) %s more than its usage record said",
+                    info.name,
+                    wrong,
+                )
                 await self._correct(info, *wrong)
         if not any(counts.note(f"{name} {what}") for what in _LIMITS):
             counts.put_note(looked, tree_now)
@@ -197,8 +201,8 @@ class Quotas:
 
 def _why(info: VolumeInfo) -> str:
     return (
-        f"volume {info.name} is over its quota, and somebody wrote to it all the same: delete"
-        " something first, or have an operator raise it"
+        f"volume {info.name} is over its quota, but a client kept writing to it: delete data"
+        " first, or ask an operator to raise the quota"
     )
 
 

@@ -109,9 +109,14 @@ class Round:
         report.round = number = own.round
         if self._counts.note("round") != number - 1:
             self._counts.forget_cursors()  # what others judged meanwhile is not known here
-            self._hold("this is the first round here: it counts, and deletes nothing yet")
+            self._hold(
+                "this is the first GC cycle on this node: it counts references and deletes nothing"
+                " yet"
+            )
         if number == 1:  # whoever put something before it is not told that it may be gone
-            self._hold("this is the first round of all: it counts, and deletes nothing yet")
+            self._hold(
+                "this is the cluster's first GC cycle: it counts references and deletes nothing yet"
+            )
         ready = await self._tell(number)
         async with open_session(
             self._cluster, SYSTEM_VOLUME, name="the collector", deadline=TOLD
@@ -152,7 +157,7 @@ class Round:
 
     def _hold(self, why: str, family: bytes | None = None) -> None:
         """Something is not collected: of a family of volumes, or nothing at all."""
-        log.info("round %d: %s", self.report.round, why)
+        log.info("GC cycle %d: %s", self.report.round, why)
         self.report.held_up.append(why)
         if family is None:
             self._waits = True
@@ -172,9 +177,9 @@ class Round:
                     kind, node.number, "gc.round", (number,), TOLD
                 )
             except UnknownMethod:
-                self._hold(f"the {name} is of a version that cannot collect: upgrade it")
+                self._hold(f"the {name} runs a version without garbage collection: upgrade it")
             except DfsError as e:  # it deletes nothing, and is judged anew when it is back
-                self.report.held_up.append(f"the {name} is left out: {e}")
+                self.report.held_up.append(f"the {name} is skipped: {e}")
                 self._counts.put_cursor(kind, node.number, b"")
             else:
                 self.report.need |= level > 0
@@ -212,8 +217,8 @@ class Round:
             ]
             if older:
                 self._hold(
-                    f"volume {info.name} is open for programs of an older version"
-                    f" ({', '.join(older[:3])}): nothing is deleted before they end"
+                    f"volume {info.name} is open in clients of an older version"
+                    f" ({', '.join(older[:3])}): nothing is deleted until they exit"
                 )
 
         async with trio.open_nursery() as nursery:
@@ -335,7 +340,7 @@ class Round:
         try:
             await self._recount(roots)
         except Unreadable as e:  # of a tree that is given up: nobody knows what it named
-            self._hold(f"{e}: everything is counted anew, and nothing deleted yet")
+            self._hold(f"{e}: all references are recounted, and nothing is deleted yet")
             self._counts.reset()
             await self._recount(roots)
 
@@ -368,7 +373,7 @@ class Round:
         try:
             users = await writable(self._cluster)
         except DfsError as e:
-            self.report.held_up.append(f"nobody can tell what users may do: {e}")
+            self.report.held_up.append(f"cannot read the users' grants: {e}")
             return
         if not users and not self._counts.note(USERS):
             return

@@ -108,7 +108,9 @@ class Checkpointer:
             took = self._clock.monotonic() - began
             pace.folded(size, took)
             left = self._home.tail.loose_bytes
-            log.info("volume %s: %d bytes folded in %.2f s, %d to go", name, size, took, left)
+            log.info(
+                "volume %s: %d bytes checkpointed in %.2f s, %d remaining", name, size, took, left
+            )
         except DfsError as e:
             pause = pace.failed(self._clock.monotonic())
             log.warning("volume %s: no checkpoint, next try in %.0f s: %s", name, pause, e)

@@ -73,7 +73,10 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
             return Plan(())
         if request.round < core.round - 1:  # nobody names its nodes yet: some may be collected
             return Plan(
-                Outdated(f"the fold began in round {request.round}, {core.round} has begun")
+                Outdated(
+                    f"the checkpoint began in GC cycle {request.round}, but cycle {core.round} has"
+                    " started"
+                )
             )
         control = core.control(request.tree_bytes)
         return Plan((), entries.CHECKPOINT, (request.covered, request.root, control))
@@ -168,8 +171,8 @@ def _closing(core: "HomeCore", request: Close) -> tuple[SessionId, ...]:
     return tuple(sid for sid in request.sids if sid in core.sessions and sid != end)
 
 
-_NOT_NOW = "the delegation went to another session, or the session ended: ask again"
-_NOT_ALONE = "a volume is rolled back by an exclusive session that does not have the delegation"
+_NOT_NOW = "the write lease went to another session, or the session ended: try again"
+_NOT_ALONE = "a rollback needs an exclusive session that does not hold the write lease"
 _TOO_MANY_SESSIONS = (
     f"the volume has {MAX_SESSIONS} open sessions, which is the limit: unmount some; sessions of"
     " clients that died end after a day"

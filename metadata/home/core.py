@@ -428,8 +428,8 @@ class HomeCore:
         if oldest and (oldest >= ROUNDS or (session.tells_rounds and self.round > 1)):
             if (told := round_of(oldest)) < self.round - 1:
                 return Outdated(
-                    f"chunks of this commit were put or touched in round {told}, and round"
-                    f" {self.round} has begun: touch them and send it again",
+                    f"chunks of this commit were stored or touched in GC cycle {told}, but cycle"
+                    f" {self.round} has started: touch them and send the commit again",
                     self.round - 1,
                 )
         elif oldest and (age := now - oldest if oldest > 0 else -oldest) > MAX_CHUNK_AGE:

@@ -43,7 +43,7 @@ def change(
         return (epoch + 1, 0) if (holder, epoch) == (request.sid, request.epoch) else None
     if isinstance(request, Revoke):
         return (epoch + 1, 0, holder) if holder and epoch == request.epoch else None
-    raise TypeError(f"{type(request).__name__} does not change a delegation")
+    raise TypeError(f"{type(request).__name__} does not change a write lease")
 
 
 def refuse(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
@@ -55,15 +55,17 @@ def refuse(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
         if (holder, epoch) == (request.sid, request.epoch):
             return None
         return Fenced(
-            f"the delegation of epoch {request.epoch} is not session {request.sid}'s any more:"
-            f" the epoch is {epoch}; what was not committed under it is lost"
+            f"the write lease of epoch {request.epoch} no longer belongs to session {request.sid}:"
+            f" the epoch is {epoch}; uncommitted changes made under that lease are lost"
         )
     return busy(holder) if holder not in (0, request.sid) else None
 
 
 def busy(holder: SessionId) -> Delegated:
     """What a session is told while another one has the delegation."""
-    return Delegated(f"session {holder} has the volume's delegation and is asked for it: try again")
+    return Delegated(
+        f"session {holder} holds the volume's write lease, which is being recalled: try again"
+    )
 
 
 class Standing:

@@ -52,13 +52,15 @@ def in_use(volume: str, found: list[tuple[Session, float | None]]) -> InUse:
         names.append(f"{len(found) - NAMED} more")
     first, silence = found[0]
     return InUse(
-        f"volume {volume} is in use by {'; '.join(names)}: end that first", first.sid, silence
+        f"volume {volume} is in use by {'; '.join(names)}: unmount or stop these clients first",
+        first.sid,
+        silence,
     )
 
 
 def _who(session: Session, silence: float | None) -> str:
     name = session.name or f"session {session.sid} without a name"
-    return name if silence is None else f"{name}, heard of {silence:.1f} s ago"
+    return name if silence is None else f"{name}, last seen {silence:.1f} s ago"
 
 
 def deleted(params: dict[str, Any], end: Session) -> VolumeDeleted:
@@ -70,8 +72,8 @@ def deleted(params: dict[str, Any], end: Session) -> VolumeDeleted:
 def over(sid: SessionId, params: dict[str, Any], end: Session | None) -> Fenced:
     """What is told a session that is not open; `end`: see `deleted`, None for a volume that is."""
     if end is not None:
-        return Fenced(f"session {sid} is over: {deleted(params, end)}")
-    return Fenced(f"session {sid} is over or never was: open the volume again")
+        return Fenced(f"session {sid} has ended: {deleted(params, end)}")
+    return Fenced(f"session {sid} has ended or never existed: open the volume again")
 
 
 def answer(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -83,5 +85,5 @@ def answer(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
         return ()
     gone = VolumeDeleted(f"volume {volume.hex()} was deleted")
     if method in _OF_SESSIONS:
-        raise Fenced(f"session {own[0]} is over: {gone}")
+        raise Fenced(f"session {own[0]} has ended: {gone}")
     raise gone

@@ -23,7 +23,7 @@ class Excluded(DfsError):
 
     def __init__(self, rivals: tuple[Session, ...]) -> None:
         """`rivals`: the sessions that are in the way."""
-        super().__init__(f"{len(rivals)} sessions are in the way")
+        super().__init__(f"{len(rivals)} sessions conflict with this one")
         self.rivals = rivals
 
 
@@ -39,7 +39,7 @@ def rivals(mode: str, sessions: Iterable[Session]) -> tuple[Session, ...]:
 def in_use(volume: str, mode: str, rival: Session, silence: float | None) -> InUse:
     """What a client is told that asked for `mode`; `silence`: seconds, None if it is not known."""
     who = f"session {rival.sid} ({rival.name or 'without a name'})"
-    heard = "" if silence is None else f", heard of {silence:.1f} s ago"
+    heard = "" if silence is None else f", last seen {silence:.1f} s ago"
     if rival.mode == EXCLUSIVE:
         text = (
             f"volume {volume} is in use exclusively by {who}{heard}:"

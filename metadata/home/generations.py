@@ -32,12 +32,14 @@ class Generations:
     def permit(self, core: "HomeCore", epoch: int) -> int:
         """The generation under which the holder of an epoch may log; raises `Busy`."""
         if not core.holder or epoch != core.epoch:
-            raise Busy(f"the volume is not delegated in epoch {epoch}")
+            raise Busy(f"the volume has no write lease in epoch {epoch}")
         if self.replaying or core.controlling:
-            raise Busy("the volume's sessions or members may be about to change: ask again")
+            raise Busy("the volume's sessions or members may be about to change: try again")
         if not self._begun or self._epoch != epoch:
             if core.seq <= self._floor:
-                raise Busy("the volume's home has yet to choose an entry: commit, and ask again")
+                raise Busy(
+                    "the volume's leader has not committed an entry yet: commit, and try again"
+                )
             self._epoch, self._begun = epoch, core.seq
         return self._begun
 

@@ -131,7 +131,7 @@ class Locking:
         left = give_up - self._clock.monotonic()
         if left <= 0:
             names = ", ".join(sessions[other].name or str(other) for other in unheard)
-            raise Busy(f"{names} did not tell yet what is locked there: try again")
+            raise Busy(f"{names} did not report their locks yet: try again")
         term.recall.ask_locks(unheard)
         await self._wait(left)
         return True
@@ -143,7 +143,7 @@ class Locking:
 
     async def _end(self, term: Term, dead: tuple[Session, ...]) -> None:
         """Close silent sessions: whatever they still send is refused from then on."""
-        await self._close(term, dead, "who wants what they may have locked")
+        await self._close(term, dead, "a conflicting lock request")
 
     def _stir(self) -> None:
         changed, self._changed = self._changed, trio.Event()

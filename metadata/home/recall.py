@@ -179,8 +179,8 @@ class Recall:
                     continue
                 silence = standing.silence(core.holder, now)
                 log.warning(
-                    "session %x did not return its delegation in %.1f s, last heard of %.1f s ago:"
-                    " its session ends",
+                    "session %x did not return its write lease in %.1f s and was last seen %.1f s"
+                    " ago: closing the session",
                     core.holder,
                     now - standing.wanted_at,
                     silence,
@@ -188,7 +188,7 @@ class Recall:
                 try:
                     await self._submit(Revoke(core.epoch))
                 except DfsError as e:
-                    log.info("cannot revoke a delegation now: %s", e)
+                    log.info("cannot revoke a write lease now: %s", e)
                     await trio.sleep(RETRY)
         finally:
             self._pressing = False

@@ -65,7 +65,9 @@ def sealing(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
                 nursery.start_soon(ask, member)
         if not enough(sealed, members):
             why = "; ".join(failures)
-            raise NoQuorum(f"volume {volume.hex()}: no majority hands over its intents: {why}")
+            raise NoQuorum(
+                f"volume {volume.hex()}: cannot read the intent logs of a majority: {why}"
+            )
         return found
 
     return seal

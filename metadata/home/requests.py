@@ -232,7 +232,7 @@ def check_commit(args: tuple[Any, ...]) -> int:
         _check_reads(txn[0], MAX_KEY)
         _check_reads(txn[1], GROUP_SIZE)
         if type(txn[2]) is not tuple or len(txn[2]) > MAX_EFFECTS:
-            raise InvalidArgument(f"effects are no tuple of at most {MAX_EFFECTS}")
+            raise InvalidArgument(f"effects must be a tuple of at most {MAX_EFFECTS}")
         count += len(txn[2])
     return count
 
@@ -266,7 +266,7 @@ def made_commit(args: tuple[Any, ...]) -> tuple[Commit, int]:
 
 def _check_reads(names: Any, limit: int) -> None:
     if type(names) is not tuple or len(names) > MAX_READS:
-        raise InvalidArgument(f"reads are no tuple of at most {MAX_READS} names")
+        raise InvalidArgument(f"reads must be a tuple of at most {MAX_READS} names")
     for name in names:
         if type(name) is not bytes or len(name) > limit:
-            raise InvalidArgument(f"a transaction read no item of that name: {name!r:.80}")
+            raise InvalidArgument(f"a transaction read an invalid item name: {name!r:.80}")

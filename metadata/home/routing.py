@@ -324,11 +324,14 @@ class Homes:
         (volume,) = args
         service = self._find(volume)
         if service is None or self._number not in service.home.journal.members:
-            raise NotHome(f"node {self._number} is no home of volume {volume.hex()}")
+            raise NotHome(f"node {self._number} is not a replica of volume {volume.hex()}")
         if not service.home.ready():
             now, route = self._env.clock.monotonic(), self._routes[volume]
             if now < route.stays_until:
-                raise Busy(f"volume {volume.hex()} was brought here less than {STAYS:g} s ago")
+                raise Busy(
+                    f"the leader of volume {volume.hex()} moved to this node less than {STAYS:g} s"
+                    " ago"
+                )
             route.stays_until = now + STAYS
             await service.home.take_over(prepared=True)
             route.reset()
@@ -454,13 +457,17 @@ class Homes:
                 if volume in self._journals.ended or (home is not None and await home.ended()):
                     found.append(volume)
             except DfsError as e:
-                log.info("volume %s: nobody can tell here whether it ended: %s", volume.hex(), e)
+                log.info(
+                    "volume %s: this node cannot determine whether it was deleted: %s",
+                    volume.hex(),
+                    e,
+                )
         return (tuple(found),), b""
 
     def _close_to_users(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         closed = dict(args[0])
         for volume in closed.keys() - self._closed.keys():
-            log.warning("users can only delete there from now on: %s", closed[volume])
+            log.warning("users can now only delete from this volume: %s", closed[volume])
         self._closed = {volume: Closed(why) for volume, why in closed.items()}
         return (), b""
 
@@ -563,7 +570,8 @@ class Homes:
                 if hops:
                     name = self._get_map().name_of
                     raise NotHome(
-                        f"{name(target)} owns volume {volume.hex()}, not {name(self._number)}",
+                        f"{name(target)} is the leader of volume {volume.hex()}, not"
+                        f" {name(self._number)}",
                         *self._homes_of(home, target),
                     )
                 hint = None
@@ -587,7 +595,7 @@ class Homes:
             pause = random.uniform(0.02, 0.1)
             if clock.monotonic() + pause >= deadline:
                 if isinstance(error, Unreachable | DeadlineExceeded):  # not to be taken for ours
-                    raise NoQuorum(f"volume {volume.hex()} has no owner: {error}") from error
+                    raise NoQuorum(f"volume {volume.hex()} has no leader: {error}") from error
                 raise error
             await trio.sleep(pause)
 
@@ -609,7 +617,8 @@ class Homes:
         members = journal.members
         if me not in members:
             raise NotHome(
-                f"node {me} is no home of volume {home.volume.hex()}: nodes {members} are", *members
+                f"node {me} is not a replica of volume {home.volume.hex()}: nodes {members} are",
+                *members,
             )
         owner = None if journal.owner == me else journal.owner
         if owner != route.owner or now > route.failed_at + FORGET:
@@ -718,10 +727,11 @@ class Homes:
         homes = tuple(dict.fromkeys((*deciding, *new)))
         if self._number not in homes:
             raise NotHome(
-                f"node {self._number} is no home of volume {volume.hex()}: nodes {homes} are",
+                f"node {self._number} is not a replica of volume {volume.hex()}: nodes {homes} are",
                 *homes,
             )
-        absent = VolumeNotFound(f"no home holds a journal of volume {volume.hex()}")
+        # COMPAT(7bc1a43): its clients recognize the system volume by the id in this text.
+        absent = VolumeNotFound(f"no replica holds a journal of volume {volume.hex()}")
         if hops:
             raise absent
         others = [number for number in homes if number != self._number]

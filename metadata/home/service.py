@@ -109,7 +109,10 @@ class VolumeService:
         term.recall.heard(sid)
         core = term.core
         if sid not in core.sessions:
-            raise Busy(f"session {sid} was closed for another before it was told: ask again")
+            raise Busy(
+                f"session {sid} was closed in favor of another session while it was opening: try"
+                " again"
+            )
         tail = home.entries_after(core.covered, core.seq)
         if tail is None:
             raise Corrupt(f"volume {home.volume.hex()}: entries after its checkpoint are missing")
@@ -145,7 +148,7 @@ class VolumeService:
         if found:
             sids = tuple(session.sid for session in found)
             volume = self.home.volume.hex()
-            log.warning("volume %s: sessions %s make way for %s", volume, sids, why)
+            log.warning("volume %s: closing sessions %s for %s", volume, sids, why)
             await term.run(Close(sids))
 
     async def delete(self, sid: SessionId, name: str, *, force: bool) -> tuple[Any, ...]:
@@ -196,7 +199,9 @@ class VolumeService:
             await self._checkpoints.slow_down(request.size)
         term = self.home.current()
         if self._backlog > MAX_BACKLOG:
-            raise Busy(f"{self._backlog} bytes of commits wait at volume {self.home.volume.hex()}")
+            raise Busy(
+                f"{self._backlog} bytes of commits are queued for volume {self.home.volume.hex()}"
+            )
         term.recall.heard(request.sid)
         self._backlog += request.size
         mark = term.core.launched
@@ -333,7 +338,9 @@ class VolumeService:
         recall.heard(sid)
         session = core.sessions.get(sid)
         if session is not None and not session.writes:
-            raise InvalidArgument(f"session {sid} is read-only: a volume is delegated to writers")
+            raise InvalidArgument(
+                f"session {sid} is read-only: only writers can get the write lease"
+            )
         if session is None or core.claimant == sid:
             await term.confirm()
         else:
@@ -345,7 +352,9 @@ class VolumeService:
         if sid not in core.sessions:
             raise deletion.over(sid, core.params, core.end)
         if core.holder != sid:
-            raise Busy(f"the delegation of volume {home.volume.hex()} is not settled: ask again")
+            raise Busy(
+                f"the write lease of volume {home.volume.hex()} is changing hands: try again"
+            )
         recall.heard(sid)
         return core.epoch, core.seq, 0.0, home.number
 
@@ -388,7 +397,7 @@ class VolumeService:
         while core.covered < marked and (left := until - self._clock.monotonic()) > 0:
             await self.home.wait_news(0, left)
             if term.over:
-                raise OwnershipLost(f"volume {self.home.volume.hex()} has another owner")
+                raise OwnershipLost(f"volume {self.home.volume.hex()} has another leader")
         writers = [s for s in deletion.users(core.sessions.values()) if s.writes]
         if number:  # sessions that tell no round hold the collector up, but not once they are dead
             older = tuple(s for s in writers if not s.tells_rounds)
@@ -469,7 +478,7 @@ class VolumeService:
         if term.over or not sids:
             return
         volume = self.home.volume.hex()
-        log.info("volume %s: sessions %s are over, closing", volume, sids)
+        log.info("volume %s: closing the expired sessions %s", volume, sids)
         try:
             await term.run(Close(sids))
         except DfsError as e:

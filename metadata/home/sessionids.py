@@ -49,8 +49,8 @@ class SessionIds:
         end = start + COUNTER_BLOCK
         if end > 1 << SESSION_BITS:
             raise DfsError(
-                f"node {self._number} has opened {start} sessions, which is all its number allows:"
-                " move its homes to a node with a new number"
+                f"node {self._number} has opened {start} sessions, which is the limit for one node"
+                " number: replace it with a node that has a new number"
             )
         await self._store.batch([(COUNTER_KEY, pack((1, end)))])
         self._next, self._end = start, end

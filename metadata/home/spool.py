@@ -51,5 +51,5 @@ class Spooled:
                 size = _LENGTH.unpack(head)[0] if len(head) == _LENGTH.size else -1
                 entry = file.read(max(size, 0))
                 if len(entry) != size:
-                    raise Corrupt(f"{self._path}: the last of the journal's entries is cut off")
+                    raise Corrupt(f"{self._path}: the last journal entry is truncated")
                 yield entry

@@ -140,7 +140,7 @@ class Term:
 
     def _check(self) -> None:
         if self.over:
-            raise OwnershipLost(f"volume {self._volume.hex()} has another owner")
+            raise OwnershipLost(f"volume {self._volume.hex()} has another leader")
 
     # ------------------------------------------------------------------------------- the batches
 

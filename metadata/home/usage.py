@@ -80,7 +80,7 @@ class UsageReader:
             else:
                 first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
                 return *known.values.values(), *first
-        raise OwnershipLost(f"volume {home.volume.hex()} has another owner")
+        raise OwnershipLost(f"volume {home.volume.hex()} has another leader")
 
     async def _begin(self, term: Term) -> None:
         """Read the items from the newest tree, or fetch the next nodes that this takes."""

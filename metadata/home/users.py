@@ -15,7 +15,7 @@ REMOVALS = (
     100_000  # files that users may remove in a closed volume between two rounds, at each home
 )
 _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
-_NAMES = {items.QUOTA: "quota", items.COPIES: "number of copies", items.SECRET: "encryption"}
+_NAMES = {items.QUOTA: "quota", items.COPIES: "replication factor", items.SECRET: "encryption"}
 
 
 class Closed:
@@ -55,5 +55,5 @@ def _check_setting(kind: int, op: int) -> None:
     if kind == items.ORPHAN or (kind in (items.USAGE, items.SECRET) and op in (PUT, PATCH)):
         return  # who holds the delegation puts values instead of adding to them
     raise InvalidArgument(
-        f"the {_NAMES.get(kind, 'administration')} of a volume is set by operators", errno.EACCES
+        f"only operators can set the {_NAMES.get(kind, 'administration')} of a volume", errno.EACCES
     )

@@ -78,13 +78,13 @@ class VolumeHome:
     def ready(self) -> bool:
         """Whether this node owns the ballot, as far as it knows, and knows the control state."""
         if self.term is not None and not self.journal.owned:
-            self.term.end("the journal has another owner")
+            self.term.end("the journal has another leader")
         return self.term is not None
 
     def current(self) -> Term:
         """The present term; raises `OwnershipLost` if there is none."""
         if self.term is None:
-            raise OwnershipLost(f"volume {self.volume.hex()} has another owner")
+            raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
         return self.term
 
     # ----------------------------------------------------------------------------- the journal
@@ -194,7 +194,7 @@ class VolumeHome:
         if self.ready():
             return
         if not attempt.done.is_set():
-            raise Busy(f"node {self.number} is taking volume {self.volume.hex()} over")
+            raise Busy(f"node {self.number} is becoming the leader of volume {self.volume.hex()}")
         error = attempt.error
         if error is None:
             raise OwnershipLost(f"the ballot of volume {self.volume.hex()} was lost again")
@@ -269,7 +269,7 @@ class VolumeHome:
     def leave(self) -> None:
         """The journal is about to be forgotten here, as the volume has ended."""
         if self.term is not None:
-            self.term.end(f"volume {self.volume.hex()} has ended")
+            self.term.end(f"volume {self.volume.hex()} was deleted")
         self._news()
 
     def _ended(self) -> None:

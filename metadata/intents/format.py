@@ -77,7 +77,7 @@ def needed(data: bytes, salt: bytes) -> list[Frame]:
     found = (_frame_at(data, offset, salt) for offset in range(0, len(data), PAGE))
     frames = {frame.at: frame for frame in found if frame is not None}
     if not frames:
-        raise Corrupt("holds no frame, though it was made with one")
+        raise Corrupt("holds no frame, although it was created with one")
     chain = [frames[max(frames)]]
     while chain[-1].at > chain[0].oldest:
         previous = chain[-1].previous

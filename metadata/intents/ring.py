@@ -103,8 +103,8 @@ class Ring:
         except (Corrupt, NotFound) as e:
             raise StoreFailed(
                 f"intent log {disk.path(name)} {'is gone' if isinstance(e, NotFound) else e};"
-                " synced changes may be lost with it, so this node must not answer for them: keep"
-                " the directory for inspection and replace the node under a new id"
+                " synced changes may be lost with it, so this node must not serve them: keep the"
+                " directory for inspection and replace the node under a new id"
             ) from e
         if ring._last == 0:  # nothing has relied on the names: are they durable?
             disk.write_atomic(MADE, made)
@@ -141,7 +141,7 @@ class Ring:
                 if self._disk.sync_nowait(self._write):
                     return _DONE
             except DiskFull as e:
-                log.debug("the intent log's task will meet this again: %s", e)
+                log.debug("the intent log's task will retry after this error: %s", e)
             except StoreFailed as e:
                 self._failure = e
             self._wake()
@@ -238,7 +238,7 @@ class Ring:
             try:
                 return await self._disk.sync(self._write)
             except DiskFull as e:
-                log.warning("the intent log waits for room: %s", e)
+                log.warning("the intent log is waiting for free space: %s", e)
             await trio.sleep(RETRY_FULL)
 
 

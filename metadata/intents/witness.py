@@ -101,7 +101,9 @@ class Witness:
         try:
             generation, members, collector_round = await self._homes.permit(volume, epoch)
             if self._number not in members:
-                raise NotHome(f"node {self._number} is no home of volume {volume.hex()}", *members)
+                raise NotHome(
+                    f"node {self._number} is not a replica of volume {volume.hex()}", *members
+                )
             await self._check_versions(volume, members)
         finally:
             self._asking.remove(asking)
@@ -137,7 +139,9 @@ class Witness:
                 try:
                     await self._env.rpc.call(address, "intent.seal", (volume, 0), timeout=ASK)
                 except UnknownMethod:
-                    raise Busy(f"{current.name_of(member)} is too old to replay intents") from None
+                    raise Busy(
+                        f"{current.name_of(member)} runs a version that cannot replay intents"
+                    ) from None
                 self._replaying.add(member)
 
     def _log(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply | Deferred:

@@ -341,7 +341,7 @@ class Journal:
             self._finish(ticket, self._gone())
 
     def _gone(self) -> NotHome:
-        return NotHome(f"volume {self.volume.hex()} has ended, and its journal is forgotten")
+        return NotHome(f"volume {self.volume.hex()} was deleted, and its journal was removed")
 
     def status(self) -> dict[str, Any]:
         """What `jrnl.status` answers."""

@@ -117,7 +117,7 @@ class JournalHost:
         """
         self.check()
         if volume in (SYSTEM_VOLUME, MAP_JOURNAL):
-            raise InvalidArgument(f"the journal {volume!r} of the cluster itself never ends")
+            raise InvalidArgument(f"the cluster's own journal {volume!r} cannot be deleted")
         if volume in self.ended:
             return
         self.on_end(volume)

@@ -160,7 +160,7 @@ class JournalLog:
         if numbers:
             self._active = self._segments[numbers[-1]]
         elif disk.exists(made):
-            raise self._fail(prefix, "is empty, but it was not")
+            raise self._fail(prefix, "is empty, but it had data before")
         else:
             self._create(1)
         disk.sync_dir(prefix)

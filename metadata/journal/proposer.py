@@ -135,7 +135,7 @@ class Proposer:
     def propose(self, ticket: Ticket, deadline: float, payload: bytes) -> None:
         """Append an entry; proposals wait in line."""
         if not self.owned:
-            self._outcome(ticket, self._not_home("it does not own the journal"))
+            self._outcome(ticket, self._not_home("it is not the leader of the journal"))
         else:
             self.queue.append((ticket, payload))
             self.deadlines[ticket] = deadline
@@ -145,7 +145,7 @@ class Proposer:
     def confirm(self, ticket: Ticket, deadline: float) -> None:
         """Prove that the journal is still owned."""
         if not self.owned:
-            self._outcome(ticket, self._not_home("it does not own the journal"))
+            self._outcome(ticket, self._not_home("it is not the leader of the journal"))
         else:
             self.deadlines[ticket] = deadline
             self.confirmer.wait(ticket)
@@ -209,9 +209,9 @@ class Proposer:
         self.quorum.asked = members
         if me not in members:
             self.rule_moved()
-            self._step_down("it is no member")
+            self._step_down("it is not a member")
             for ticket in self.acquiring:
-                self._outcome(ticket, self._not_home("it is no member"))
+                self._outcome(ticket, self._not_home("it is not a member"))
             self.acquiring.clear()
             return
         self.role = PREPARING

@@ -149,7 +149,7 @@ class MapService:
         try:
             found = decode_entry(payload)
         except (DfsError, ValueError, TypeError, KeyError) as e:
-            log.error("entry %d of the map journal is not usable: %s", seq, e)  # noqa: TRY400 - damage, not a bug: no traceback
+            log.error(("entry %d of the map journal is not usable: %s"), seq, e)  # noqa: TRY400 - damage, not a bug: no traceback
             return
         if found is None:
             return
@@ -282,8 +282,8 @@ class MapService:
                         await self._journals.sync()
                         return new.epoch
                     raise StaleEpoch(
-                        f"the cluster has a map of epoch {newest.epoch} by now: make the change "
-                        "from that one",
+                        f"the cluster map is now at epoch {newest.epoch}: base the change on that"
+                        " map",
                         newest.encode(),
                     )
                 check_step(newest, new)

@@ -161,8 +161,8 @@ class Boot:
                 told_at = now
                 why = "; ".join(f"{current.node(n).name}: {e}" for n, e in failures.items())
                 log.warning(
-                    "not serving yet: %d of %d metadata nodes must know that this node starts "
-                    "(so that a restored copy of it cannot), %d do. %s. %s",
+                    "not serving yet: %d of %d metadata nodes must record this node's start (so"
+                    " that a restored copy of it cannot start), and %d have. %s. %s",
                     needed,
                     len(others) + 1,
                     len(noted) + 1,
@@ -251,12 +251,12 @@ class Boot:
 
     def _words(self, witness: str, boot: int, here: int) -> str:
         return (
-            f"node {self._node.name} must not run on {self._env.disk.path()}: {witness} has seen "
-            f"its boot number {boot}, and here it is only {here}. Either this directory is "
-            "an older copy, which has forgotten what the node promised since, or another process "
-            "runs as the same node. Stop the copy; if the newer directory is lost, replace the "
-            "node with `dfs cluster node replace`. That needs a majority of the nodes: if most are "
-            f"lost, run `dfs cluster recover` on {witness} ({GUIDE})"
+            f"node {self._node.name} must not run on {self._env.disk.path()}: {witness} has seen"
+            f" its boot number {boot}, but this directory has only {here}. Either this directory is"
+            " an older copy, which lacks the node's later Paxos promises, or another process runs"
+            " as the same node. Stop the copy; if the newer directory is lost, replace the node"
+            " with `dfs cluster node replace`. That needs a majority of the nodes: if most are"
+            f" lost, run `dfs cluster recover` on {witness} ({GUIDE})"
         )
 
     def on_usurped(self, why: str) -> None:
@@ -303,7 +303,7 @@ class Boot:
         if node_id == self._node.node_id and role == METADATA:
             seen: Seen = (self.boot, self.nonce)  # somebody runs as this very node
             if boot > self.boot and nonce != self.nonce:
-                self.on_usurped(self._words("a process that just asked it", boot, self.boot))
+                self.on_usurped(self._words("a process that just contacted it", boot, self.boot))
             return seen, b""
         async with self._noting:
             key = ROW + node_id + (b"/chunk" if role == CHUNK else b"")
@@ -337,8 +337,8 @@ class Boot:
 
 def _removed(number: int, node_id: bytes) -> ConfigError:
     return ConfigError(
-        f"node {number} (id {node_id.hex()}) was removed from the cluster: its data "
-        "directory cannot come back. Format an empty one and add it as a new node"
+        f"node {number} (id {node_id.hex()}) was removed from the cluster: its data directory"
+        " cannot be used again. Format an empty one and add it as a new node"
     )
 
 
@@ -353,6 +353,6 @@ def _decode(data: bytes, what: str) -> Seen:
     except (DfsError, TypeError, ValueError) as e:
         raise Corrupt(f"{what} is unreadable: {e}") from e
     raise Corrupt(
-        f"{what} has format {version!r}, this program knows format {FORMAT}: a newer version of it "
-        "has used this directory. Run that version"
+        f"{what} has format {version!r}, but this program reads format {FORMAT}: a newer version"
+        " of dfs has used this directory. Run that version"
     )

@@ -121,7 +121,7 @@ class MapDriver:
             await self._maps.propose(new, done)
             self.steps += 1
             self.waiting = ()
-            log.info("the transition went on to epoch %d: %s", new.epoch, done)
+            log.info("the transition advanced to epoch %d: %s", new.epoch, done)
             return
         self.waiting = tuple(reasons)
         self._tell()
@@ -131,7 +131,7 @@ class MapDriver:
         now = self._env.clock.monotonic()
         if text != self._told[0] or now > self._told[1] + TELL:
             self._told = (text, now)
-            log.info("the transition waits: %s", text)
+            log.info("the transition is waiting: %s", text)
 
     async def _ask_all(self, current: ClusterMap, role: str) -> Mapping[int, Any]:
         """The reports of all nodes of the role that answer."""

@@ -102,8 +102,8 @@ class EndedMoves:
                         epoch=current.epoch,
                     )
             except UnknownMethod:
-                log.info("node %d is of a version to which no volume has ended for ever", home)
+                log.info("node %d runs a version that does not record deleted volumes", home)
             except DfsError as e:
-                log.info("node %d does not hear of volumes that ended: %s", home, e)
+                log.info("cannot report deleted volumes to node %d: %s", home, e)
                 return
             share.told[home] += len(page)

@@ -102,7 +102,7 @@ class JournalMoves:
             target = current.volume_homes(volume)
             silent = await self._silent(current, target)
             if len(target) - len(silent) <= len(target) // 2:
-                self._later(volume, f"new homes {silent} do not answer with this map yet")
+                self._later(volume, f"new replicas {silent} do not answer with this map yet")
                 return
             home = self._homes.find(volume)
             if home is None:

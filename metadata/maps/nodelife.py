@@ -103,9 +103,8 @@ class NodeLife:
                     for row in (moving, current.homes(METADATA, partition))
                 )
                 raise Busy(
-                    f"the homes of volume {volume.hex()} are moving from {before} to "
-                    f"{after}: create it when that is done, "
-                    "`dfs cluster status` shows it"
+                    f"the replicas of volume {volume.hex()} are moving from {before} to {after}:"
+                    " create it when `dfs cluster status` shows that the move is complete"
                 )
             return await awaited(genesis(ctx, args, data))
 

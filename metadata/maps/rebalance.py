@@ -191,7 +191,7 @@ class Rebalance:
             if any(len(bits) != BITMAP_SIZE for _, bits in pushed):
                 raise ValueError("bitmaps of another size")  # noqa: TRY301 - judged below
         except (DfsError, TypeError, ValueError) as e:
-            raise Corrupt(f"the note of what was pushed is unreadable: {e}") from e
+            raise Corrupt(f"the record of pushed partitions is unreadable: {e}") from e
         return {node: {p for p in range(8 * len(bits)) if has(bits, p)} for node, bits in pushed}
 
     async def _save(self, *, now: bool = False) -> None:

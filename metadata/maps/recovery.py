@@ -83,7 +83,7 @@ class Recovery:
             stamp, version = self._env.clock.time_ns(), journal.config_version + 1
             journal.decree(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
             log.warning(
-                "recovery: volume %s goes on from entry %d", journal.volume.hex(), journal.chosen
+                "recovery: volume %s continues from entry %d", journal.volume.hex(), journal.chosen
             )
 
     def _restart_map_journal(self, current: ClusterMap, journals: JournalHost) -> None:

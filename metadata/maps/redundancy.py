@@ -93,7 +93,10 @@ class Redundancy(Worker):
         away = {m: view[m].seconds for m in sorted(members & view.keys()) if view[m].status in GONE}
         out = {(number, role) for role in ROLES for number in current.out(role)}
         if self._number not in line or not (away or out):
-            self._told, self.progress = {}, "nobody is away" if not away else "voters see to it"
+            self._told, self.progress = (
+                {},
+                "no node is down" if not away else "handled by the voters",
+            )
             self._interval = EVERY
             return 0
         after = (await self._settings(current)).out_after
@@ -102,7 +105,7 @@ class Redundancy(Worker):
         back = {m: view[m].seconds for m in sorted(out & view.keys()) if m not in away}
         waits = max((0.0, *(due if after else ()), *back.values()))
         if waits < PATIENCE * line.index(self._number):
-            self._told, self.progress = {}, f"{current.node(line[0]).name} sees to it"
+            self._told, self.progress = {}, f"handled by {current.node(line[0]).name}"
             return 0
         if not (due and after) and not back:
             self._tell(current, after, away, obstacles(current, away, self.rules))
@@ -115,7 +118,7 @@ class Redundancy(Worker):
             for m, seconds in back.items()
         )
         if current.transition is not None:
-            self.progress = "waits for the end of the change that is under way"
+            self.progress = "waiting for the current cluster change to finish"
             return 0
         if decision.out == tuple(frozenset(current.out(role)) for role in ROLES):
             return 0
@@ -169,7 +172,7 @@ class Redundancy(Worker):
                     {(x["number"], x["role"]): Sight(x["status"], x["since"]) for x in rows}
                 )
             except DfsError as e:
-                log.debug("voter %d does not say whom it sees: %s", number, e)
+                log.debug("voter %d did not report which nodes it sees: %s", number, e)
 
         async with trio.open_nursery() as nursery:
             for number in current.voters:
@@ -223,7 +226,9 @@ class Redundancy(Worker):
                     full.append(f"{current.node(number).name} ({role})")
         if not full:
             return ""
-        return f"{', '.join(full)} would be too full to take over: delete data or add a node"
+        return (
+            f"{', '.join(full)} would be too full after re-replication: delete data or add a node"
+        )
 
     async def _statuses(
         self, current: ClusterMap, role: str, numbers: Iterable[int]
@@ -237,7 +242,7 @@ class Redundancy(Worker):
                 )
                 found[number] = answer
             except DfsError as e:
-                log.debug("%s node %d does not say how full it is: %s", role, number, e)
+                log.debug("%s node %d did not report its disk usage: %s", role, number, e)
 
         async with trio.open_nursery() as nursery:
             for number in numbers:
@@ -254,7 +259,7 @@ class Redundancy(Worker):
             "waits": waits,
         }
         names = sorted({current.node(number).name for number, _ in away})
-        self.progress = "; ".join(waits) or f"away: {', '.join(names) or 'nobody'}"
+        self.progress = "; ".join(waits) or f"down: {', '.join(names) or 'none'}"
 
 
 def _by_role(decision: Decision) -> Iterable[tuple[str, frozenset[int]]]:

@@ -68,14 +68,14 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     moving = []
     for at, role in enumerate(ROLES):
         before, after = old.tables[at], new.tables[at]
-        _require(len(after[0]) >= len(before[0]), f"the number of {role} copies cannot shrink")
+        _require(len(after[0]) >= len(before[0]), f"the number of {role} replicas cannot shrink")
         differ = [not same_homes(a, b) for a, b in zip(before, after, strict=True)]
         moves = any(differ)
         moving.append(moves)
         kept = None if transition is None else transition.old(role)
         _require(
             kept == (before if moves else None),
-            f"the {role} homes move without a transition from where they are",
+            f"the {role} replicas move without a transition from their current nodes",
         )
         for p, (changed, was, now) in enumerate(
             zip(differ, old.changes[at], new.changes[at], strict=True)

@@ -156,7 +156,7 @@ class Actors:
                 hlc = used + 1
         if hlc > MAX_HLC:
             raise InvalidArgument(
-                "the context names a write from the end of time; get the key again"
+                "the context has a timestamp beyond the supported range; get the key again"
             )
         self.last = hlc
         if hlc > self.ceiling:

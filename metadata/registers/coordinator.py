@@ -301,7 +301,9 @@ class Coordinator:
     def _plan_for(self, partition: int, options: Options) -> Plan:
         plan = self.plan(partition, options)
         if self.number not in plan.readers:
-            raise NotHome(f"node {self.number} is no home of partition {partition}", *plan.readers)
+            raise NotHome(
+                f"node {self.number} is not a replica of partition {partition}", *plan.readers
+            )
         return plan
 
     def _begin(

@@ -449,7 +449,7 @@ class Operation:
 
 def _needs(quota: Quota) -> str:
     members, total, homes = quota
-    strict = "" if homes == total else f" ({homes} on homes)"
+    strict = "" if homes == total else f" ({homes} on primary replicas)"
     return f"{total} of {len(members)}{strict}"
 
 
@@ -458,5 +458,5 @@ def _describe(error: DfsError | None, asked: bool) -> str:
         return "no answer in time" if asked else "not asked"
     for kind, word in _WORDS.items():
         if isinstance(error, kind):
-            return word if word == "disk full" else f"{word}: {error}"
+            return word if kind is DiskFull else f"{word}: {error}"
     return f"{type(error).__name__}: {error}"

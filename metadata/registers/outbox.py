@@ -119,7 +119,7 @@ class Outbox:
         if not self.inflight.slow(node, now):
             return
         name = self._get_map().name_of(node)
-        error = Busy(f"{name} is slow: too many bytes have waited for it for too long")
+        error = Busy(f"{name} is slow: too many bytes have been queued for it for too long")
         for _, _, tickets in self._held.pop(node):
             self.refused += len(tickets)
             for ticket in tickets:

@@ -32,15 +32,17 @@ class Options:
         unknown = [name for name in given if name not in _KNOWN]
         if unknown:
             raise InvalidArgument(
-                f"no option {unknown[0]!r}; there are {', '.join(sorted(_KNOWN))}"
+                f"unknown option {unknown[0]!r}; the options are {', '.join(sorted(_KNOWN))}"
             )
         level = given.get("level")
         if level is not None and level not in LEVELS:
-            raise InvalidArgument(f"no level {level!r}; there are {', '.join(LEVELS)}")
+            raise InvalidArgument(
+                f"unknown consistency level {level!r}; the levels are {', '.join(LEVELS)}"
+            )
         for name in _NUMBERS:
             value = given.get(name)
             if value is not None and (value.__class__ is not int or not 0 <= value <= 16):
-                raise InvalidArgument(f"{name} is a number of copies, not {value!r}")
+                raise InvalidArgument(f"{name} must be a number of replicas, not {value!r}")
         request = given.get("request", b"")
         if request.__class__ is not bytes or len(request) not in (0, REQUEST_SIZE):
             raise InvalidArgument(f"a request id has {REQUEST_SIZE} bytes, not {request!r:.60}")
@@ -83,7 +85,7 @@ class Plan:
         params = cluster_map.params
         copies = params.n if options.n is None else options.n
         if not 1 <= copies <= params.n:
-            raise InvalidArgument(f"n is 1 to {params.n} in this cluster, not {copies}")
+            raise InvalidArgument(f"n must be 1 to {params.n} in this cluster, not {copies}")
         self.epoch = cluster_map.epoch
         read_set = cluster_map.read_homes(METADATA, partition)[:copies]
         write_sets = [row[:copies] for row in cluster_map.write_sets(METADATA, partition)]
@@ -170,17 +172,17 @@ def _write_numbers(options: Options, copies: int, w: int, pw: int) -> tuple[int,
 
 def _checked(name: str, primary: str, total: int, homes: int, copies: int) -> tuple[int, int]:
     if not 1 <= total <= copies:
-        raise InvalidArgument(f"{name} is 1 to n = {copies}, not {total}")
+        raise InvalidArgument(f"{name} must be 1 to n = {copies}, not {total}")
     if not 0 <= homes <= total:
-        raise InvalidArgument(f"{primary} is 0 to {name} = {total}, not {homes}")
+        raise InvalidArgument(f"{primary} must be 0 to {name} = {total}, not {homes}")
     return total, homes
 
 
 def _check_overlap(copies: int, r: int, w: int) -> None:
     if r + w <= copies:
         raise InvalidArgument(
-            f"with n = {copies}, r = {r}, w = {w} a read can miss the latest write: "
-            "r + w must be more than n; say `eventual` if that is meant"
+            f"with n = {copies}, r = {r}, w = {w} a read can miss the latest write: r + w must be"
+            " more than n; use the level `eventual` if that is intended"
         )
 
 

@@ -88,7 +88,7 @@ class NoHints:
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         """See `Hints.add`."""
-        raise Busy(f"this node keeps nothing for node {target}")
+        raise Busy(f"this node stores no hints for node {target}")
 
     def find(self, row: bytes) -> Sequence[bytes]:
         """See `Hints.find`."""
@@ -98,9 +98,9 @@ class NoHints:
 def row_of(space: int, key: bytes) -> bytes:
     """The row of a key; raises `InvalidArgument`."""
     if key.__class__ is not bytes or not 0 < len(key) <= MAX_KEY:
-        raise InvalidArgument(f"a key is 1 to {MAX_KEY} bytes, not {key!r:.60}")
+        raise InvalidArgument(f"a key must be 1 to {MAX_KEY} bytes, not {key!r:.60}")
     if space.__class__ is not int or not 0 <= space < 256:
-        raise InvalidArgument(f"a space is 0 to 255, not {space!r}")
+        raise InvalidArgument(f"a space must be 0 to 255, not {space!r}")
     spaced = bytes((space,)) + key
     return PREFIX + partition_of(digest(spaced)).to_bytes(2, "big") + spaced
 
@@ -108,7 +108,7 @@ def row_of(space: int, key: bytes) -> bytes:
 def partition_of_row(row: Any) -> int:
     """The partition in a row's name; raises `InvalidArgument`."""
     if row.__class__ is not bytes or row[:1] != PREFIX or not HEAD < len(row) <= HEAD + MAX_KEY:
-        raise InvalidArgument(f"no row of a register: {row!r:.60}")
+        raise InvalidArgument(f"not the row of a KV entry: {row!r:.60}")
     partition: int = unpack_from(">H", row, 1)[0]
     if partition >= PARTITIONS:
         raise InvalidArgument(f"there is no partition {partition}")
@@ -209,8 +209,8 @@ class Registers:
         if self._is_waiting(partition) or partition in self.regained.pending:
             name = self._map.name_of(self._number)
             raise Busy(
-                f"{name} was away and compares partition {partition} with the other homes before "
-                "it shows it; `dfs node workers` shows storage-repair at it"
+                f"{name} was down and must compare partition {partition} with the other replicas"
+                " before it serves it; see storage-repair in `dfs node workers`"
             )
 
     def _answer(self, row: bytes, found: bytes | None) -> bytes:
@@ -367,8 +367,8 @@ class Registers:
         if self.rule_unjudged(now_us, partition, own):
             name = self._map.name_of(self._number)
             raise Busy(
-                f"{name} was away and cannot tell yet whether an old value of "
-                f"{row[HEAD:]!r:.60} was deleted meanwhile: it takes no other beside it"
+                f"{name} was down and cannot tell yet whether an old value of {row[HEAD:]!r:.60}"
+                " was deleted meanwhile, so it accepts no concurrent value for this key"
             )
         if len(merged[1]) > self.siblings_max:
             self.siblings_max = len(merged[1])
@@ -386,7 +386,7 @@ class Registers:
     ) -> tuple[bytes, bytes, int]:
         seen = versions.decode_context(context)
         if value is not None and (value.__class__ is not bytes or len(value) > versions.MAX_VALUE):
-            raise InvalidArgument(f"a value is at most {versions.MAX_VALUE} bytes")
+            raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
         old = self._current(row)
         own = versions.EMPTY if old is None else versions.decode(old)
         actors = self.actors
@@ -395,7 +395,7 @@ class Registers:
         actor = actors.actor(partition)
         if actor is None:
             homes = self._map.read_homes(METADATA, partition)
-            raise NotHome(f"node {self._number} is no home of partition {partition}", *homes)
+            raise NotHome(f"node {self._number} is not a replica of partition {partition}", *homes)
         hlc = actors.tick(now_us, actor, versions.join(own[0], seen))
         register = versions.put(own, seen, actor, hlc, value)
         if len(register[1]) > self.siblings_max:
@@ -450,8 +450,8 @@ class Registers:
         if self.rule_stale(epoch, changed):
             self.stale += 1
             raise StaleEpoch(
-                f"epoch {epoch} is older than the last change of the homes of partition "
-                f"{partition}, in epoch {changed}: the newer map comes with this error",
+                f"epoch {epoch} is older than the last change of the replicas of partition"
+                f" {partition}, in epoch {changed}: the newer map comes with this error",
                 current.encode(),
             )
 

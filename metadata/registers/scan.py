@@ -225,7 +225,7 @@ async def scan_rows(
     """
     packed, after = wanted
     if not 0 < limit <= MAX_LIMIT or packed.__class__ is not bytes:
-        raise InvalidArgument(f"a page has 1 to {MAX_LIMIT} keys, not {limit!r}")
+        raise InvalidArgument(f"a page must have 1 to {MAX_LIMIT} keys, not {limit!r}")
     rows: list[tuple[bytes, bytes]] = []
     size = 0
     partitions = sorted(unpack(f">{len(packed) // 2}H", packed))
@@ -246,10 +246,10 @@ async def scan_rows(
 
 def _check(space: Any, prefix: Any, after: Any, limit: Any) -> None:
     if space.__class__ is not int or not 0 <= space < 256:
-        raise InvalidArgument(f"a space is 0 to 255, not {space!r}")
+        raise InvalidArgument(f"a space must be 0 to 255, not {space!r}")
     if prefix.__class__ is not bytes or len(prefix) > MAX_KEY:
-        raise InvalidArgument(f"a prefix is up to {MAX_KEY} bytes, not {prefix!r:.60}")
+        raise InvalidArgument(f"a prefix must be at most {MAX_KEY} bytes, not {prefix!r:.60}")
     if limit.__class__ is not int or limit < 1:
-        raise InvalidArgument(f"a page has 1 to {MAX_LIMIT} keys, not {limit!r}")
+        raise InvalidArgument(f"a page must have 1 to {MAX_LIMIT} keys, not {limit!r}")
     if after.__class__ is not bytes or (after and not 3 <= len(after) <= 3 + MAX_KEY):
-        raise InvalidArgument("not a cursor: pass on what the page before returned")
+        raise InvalidArgument("not a cursor: pass the cursor that the previous page returned")

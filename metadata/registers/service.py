@@ -189,7 +189,7 @@ class KV:
     ) -> Reply:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
-        error: DfsError = Unreachable("no home of the partition is known")
+        error: DfsError = Unreachable("no replica of the partition is known")
         for node in core.order(tuple(homes)):
             left = min(ctx.deadline - clock.monotonic(), LONGEST)
             if left <= 0:
@@ -367,7 +367,7 @@ def _options(given: Any) -> Options:
     if not given:
         return DEFAULTS
     if given.__class__ is not dict:
-        raise InvalidArgument(f"options are a map, not {given!r:.60}")
+        raise InvalidArgument(f"options must be a map, not {given!r:.60}")
     if len(given) == 1:
         request = given.get("request")
         if request.__class__ is bytes and len(request) == REQUEST_SIZE:

@@ -148,14 +148,14 @@ def encode(register: Register) -> bytes:
 def decode(data: bytes) -> Register:
     """Decode and validate; raises `Corrupt`, also for another format or another order."""
     if data[:1] != FORMAT:
-        raise Corrupt(f"not a register this program knows: starts with {data[:8]!r}")
+        raise Corrupt(f"not a KV entry in a known format: starts with {data[:8]!r}")
     try:
         register: Register = codec.unpack(memoryview(data)[1:])
         vector, siblings = register
         _check_vector(vector)
         _check_siblings(siblings, dict(vector))
     except (TypeError, ValueError, AttributeError, RemoteProtocolError) as e:
-        raise Corrupt(f"malformed register: {e}") from e
+        raise Corrupt(f"malformed KV entry: {e}") from e
     return register
 
 

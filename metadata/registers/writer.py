@@ -133,7 +133,7 @@ class Writer:
                     registers.abandon(ops)
                     stored = False
                     replies = self._refused(work, e)
-                    log.warning("%d requests to registers failed: %s", len(work), e)
+                    log.warning("%d requests for KV entries failed: %s", len(work), e)
                 except BaseException:
                     registers.abandon(ops)
                     raise
@@ -148,7 +148,7 @@ class Writer:
             try:
                 on_replies(replies[start:end])
             except Exception:  # one bad callback must not stop the writer of all the others
-                log.exception("a callback of the registers failed")
+                log.exception("a callback of the KV writer failed")
             start = end
         if ops and stored and registers.regained.pending and not self._waiting:
             self.submit(registers.map.epoch, (), _nothing)  # goes on clearing

@@ -106,8 +106,8 @@ class Store:
         state = self._state
         if puts and (state.reserve.missing or (self.refuse_puts and self.refuse_puts())):
             raise DiskFull(
-                f"{state.env.disk.path(state.prefix)}: the disk is nearly full, only deletes are "
-                "taken; delete data or add capacity"
+                f"{state.env.disk.path(state.prefix)}: the disk is nearly full, so only deletes"
+                " are accepted; delete data or add capacity"
             )
         if state.is_full():
             await self._retried(self._make_room)

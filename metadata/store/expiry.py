@@ -29,5 +29,5 @@ def check(expires: object, key: bytes) -> None:
     """Raise `InvalidArgument` unless this is an expiry."""
     if type(expires) is not int or not 0 < expires <= MAX_EXPIRY:
         raise InvalidArgument(
-            f"expiry of {key[:40]!r}: {expires!r:.40} is no number of seconds since the epoch"
+            f"expiry of {key[:40]!r}: {expires!r:.40} is not a number of seconds since the epoch"
         )

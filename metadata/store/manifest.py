@@ -52,11 +52,11 @@ def encode(manifest: Manifest) -> bytes:
 def decode(data: bytes, path: str) -> Manifest:
     """Parse the file; raises `Corrupt`, naming `path`."""
     if len(data) < _HEADER.size:
-        raise Corrupt(f"{path} is cut short; {LOST_DISK}")
+        raise Corrupt(f"{path} is truncated; {LOST_DISK}")
     magic, version, crc = _HEADER.unpack_from(data)
     payload = data[_HEADER.size :]
     if magic != MAGIC:
-        raise Corrupt(f"{path} is no manifest; {LOST_DISK}")
+        raise Corrupt(f"{path} is not a manifest; {LOST_DISK}")
     if version not in (1, VERSION):
         raise Corrupt(f"{path} has format version {version}, this is {VERSION}: wrong dfs version?")
     if crc != crc32(payload):
@@ -98,7 +98,9 @@ def read(disk: Disk, prefix: str) -> Manifest | None:
             f"{disk.path(name)} is missing but {orphans[0]} is there; restore it or {LOST_DISK}"
         )
     if disk.exists(made(prefix)):
-        raise Corrupt(f"{disk.path(prefix)} is empty, but it was not; restore it or {LOST_DISK}")
+        raise Corrupt(
+            f"{disk.path(prefix)} is empty, but it had data before; restore it or {LOST_DISK}"
+        )
     return None
 
 

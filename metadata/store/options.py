@@ -33,7 +33,7 @@ class StoreOptions:
     def __post_init__(self) -> None:
         """Refuse what cannot work."""
         if b"\xff" in self.own:
-            raise ConfigError("no key that begins with 255 can be an own one")
+            raise ConfigError("own keys cannot begin with byte 255")
         if self.fanout < 2 or self.max_frozen < 1 or self.max_runs <= self.fanout:
             raise ConfigError(f"store options out of range: {self}")
 

@@ -67,8 +67,8 @@ def load(disk: Disk, prefix: str, options: StoreOptions) -> Loaded:
         n for n in wal.numbers(disk, prefix) if n >= first
     ]:
         raise Corrupt(
-            f"{disk.path(prefix)} has no log from segment {first} on, but it had;"
-            f" restore it or {LOST_DISK}"
+            f"{disk.path(prefix)} has lost its log from segment {first} on; restore it or"
+            f" {LOST_DISK}"
         )
     memtables = [Memtable([])]
     base = manifest.first_base

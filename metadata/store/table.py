@@ -157,7 +157,7 @@ class Table:
         except (StoreFailed, OSError) as e:
             raise Corrupt(f"{self.path}: cannot read the {what}: {e}") from e
         if len(data) != length:
-            raise Corrupt(f"{self.path}: the {what} is cut short")
+            raise Corrupt(f"{self.path}: the {what} is truncated")
         return data
 
     def _decode(self, at: int, length: int, what: str) -> tuple[tuple[Any, ...], int]:

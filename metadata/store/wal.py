@@ -123,7 +123,9 @@ class Log:
         """Write one record; raises `DiskFull` (nothing is written) or `StoreFailed`."""
         segment = self._current
         if segment is None or self.failed is not None:
-            raise StoreFailed(f"the log takes no more writes: {self.failed or 'closed'}")
+            raise StoreFailed(
+                f"the write-ahead log accepts no more writes: {self.failed or 'closed'}"
+            )
         try:
             segment.file.append((encode_record(segment.number, self.durable, payload), payload))
         except DiskFull:
@@ -145,7 +147,7 @@ class Log:
             if self._unsynced:  # held open they would keep their space when a flush removes them
                 self._unsynced = [s for s in self._unsynced if s.synced < s.end]
         elif self.failed is not None:
-            raise StoreFailed(f"the log failed: {self.failed}")
+            raise StoreFailed(f"the write-ahead log failed: {self.failed}")
 
     def _begin(self) -> _Sync:
         current = self._current

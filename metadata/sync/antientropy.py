@@ -136,14 +136,15 @@ class AntiEntropy:
         last = cluster.last_change(METADATA, partition)
         if epoch < last:
             raise StaleEpoch(
-                f"partition {partition} has other homes since epoch {last}, not {epoch}",
+                f"the replicas of partition {partition} changed in epoch {last}, after epoch"
+                f" {epoch}",
                 cluster.encode(),
             )
         homes = members(cluster, partition)
         if table == REGISTERS and (self.me not in homes or sender not in homes):
             raise NotHome(
-                f"nodes {self.me} and {sender} are not both homes of partition {partition} "
-                f"in epoch {cluster.epoch}",
+                f"nodes {self.me} and {sender} are not both replicas of partition {partition} in"
+                f" epoch {cluster.epoch}",
                 homes,
             )
 
@@ -229,7 +230,7 @@ class AntiEntropy:
             partition = _partition(table, row)
             self._check(cluster, epoch, table, partition, sender)
             if self.me not in members(cluster, partition):
-                raise NotHome(f"node {self.me} is no home of partition {partition}")
+                raise NotHome(f"node {self.me} is not a replica of partition {partition}")
         changed = yield Merge(table, items)
         return (changed,)
 
@@ -384,8 +385,9 @@ class AntiEntropy:
         if late:
             name = self.get_map().name_of(self.me)
             outcome.errors.append(
-                f"{name} waits for {len(late)} partitions, the first is {late[0]}: they "
-                "are pushed once they were compared with their other homes (`dfs node workers`)"
+                f"{name} is waiting for {len(late)} partitions, the first is {late[0]}: they are"
+                " pushed once they have been compared with their other replicas (`dfs node"
+                " workers`)"
             )
             outcome.failed = list(dict.fromkeys((*outcome.failed, *late)))
         return outcome

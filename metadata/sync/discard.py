@@ -90,10 +90,10 @@ class Discard(Worker):
         sync = self.sync
         cluster = sync.get_map()
         if not self.rule_complete(cluster):
-            self.progress = "homes are moving; nothing is discarded until they have moved"
+            self.progress = "replicas are moving; nothing is discarded until they have moved"
             return 0
         if not all(sync.digests.built(table) for table in TABLES):
-            self.progress = "waits for the digests of this node"
+            self.progress = "waiting for the digests of this node"
             return 0
         todo = list(self.foreign(cluster))
         problems: list[str] = []
@@ -114,8 +114,8 @@ class Discard(Worker):
         self.fraction = None
         left = sum(1 for _ in self.foreign(sync.get_map())) if todo else 0
         self.progress = (
-            f"{self.registers} registers and {self.blobs} blobs discarded, {self.pushed} blobs "
-            f"given away, {left} partitions to go"
+            f"{self.registers} KV entries and {self.blobs} blobs discarded, {self.pushed} blobs"
+            f" handed over, {left} partitions remaining"
         )
         if problems:
             self.last_error = "; ".join(problems[:3])

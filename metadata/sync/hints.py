@@ -167,11 +167,11 @@ class Hints:
     def _reason(self, state: Target, size: int, written: int, now: int) -> str:
         """Why another hint must not be kept; "" = it may."""
         if state.dirty:
-            return "there were too many or too old ones; anti-entropy will do it"
+            return "the hints were too many or too old; anti-entropy will repair the node"
         if now - written > self.ttl:
             return f"the write is {(now - written) // 1_000_000} s old"
         if state.first and now - state.first > self.ttl:
-            over = f"the first one waits for over {self.ttl // 1_000_000} s"
+            over = f"the oldest hint has waited for over {self.ttl // 1_000_000} s"
         elif state.bytes + size > self.target_bytes:
             over = f"they take {state.bytes} bytes already"
         elif self.size() + size > self._budget():
@@ -333,12 +333,12 @@ class Hints:
                 raise InvalidArgument(str(e)) from None
             if epoch < cluster.last_change(METADATA, partition):
                 raise StaleEpoch(
-                    f"node {sender} has hints of epoch {epoch} for partition {partition}, whose "
-                    f"homes changed in {cluster.last_change(METADATA, partition)}",
+                    f"node {sender} has hints of epoch {epoch} for partition {partition}, whose"
+                    f" replicas changed in {cluster.last_change(METADATA, partition)}",
                     cluster.encode(),
                 )
             if self.me not in members(cluster, partition):
-                raise NotHome(f"node {self.me} is no home of partition {partition}")
+                raise NotHome(f"node {self.me} is not a replica of partition {partition}")
             taken.append((row, register))
         yield Merge(REGISTERS, taken)
         return (len(taken), len(items) - len(taken))

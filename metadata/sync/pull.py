@@ -90,7 +90,7 @@ def pull_partition(
     asked = Asked()
     for peer in others:
         if peer in away:
-            told.append(f"partition {partition}: {cluster.name_of(peer)} is away")
+            told.append(f"partition {partition}: {cluster.name_of(peer)} is down")
             continue
         try:
             outcome = yield from node.exchange(
@@ -118,13 +118,18 @@ def pull_partition(
     certain = len(others) == len(members(cluster, partition)) - 1
     judged = yield from _judge(node, partition, others, asked, certain)
     if judged is None:
-        told.append(f"partition {partition}: old registers here that not all homes can judge")
+        told.append(
+            f"partition {partition}: this node has old KV entries that not all replicas can"
+            " validate"
+        )
         return False
     rows = list(judged)
     for at in range(0, len(rows), BATCH):
         settled = yield Settle([judged[row] for row in rows[at : at + BATCH]])
         if not all(settled):
-            told.append(f"partition {partition}: registers changed while they were judged")
+            told.append(
+                f"partition {partition}: KV entries changed while they were being validated"
+            )
             return False
     # The last word, with no step after it: a newer map may have let the partition wait once more.
     return node.get_map().last_change(METADATA, partition) == last

@@ -133,7 +133,7 @@ class AntiEntropyWorker(SyncWorker):
         # what was left alone because it was young is looked at again when it is not
         self._interval = min(AGAIN, self._usual) if young else self._usual
         done = self.total
-        self.progress = f"{done.pulled} pulled, {done.pushed} pushed in all"
+        self.progress = f"{done.pulled} pulled, {done.pushed} pushed in total"
         if problems:
             self.last_error = "; ".join(problems[:3])
         return moved
@@ -213,7 +213,7 @@ class TombstonePurge(SyncWorker):
                 await sync.run(tombstones.prepare(partition, sync.now()), self._rest)
             except DfsError as e:
                 self.last_error = f"partition {partition}: {e}"
-        self.progress = f"{tombstones.purged} purged, {tombstones.prepared} prepared in all"
+        self.progress = f"{tombstones.purged} purged, {tombstones.prepared} prepared in total"
         return purged
 
 
@@ -343,7 +343,9 @@ class StorageRepair(SyncWorker):
             done = await self._pull()
         finally:
             left = len(sync.pull_first.partitions())
-            self.progress = f"{left} partitions wait for their other homes" if left else ""
+            self.progress = (
+                f"{left} partitions are waiting for their other replicas" if left else ""
+            )
         if left:  # while they wait they are a copy less for every reader
             self._interval = min(PULL_AGAIN, self._usual)
         elif rebuilt:
@@ -421,7 +423,11 @@ class StorageRepair(SyncWorker):
         gone = self._silence.given_up(cluster, METADATA, now)
         done = await self._finish_equal(away, gone)
         waiting = self._ready()
-        told = [f"{cluster.node(n).name} left silently: what only it had is lost" for n in gone]
+        told = [
+            f"{cluster.node(n).name} was removed while unresponsive: data that only this node had"
+            " is lost"
+            for n in gone
+        ]
         for i, partition in enumerate(waiting):
             self.fraction = i / len(waiting)
             try:

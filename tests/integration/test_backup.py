@@ -46,8 +46,8 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     parts = sorted(bucket.iterdir())
     assert len(parts) > 1
     parts[-1].write_bytes(parts[-1].read_bytes()[:-1])  # as if it had been cut off
-    assert "before its end" in cluster.refused("receive", "restored", "-i", bucket)
-    assert "not arrived completely" in cluster.refused("ls", "restored:/")
+    assert "is truncated" in cluster.refused("receive", "restored", "-i", bucket)
+    assert "not received completely" in cluster.refused("ls", "restored:/")
     again = send()
     assert again["root"] == sent["root"]
     assert again["chunks"] < sent["chunks"]

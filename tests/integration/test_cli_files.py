@@ -257,7 +257,7 @@ def test_errors_name_the_thing(dfs, args, text):
 def test_volumes(dfs):
     dfs("volume", "create", "second", "--no-compress")
     assert "exists" in dfs("volume", "create", "second", status=1)
-    assert "no volume name" in dfs("volume", "create", "a/b", status=1)
+    assert "not a valid volume name" in dfs("volume", "create", "a/b", status=1)
     listed = json.loads(dfs("volume", "list", "--json"))
     assert {"files", "second"} <= {v["name"] for v in listed}
     info = json.loads(dfs("volume", "info", "--json", "second"))
@@ -299,11 +299,11 @@ def test_where_things_are_restored(dfs, past):
         assert text in dfs("restore", "--at", "then", *args, status=status)
 
     dfs("put", "/etc/hostname", "past:/docs")
-    no_more = "past:/docs/old/name: docs above it is no directory any more"
+    no_more = "past:/docs/old/name: its parent docs is no longer a directory"
     refused(no_more, "past:/docs/old/name")
     refused("past:/new: Not a directory", "past:/docs/old/name", "--to", "past:/new/")
     refused("dfs snapshot rollback", "past:/", "--to", "past:/", status=2)
-    refused("past:/..: it names no entry", "past:/", "--to", "past:/..")
+    refused("past:/..: the path does not name a directory entry", "past:/", "--to", "past:/..")
     dfs("restore", "--at", "then", "past:/docs/old/name", "--to", "past:/real/")
     dfs("restore", "--at", "then", "past:/docs", "--to", "past:/new/")
     assert dfs("ls", "past:/real") == b"name\n"
@@ -353,9 +353,9 @@ def test_a_restore_names_what_is_lost_and_has_the_rest_back(dfs, past, monkeypat
     monkeypatch.setattr(ChunkClient, "renew", renew)
     monkeypatch.setattr(ChunkClient, "read", read)
     restore = ("restore", "--at", "whole", "past:/both")
-    assert "past:/both/large: not restored, since its data cannot be read: no server" in dfs(
+    assert "past:/both/large: not restored, because its data cannot be read: no server" in dfs(
         *restore, "--to", "past:/again", status=1
     )
     assert dfs("ls", "past:/again") == b"small\n"
-    assert "past:/both: it is left as it is, since 1 file" in dfs(*restore, "-f", status=1)
+    assert "past:/both: the target is unchanged, because 1 file" in dfs(*restore, "-f", status=1)
     assert dfs("ls", "past:/both") == b"large\nsmall\n"

@@ -118,7 +118,7 @@ def test_daemons_refuse_what_is_not_theirs(tmp_path):
 
         status, said = daemon(*run, tmp_path / "empty")
         assert status == 1
-        assert "no data directory" in last_line(said)
+        assert "not a dfs data directory" in last_line(said)
         status, said = daemon(*run, node1 / "chunks")
         assert status == 1
         assert "for chunk, not for metadata" in last_line(said)

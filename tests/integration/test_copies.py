@@ -72,7 +72,7 @@ def test_the_number_is_changed_while_the_volume_is_mounted(cluster, tmp_path):
 def test_what_cannot_be_is_refused(cluster):
     bad = cluster.dfs("volume", "create", "much", "--copies", "5", check=False)
     assert bad.returncode == 1
-    assert "5 copies need as many chunkservers, and the cluster has 4" in bad.stderr
+    assert "5 replicas need 5 chunkservers, but the cluster has 4" in bad.stderr
     assert cluster.dfs("volume", "create", "much", "--copies", "0", check=False).returncode == 2
     assert "much" not in cluster.dfs("volume", "list").stdout
 

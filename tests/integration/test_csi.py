@@ -425,7 +425,7 @@ def test_an_encrypted_volume_needs_its_key(driver):
             return (pod.where / "f").read_text() == "treasure"
         return False
 
-    wait_until(opened, 90, "it is mounted again")
+    wait_until(opened, 90, "mounting it again")
     pod.end()
     assert "OPEN-SESAME" not in driver.log() + driver.mounts.log()
     assert not [*driver.mounts.secrets.iterdir()]

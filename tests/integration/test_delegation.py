@@ -79,7 +79,7 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
     work(one, "a")
-    wait_until(lambda: "delegated to us" in log_of(cluster, "v"), what="the delegation")
+    wait_until(lambda: "acquired the write lease" in log_of(cluster, "v"), what="the delegation")
     fsynced(one / "kept", b"kept")
     writer = subprocess.Popen(  # by itself: whoever forks would close, and so wait for the mount
         [sys.executable, "-c", WRITER, one / "held"],
@@ -119,7 +119,7 @@ def test_a_killed_holder_is_replaced(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
     work(one, "a")
-    wait_until(lambda: "delegated to us" in log_of(cluster, "v"), what="the delegation")
+    wait_until(lambda: "acquired the write lease" in log_of(cluster, "v"), what="the delegation")
     fsynced(one / "kept", b"kept")
     os.kill(mount_pid(one), signal.SIGKILL)
     two = cluster.mount("v", tmp_path / "two")
@@ -132,7 +132,7 @@ def test_the_owner_dies_under_a_holder(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
     work(one, "a")
-    wait_until(lambda: "delegated to us" in log_of(cluster, "v"), what="the delegation")
+    wait_until(lambda: "acquired the write lease" in log_of(cluster, "v"), what="the delegation")
     for victim in ("node1", "node2", "node3"):
         for i in range(100):
             (one / f"{victim}-{i}").write_text(str(i))

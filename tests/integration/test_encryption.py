@@ -66,8 +66,8 @@ def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
     assert cluster.dfs("fsck", "--all-copies", "vault").returncode == 0
 
     del cluster.env["DFS_KEY_FILE"]
-    assert "this volume is encrypted: name the file" in cluster.refused("cat", "vault:/small")
-    assert "this volume is encrypted: name the file" in cluster.refused("mount", "vault", where)
+    assert "this volume is encrypted: set DFS_KEY_FILE" in cluster.refused("cat", "vault:/small")
+    assert "this volume is encrypted: set DFS_KEY_FILE" in cluster.refused("mount", "vault", where)
     cluster.env["DFS_KEY_COMMAND"] = "echo wrong"
     assert "this is not the volume's key" in cluster.refused("cat", "vault:/small")
     cluster.env["DFS_KEY_COMMAND"] = f"cat {key}"

@@ -129,14 +129,14 @@ def test_streams_that_are_closed_full_or_gone(volume):
         (("put", "/no\npe", "v:/"), "/no\\npe: No such file or directory"),
         (("get", "v:/nope", "/tmp/x"), "v:/nope: No such file or directory"),
         (("get", "v:/", "-"), "cannot go to standard output"),
-        (("get", "v:/nope", "/no/such"), "/no is no directory"),
+        (("get", "v:/nope", "/no/such"), "/no is not a directory"),
         (("rm", "-r", "v:/"), "v:/ is the root of the volume"),
         (("mkdir", "v:/"), "v:/ is the root of the volume"),
         (("mv", "v:/", "v:/x"), "v:/ is the root of the volume"),
         (("volume", "delete", "none"), "no volume is named 'none'"),
         (("ls", "v:/a\nb\x1b[31m"), "v:/a\\nb\\x1b[31m: No such file"),
         (("volume", "create", "v"), "volume 'v' exists"),
-        (("volume", "create", "a/b"), "'a/b' is no volume name"),
+        (("volume", "create", "a/b"), "'a/b' is not a valid volume name"),
         (("ls", "none:/"), "no volume is named 'none'"),
     ],
 )
@@ -253,7 +253,7 @@ def test_the_cluster_file_of_another_cluster(volume, tmp_path):
     value = json.loads((volume.dir / "cluster.json").read_text())
     (c.dir / "cluster.json").write_text(json.dumps({**value, "cluster_id": "ab" * 16}))
     line = refused(c, "ls", "v:/")
-    assert "is not of the cluster that answers" in line
+    assert "does not belong to the cluster that answers" in line
     assert f"serves cluster {value['cluster_id'][:8]}, not abababab" in line
 
 
@@ -330,7 +330,7 @@ def test_a_node_without_its_data_is_not_started_blank(tmp_path):
         (c.dir / "node1").rename(hidden)
         line = refused(c, "cluster", "up")
         assert "dfs: node1: " in line
-        assert "never starts blank" in line
+        assert "must not start with an empty directory" in line
         assert not (c.dir / "node1").exists()
         assert c.status()["nodes"][1]["roles"]["metadata"]["up"]  # the others run
         hidden.rename(c.dir / "node1")
@@ -441,7 +441,7 @@ def test_full_disks(tmp_path):
         # As on a mount, what cannot be kept is refused before it is sent.
         wait_until(refused, 90, "nothing makes room any more")
         assert re.fullmatch(
-            rb"dfs: v:/two: no space left: [01] of 3 chunkservers have room and 2 must; disk full:"
+            rb"dfs: v:/two: no space left: [01] of 3 chunkservers have free space, but 2 must; disk full:"
             rb" (node[123] \S+/chunks,? ?){2,3}; delete data or add capacity"
             rb" \(`dfs cluster status`\)\n",
             told.stderr,

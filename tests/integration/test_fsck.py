@@ -151,18 +151,20 @@ def test_copies_are_made_again_and_data_that_nobody_has_is_told(cluster, tmp_pat
     status, report = fsck(cluster, "w", "--repair")
     assert status == 1, report
     assert [r["invariant"] for r in report["repaired"]] == ["C1"]
-    assert "3 good copies again, it had 2" in report["repaired"][0]["text"]
+    assert "3 good replicas again; it had 2" in report["repaired"][0]["text"]
 
     spoil("node1", "node2", "node3")
     status, report = fsck(cluster, "w", "--repair")
     assert status == 4
     (loss,) = report["lost"]
     assert (loss["path"], loss["offset"], loss["length"]) == ("/kept", 4 * MIB, 2 * MIB)
-    assert "no server has a good copy" in loss["why"]
+    assert "no chunkserver has a good replica" in loss["why"]
     assert "backup" in loss["advice"]
     shown = cluster.dfs("fsck", "w", check=False)
     assert shown.returncode == 4
-    assert "lost: /kept, bytes 4194304 to 6291455: no server has a good copy" in shown.stdout
+    assert (
+        "lost: /kept, bytes 4194304 to 6291455: no chunkserver has a good replica" in shown.stdout
+    )
     for names in ((), ("w",)):
         found = cluster.dfs("fsck", "--lost", *names, check=False)
         assert (found.returncode, found.stdout.splitlines()) == (4, [

@@ -232,11 +232,11 @@ def test_a_full_disk_refuses_and_recovers(five):
                 "accept only writes that free space"
                 in five.dfs("cluster", "status", check=False).stdout
             )
-            assert "under the reserve" in str(said), said
+            assert "below the threshold" in str(said), said
             assert str(disk) in str(said)
         finally:
             resize(ROOMY)
-        load.enter("space again")
+        load.enter("space is available again")
         wait_until(lambda: five.node_status("node5")["node5"]["disk_level"] != "full", 20, "space")
         load.wait_for_acks(50)
     words = {text for text in load.words if "full" in text}

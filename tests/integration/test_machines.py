@@ -192,15 +192,15 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     alice("get", "v:/a file with a name", laptop.dir.parent / "his")
     assert refusals() == before, "what a user may do is not logged as refused"
     (laptop.dir.parent / "new").write_bytes(random.Random(2).randbytes(100_000))
-    assert "granted for reading only" in told("put", laptop.dir.parent / "new", "v:/new")
-    assert "no volume is granted under the name 'private'; there is: v" in told("ls", "private:/")
+    assert "read-only grant" in told("put", laptop.dir.parent / "new", "v:/new")
+    assert "no grant for a volume named 'private'; granted volumes: v" in told("ls", "private:/")
     assert [volume["name"] for volume in json.loads(alice("volume", "list", "--json").stdout)] == [
         "v"
     ]
     assert "3 copies" in alice("volume", "info", "v").stdout
     for command in (("volume", "create", "x"), ("volume", "delete", "--yes", "v"),
                     ("user", "list"), ("gc", "run"), ("kv", "get", "bob/x"), ("kv", "scan")):  # fmt: skip
-        assert "not for" in told(*command), command
+        assert "is not permitted for" in told(*command), command
     alice("kv", "put", "alice/x", "1")
     assert alice("kv", "get", "alice/x").stdout.strip() == "1"
 
@@ -212,7 +212,7 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     shutil.copy(laptop.dir.parent / "new", where / "new")
     assert "new" in first.dfs("ls", "v:/").stdout
     first.dfs("volume", "set", "--quota-bytes", "1GiB", "v")
-    assert "for operators" in told("volume", "set", "--quota-bytes", "none", "v")
+    assert "only operators can set" in told("volume", "set", "--quota-bytes", "none", "v")
     assert "Disk quota exceeded" in told("put", "/dev/zero", "v:/endless")
     first.dfs("gc", "run")
 
@@ -225,7 +225,7 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     shutil.copy(laptop.dir.parent / "new", where / "newer")
     assert first.dfs("user", "list").stdout == "alice  v:rw keys alice/*\n"
     first.dfs("user", "revoke", "alice")
-    wait_until(lambda: "is not good any more" in told("ls", "v:/"), 20, "she is out")
+    wait_until(lambda: "is no longer valid" in told("ls", "v:/"), 20, "she is out")
     wait_until(lambda: synced(where) in (errno.EACCES, errno.EIO), 30, "her mount is out")
 
 
@@ -241,7 +241,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
         assert str(first.dir / "credential.pem") in told
         wait_until(lambda: "was replaced" in laptop.refused("volume", "list"), 10, "it is void")
         before = len(writer.written)
-        wait_until(lambda: len(writer.written) > before + 20, 30, "the mount goes on")
+        wait_until(lambda: len(writer.written) > before + 20, 30, "starting a new one")
         assert "v" in first.dfs("volume", "list").stdout
     finally:
         writer.over = True

@@ -70,7 +70,7 @@ def test_loops_are_listed_and_steered(shared_cluster):
     c.dfs("node", "workers", node, "--run", "catch-up")
     for args, said in (
         ((node, "--run", "nonsense"), "has no such worker"),
-        ((node, "--pause", "store-merge"), "cannot be steered"),
+        ((node, "--pause", "store-merge"), "cannot be started, paused or resumed"),
         (("nobody",), "there is no node nobody"),
         (("--run", "scrub"), "give a NODE"),
     ):

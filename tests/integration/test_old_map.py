@@ -32,7 +32,7 @@ def test_a_round_of_the_collector_learns_that_homes_have_moved(cluster, tmp_path
         with trio.fail_after(30):
             while True:  # a node's own round in between makes the next one here a first one again
                 last = await collect(old, str(tmp_path / "counts"), False, False)
-                if not any("first round" in why for why in last["held_up"]):
+                if not any("first GC cycle" in why for why in last["held_up"]):
                     return last
 
     last = trio.run(second_round)

@@ -119,7 +119,7 @@ def test_without_trio(file):
         with pytest.raises(FsError, match="No such file"):
             photos.read_bytes("nothing")
         photos.remove("a")
-    with pytest.raises(ConfigError, match="it is closed"):
+    with pytest.raises(ConfigError, match="this object is closed"):
         photos.list()
     with dfs.blocking.connect(file) as keys:
         keys.put(b"b", b"1")
@@ -171,7 +171,7 @@ def test_a_forked_child_gets_an_error_and_can_open_the_volume_itself(cluster):
 def test_errors_name_the_cause(file, tmp_path):
     with pytest.raises(VolumeNotFound, match="no volume is named 'films'"):
         dfs.blocking.open_volume(file, "films").__enter__()
-    with pytest.raises(ConfigError, match="does not exist; make one"):
+    with pytest.raises(ConfigError, match="does not exist; create one"):
         dfs.blocking.connect(tmp_path / "cluster.json").__enter__()
 
 

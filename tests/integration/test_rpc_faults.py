@@ -89,9 +89,13 @@ async def until(condition):
 @pytest.mark.parametrize(
     ("greet", "garbage", "reason"),
     [
-        (False, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" + bytes(40), "start no frame"),
-        (False, bytes(100), "start no frame"),
-        (False, b"dF\x01\x03" + b"\xff" * 28 + bytes(8), "makes no sense"),
+        (
+            False,
+            b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n" + bytes(40),
+            "not the start of a frame",
+        ),
+        (False, bytes(100), "not the start of a frame"),
+        (False, b"dF\x01\x03" + b"\xff" * 28 + bytes(8), "invalid frame"),
         (True, b"dF\x01\x03" + bytes(28) + b"\xff" * 8, "over the limits"),
         (True, frame.encode(frame.REPLY, 1, b"\xc0"), "REPLY"),
         (True, frame.encode(frame.REQUEST, 1, b"\xc1"), "undecodable"),
@@ -159,7 +163,7 @@ async def test_a_caller_that_never_greets(monkeypatch, caplog):
         with trio.fail_after(5):
             assert await stream.receive_some() == b""
         await stream.aclose()
-        assert "no greeting" in caplog.text
+        assert "no handshake" in caplog.text
 
 
 async def test_callers_that_never_greet_keep_nobody_out(monkeypatch):
@@ -377,8 +381,8 @@ async def test_memory_is_not_held_for_a_peer_that_stands_still(monkeypatch, capl
         await taker.send_all(hello() + 3 * frame.encode(frame.REQUEST, 1, b"\x92\xa3get\x90"))
         await until(lambda: server.statistics()["closed"] == 2)
         assert server._budget.used == 0
-        assert f"nothing came of a request of {MIB + 7} bytes" in caplog.text
-        assert "bytes wait for it, and it took none" in caplog.text
+        assert f"a request of {MIB + 7} bytes made no progress" in caplog.text
+        assert "bytes are queued for the peer, which has accepted none" in caplog.text
         await idle.send_all(frame.encode(frame.REQUEST, 1, b"\x92\xa4echo\x90"))
         assert await idle.receive_some()  # who has nothing under way may be silent for ever
         for stream in (idle, sender, taker):
@@ -653,7 +657,7 @@ async def test_unix_sockets_left_behind(tmp_path):
         assert path.exists()
     assert not path.exists()
     path.write_text("precious")
-    with pytest.raises(ConfigError, match="no socket"):
+    with pytest.raises(ConfigError, match="not a socket"):
         await server.serve(address, {}, started=print)
     assert path.read_text() == "precious"
 

@@ -183,7 +183,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     (tmp_path / "big").write_bytes(random.Random(2).randbytes(8 * MIB))
     refused = small.cluster.refused("put", tmp_path / "big", f"{name}:/big")
     # Before it is sent, or on its way: what was deleted may have made some room.
-    assert re.search("no space left: (0 of 3|too few) chunkservers have (room|free space)", refused)
+    assert re.search("no space left: (0 of 3|too few) chunkservers have free space", refused)
     assert re.search("delete data or add capacity.*`dfs cluster status`", refused)
 
     remount(small, name, where)
@@ -300,7 +300,7 @@ def test_metadata_disks_with_not_a_byte_left(small, mounted):
     assert set(os.listdir(where)) >= moved.keys()
     began = time.monotonic()
     for command in (("ls", f"{name}:/"), ("volume", "list")):  # no session can be opened
-        assert "their disks have no room: node" in small.cluster.refused(*command)
+        assert "their disks are full: node" in small.cluster.refused(*command)
     assert time.monotonic() - began < 45
     small.leave()
     wait_until(lambda: synced(where) == 0, 15, "the same is synced when there is room")

@@ -75,7 +75,7 @@ def test_a_kernel_that_cannot_be_asked_is_asked_once(mount):
     files(m.path, 0, 500, "read")
     files(m.path, 0, 500, "remove")
     assert os.listdir(m.path) == []
-    assert m.log.read_text().count("not asked to forget inodes any more") == 1
+    assert m.log.read_text().count("cannot be asked to evict inodes") == 1
     assert m.unmount() == 0
 
 

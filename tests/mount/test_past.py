@@ -75,7 +75,7 @@ def test_commands_read_a_volume_as_it_was(photos, tmp_path):
     run("get", "-r", "--at", "now", "photos:/docs", tmp_path / "docs")
     assert (tmp_path / "docs/big").read_bytes() == BIG
     told = run.refused("cat", "--at", "2001-01-01", "photos:/docs/note")
-    assert "nothing is kept of volume photos" in told
+    assert "volume photos has no restore point at or before" in told
     with dfs.blocking.open_volume(cluster.dir / "cluster.json", "photos", at="release") as volume:
         assert volume.read_text("docs/note") == "one"
 

@@ -78,7 +78,10 @@ def test_options_of_the_command(sides):
         assert os.listdir(point) == ["file"]
         raises(errno.EACCES, (point / "new").write_bytes, b"")
         sides.cluster.umount(point)
-    for folder, why in (("/some/file", "does not exist"), ("/some/folder/file", "is no directory")):
+    for folder, why in (
+        ("/some/file", "does not exist"),
+        ("/some/folder/file", "is not a directory"),
+    ):
         done = sides.cluster.dfs("mount", f"rooted:{folder}", point, check=False)
         assert (done.returncode, f"rooted:{folder} {why}" in done.stderr) == (1, True)
 

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.mount
 def waits(cluster):
     """How often homes waited for the silence of a session."""
     said = "".join(map(cluster.log, cluster.nodes))
-    return said.count("make way for") + said.count("did not return its delegation")
+    return said.count("closing sessions") + said.count("did not return its write lease")
 
 
 @pytest.mark.parametrize("options", [(), ("--exclusive",)])

@@ -110,13 +110,13 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
         file.write(b" and after")
         os.fsync(file.fileno())
         assert os.pread(file.fileno(), 99, 0) == b"before and after"
-    assert "another process will go on" in mount.log.read_text()
+    assert "the supervisor will start a new mount process" in mount.log.read_text()
 
     # The version that is installed now cannot even be started.
     (tmp_path / "sitecustomize.py").write_text("import os; os._exit(3)")
     server = mount.server()
     os.kill(mount.holder, signal.SIGUSR1)
-    wait_until(lambda: "nothing is changed" in mount.log.read_text(), what="it is given up")
+    wait_until(lambda: "mount process is kept" in mount.log.read_text(), what="it is given up")
     assert mount.server() == server
     (tmp_path / "sitecustomize.py").unlink()
     sides.cluster.dfs("mount", "--upgrade", "has-a-bug", mount.where)

@@ -470,7 +470,7 @@ def test_both_sides_agree_to_what_both_can(minor, offered, wanted):
 
 @pytest.mark.parametrize("version", [(7, 33), (6, 40), (8, 0)])
 def test_a_kernel_of_another_time_is_refused(version):
-    with pytest.raises(ConfigError, match=r"speaks version \d\.\d+ of FUSE.*--transport pyfuse3"):
+    with pytest.raises(ConfigError, match=r"supports FUSE \d\.\d+.*--transport pyfuse3"):
         wire.negotiate(bytes(InitIn(*version, 0, 0)), Feature(0))
 
 

@@ -32,9 +32,9 @@ def test_volumes():
         assert may(ALICE, "vol.commit", volume, 1, 1, 0, 0, (), 0) == writes
         assert not may(ALICE, "vol.take", volume, b"", "")
         assert not may(ALICE, "vol.delete", volume, False, "")
-    assert "granted for reading only" in ALICE.refuses("vol.delegate", (READ, 1))
-    assert "not granted" in ALICE.refuses("vol.open", (OTHER, "ro", b"", ""))
-    assert "for operators" in ALICE.refuses("vol.open", (SYSTEM_VOLUME, "ro", b"", ""))
+    assert "read-only grant" in ALICE.refuses("vol.delegate", (READ, 1))
+    assert "no grant for this volume" in ALICE.refuses("vol.open", (OTHER, "ro", b"", ""))
+    assert "operator access" in ALICE.refuses("vol.open", (SYSTEM_VOLUME, "ro", b"", ""))
 
 
 def test_chunks_are_put_by_who_may_write_and_copies_by_servers():
@@ -54,8 +54,8 @@ def test_keys():
         assert not may(ALICE, "kv.get", space, key, {})
         assert not may(ALICE, "kv.scan", space, key, b"", 10, {})
     assert "begin with alice/" in ALICE.refuses("kv.get", (USER_SPACE, b"bob", {}))
-    assert "no keys" in Grants(b"k1").refuses("kv.get", (USER_SPACE, b"bob", {}))
-    assert "for operators" in ALICE.refuses("kv.scan", (CLUSTER_SPACE, b"user/", b"", 10, {}))
+    assert "no grant for KV keys" in Grants(b"k1").refuses("kv.get", (USER_SPACE, b"bob", {}))
+    assert "operator access" in ALICE.refuses("kv.scan", (CLUSTER_SPACE, b"user/", b"", 10, {}))
 
 
 def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():

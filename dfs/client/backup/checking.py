@@ -20,7 +20,10 @@ async def check(
     head, found = await reader.head(), Sent()
     expect(head.size)
     if head.after:
-        raise Cut("it is the rest of a stream that was cut: alone it makes no volume")
+        raise Cut(
+            "the stream is the remainder of an interrupted stream and does not contain a whole"
+            " volume"
+        )
     while True:
         frame = await reader.next()
         if isinstance(frame, End):

@@ -104,7 +104,7 @@ class End(NamedTuple):
     def decode(cls, body: Buffer) -> "End":
         """Parse the body of the frame; raises `Corrupt`."""
         if len(body) != _END.size:
-            raise Corrupt(f"an end of {len(body)} bytes")
+            raise Corrupt(f"an end frame of {len(body)} bytes")
         last, chunk_count, item_count, length, key = _END.unpack(body)
         return cls(last, chunk_count, item_count, key[:length])
 
@@ -162,7 +162,7 @@ class Writer:
 
     def _frame(self, kind: int, body: bytes) -> list[Buffer]:
         if len(body) > MOST[kind]:
-            raise InvalidArgument(f"a frame of {len(body)} bytes: {MOST[kind]} are the limit")
+            raise InvalidArgument(f"a frame of {len(body)} bytes exceeds the limit of {MOST[kind]}")
         start = _FRAME.pack(len(body), kind)
         self._proof = _prove(self._proof, start, body)
         return [start + body + self._proof]
@@ -218,7 +218,7 @@ class Reader:
         proven = body[:DIGEST_SIZE] if kind == CHUNK else body
         self._proof = _prove(self._proof, bytes(start), proven)
         if self._proof != proof:
-            raise self._corrupt("bytes that were changed on the way, or are out of order", began)
+            raise self._corrupt("bytes were changed in transit or are out of order", began)
         try:
             if kind == CHUNK:
                 return await self._chunk(body)
@@ -235,8 +235,8 @@ class Reader:
         """Raise `Corrupt` if something follows the end of the last part."""
         if len(await self._read(1)):
             raise Corrupt(
-                f"{self._name} goes on after the end of the stream, at byte {self.at}: nobody would"
-                " receive the rest; keep each stream in a file of its own"
+                f"{self._name} has extra data after the end of the stream, at byte {self.at},"
+                " which would not be received; keep each stream in a separate file"
             )
 
     async def _start(self) -> None:
@@ -253,17 +253,17 @@ class Reader:
             raise self._cut()
         if start[: len(MAGIC)] != MAGIC:
             if start.startswith(MAGIC[:4]):
-                why = "a terminal has changed it on its way: use `ssh -T`, and no `script`"
+                why = "a terminal changed it in transit: use `ssh -T`, and do not use `script`"
             elif not start:
-                why = "it is empty: look at what `dfs send` said"
+                why = "it is empty: check the error output of `dfs send`"
             else:
                 why = f"it begins with {start[:8]!r}"
-            raise Corrupt(f"{self._name} is no stream of `dfs send`: {why}")
+            raise Corrupt(f"{self._name} is not a `dfs send` stream: {why}")
         self.at += len(start)
         version = _START.unpack(start)[1]
         if version != VERSION:
             raise WrongVersion(
-                f"{self._name} is a stream of version {version}, and this program knows version"
+                f"{self._name} is a stream of version {version}, but this program reads version"
                 f" {VERSION}: receive it with the version of dfs that sent it, or a later one"
             )
         self._proof = start
@@ -276,14 +276,14 @@ class Reader:
         return data
 
     def _cut(self) -> Cut:
-        return Cut(f"{self._name} ends after {self.at} bytes, before its end")
+        return Cut(f"{self._name} is truncated: it ends after {self.at} bytes")
 
     def _corrupt(self, what: str, at: int) -> Corrupt:
         return Corrupt(f"{self._name} is damaged at byte {at}: {what}; copy it or send it again")
 
     async def _chunk(self, body: memoryview) -> Chunk:
         if self._ended or self._head is None:
-            raise Corrupt("a chunk before the head")
+            raise Corrupt("a chunk precedes the header")
         chunk = Chunk(bytes(body[:DIGEST_SIZE]), body[DIGEST_SIZE:])
         header: chunks.Header = await self._offload(chunks.verify, chunk.encoded, chunk.chunk_id)
         if header.salt != self._head.salt:
@@ -293,7 +293,7 @@ class Reader:
 
     def _parsed(self, kind: int, body: Any) -> Frame:
         if (kind == HEAD) != self._ended:
-            raise Corrupt("a head that is not the first of its part, or none")
+            raise Corrupt("the header is missing or is not the first frame of its part")
         if kind == HEAD:
             return self._begun(body)
         if isinstance(body, End):
@@ -314,8 +314,8 @@ class Reader:
             or (head.part, head.after) != (before.part + 1, self._key)
         ):
             raise Corrupt(
-                f"part {head.part} of another stream, or out of order, where part"
-                f" {before.part + 1} should begin"
+                f"part {head.part} belongs to another stream or is out of order; expected part"
+                f" {before.part + 1}"
             )
         self._head, self._key, self._ended = head, head.after, False
         self._chunks = self._items = 0
@@ -323,7 +323,9 @@ class Reader:
 
     def _done(self, end: End) -> End:
         if end != (end.last, self._chunks, self._items, self._key):
-            raise Corrupt("the part has fewer or more items or chunks than it says")
+            raise Corrupt(
+                "the number of items or chunks in the part differs from the recorded number"
+            )
         self._ended = True
         return end
 
@@ -331,12 +333,12 @@ class Reader:
 def check_items(changed: Any, after: bytes) -> None:
     """Raise `InvalidArgument` or `Corrupt` unless these are items of any volume, in order."""
     if type(changed) is not tuple or not changed or any(len(change) != 2 for change in changed):
-        raise Corrupt("no list of items")
+        raise Corrupt("the list of items is malformed")
     for key, _ in changed:
         if type(key) is not bytes or key <= after:
             raise Corrupt(f"the item {key!r} is out of order")
         if items.split_key(key)[0] == items.REGISTRY_INO:
-            raise Corrupt(f"the item {key!r} belongs to no file system")
+            raise Corrupt(f"the item {key!r} is not a valid file system item")
         after = key
     validation.validate(tuple([effect(key, value) for key, value in changed]))
 
@@ -360,4 +362,4 @@ def _check_head(head: Head) -> None:
         and all(type(number) is int and 0 <= number < 1 << 63 for number in numbers)
         and type(head.params) is dict
     ):
-        raise RemoteProtocolError("a head with values that cannot be")
+        raise RemoteProtocolError("the header has invalid values")

@@ -86,8 +86,8 @@ async def bring_forward(
         info = await volumes.find(name)
     except VolumeNotFound as e:
         raise VolumeNotFound(
-            f"{e}; the stream has only what has changed since {_base(head)}: send all first,"
-            " without --from"
+            f"{e}; the stream contains only the changes since {_base(head)}: send a full stream"
+            " first, without --from"
         ) from e
     there = await volumes.read(partial(kept, info=info))
     state = next((s for s in there.snapshots if s.name == new.name), None)
@@ -101,8 +101,8 @@ async def bring_forward(
         received = Received(repeated=True, applied=await _is_due(volumes, info, head, there, state))
     else:
         raise AlreadyExists(
-            f"volume {name} has another snapshot {new.name}: delete it first, or send one that"
-            " is called otherwise"
+            f"volume {name} has a different snapshot named {new.name}: delete it first, or send a"
+            " snapshot with another name"
         )
     if (staging := await _staging(volumes, name)) and staging.params.get(RECEIVING) == head.root:
         await volumes.delete(staging.name, force=True, by=by)
@@ -153,9 +153,9 @@ async def _apply(
         )
     except InUse as e:
         raise InUse(
-            f"{e}; everything has arrived, as snapshot {state.name}: when nobody uses the volume,"
-            " receive the stream again, which also applies the source's key and quotas"
-            f" (`dfs snapshot rollback {name} {state.name}` brings only the files forward)",
+            f"{e}; all data was received as snapshot {state.name}: when the volume is no longer in"
+            " use, receive the stream again, which also applies the source's key and quotas (`dfs"
+            f" snapshot rollback {name} {state.name}` updates only the files)",
             *e.details,
         ) from e
 
@@ -225,8 +225,8 @@ async def _stage(
         there = kept(txn, info)
         if not any(state.root == head.base for state in there.by_time()):
             raise NotFound(
-                f"volume {info.name} has no state that the stream starts from, {_base(head)}:"
-                f" {there}"
+                f"volume {info.name} does not have the base of this incremental stream,"
+                f" {_base(head)}: {there}"
             )
         return begin_receiving(txn, volumes.new(name, chosen))
 
@@ -261,4 +261,4 @@ async def _list(
 
 
 def _base(head: Head) -> str:
-    return f"snapshot {head.base_snapshot}" if head.base_snapshot else "a state without a name"
+    return f"snapshot {head.base_snapshot}" if head.base_snapshot else "an unnamed restore point"

@@ -139,8 +139,8 @@ class Receiver:
             self._over = True
         if head.after > self._at:
             raise InvalidArgument(
-                "the stream goes on with a part that this volume does not have up to there: send"
-                " it again without --resume"
+                "the stream resumes at a later point than this volume has received: send it again"
+                " without --resume"
             )
         if self._over and not self.received.resumed:  # nobody can go on with what was there
             fresh = Cursor(head.root, head.base, b"", over=True).encode()
@@ -251,8 +251,9 @@ class Receiver:
         now_is = await mark(self._session.cluster, self._session.volume, deadline=FOLD)
         if now_is.root != head.root:
             raise Corrupt(
-                f"the volume has the tree {now_is.root.hex()[:16]}, not {head.root.hex()[:16]} as"
-                " was sent: send it again, the stream was not made from one state"
+                f"the received volume has tree root {now_is.root.hex()[:16]}, but the stream"
+                f" declares {head.root.hex()[:16]}: the stream was not made from a single restore"
+                " point; send it again"
             )
         self.received.seq = now_is.seq
 

@@ -221,12 +221,13 @@ class Sender:
         except FsError:
             names = None
         file = f"inode {ino:x}" if names is None else os.fsdecode(b"/" + b"/".join(names))
-        silent = "bring back the nodes that do not answer, or " if type(error) is NoQuorum else ""
+        silent = "start the nodes that do not answer, or " if type(error) is NoQuorum else ""
         volume = head.volume
         return type(error)(
-            f"volume {volume} was not sent to its end, since {printable(file)} cannot be read:"
-            f" {error}; {silent}delete it or have an older version of it back (`dfs restore`), and"
-            f" send the volume as it is then; `dfs fsck --lost {volume}` names all such files",
+            f"volume {volume} was not sent completely, because {printable(file)} cannot be read:"
+            f" {error}; {silent}delete the file or restore an older version (`dfs restore`), and"
+            f" then send the current state of the volume; `dfs fsck --lost {volume}` lists all"
+            " such files",
             *error.details,
         )
 

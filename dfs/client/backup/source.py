@@ -44,7 +44,7 @@ class Token(NamedTuple):
             if dash and key:
                 return cls(bytes.fromhex(root), bytes.fromhex(key))
         raise InvalidArgument(
-            f"{text!r} says not where to go on: it is what `dfs receive --token VOLUME` prints"
+            f"{text!r} is not a resume token: use the output of `dfs receive --token VOLUME`"
         )
 
 
@@ -143,15 +143,15 @@ def _resumed(there: Kept, token: Token, wanted: State | None, at: str) -> State:
     if wanted is not None:
         if wanted.root != token.root:
             raise InvalidArgument(
-                f"{at!r} is not what was sent before: leave --resume out, or name a new directory,"
-                " and all is sent that is not there yet"
+                f"{at!r} is not the restore point that was partly sent: omit --resume, or use a"
+                " new directory, to send everything that is still missing"
             )
         return wanted
     found = [state for state in there.by_time() if state.root == token.root]
     if found:  # the pin before others: it goes when all is sent
         return min(found, key=lambda state: until(state.name) is None)
     raise NotFound(
-        f"volume {there.volume} has not the state any more of which a part was sent before: leave"
-        " --resume out, or name a new directory, to send it as it is now; what has arrived is not"
-        " stored again"
+        f"volume {there.volume} no longer has the restore point that was partly sent: omit"
+        " --resume, or use a new directory, to send the current state; data that was already"
+        " received is not stored again"
     )

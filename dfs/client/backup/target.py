@@ -119,8 +119,8 @@ async def _check_new(volumes: Registry, name: str, head: Head) -> None:
         raise AlreadyExists(f"volume {name} exists: receive this one under another name")
     names = ", ".join(state.name for state in sorted(known, key=lambda state: -state.time)[:5])
     raise AlreadyExists(
-        f"volume {name} exists: `dfs send --from SNAPSHOT` brings it forward from a snapshot that"
-        f" both sides have, and it has {names}; or receive the whole under another name"
+        f"volume {name} exists: update it with `dfs send --from SNAPSHOT`, using a snapshot that"
+        f" both sides have (it has {names}), or receive the full stream under another name"
     )
 
 
@@ -140,7 +140,8 @@ async def _fill(
         await mark(cluster, info.volume_id, deadline=deadline)
     except UnknownMethod as e:
         raise UnknownMethod(
-            "a metadata daemon is of a version that cannot receive volumes: upgrade all of them"
+            "a metadata daemon runs a version that cannot receive volumes: upgrade all metadata"
+            " daemons"
         ) from e
     async with open_session(
         cluster, info.volume_id, mode="rwx", name=by, deadline=deadline
@@ -150,8 +151,8 @@ async def _fill(
             return await Receiver(session, landing, reader, progress).run(head)
         except Cut as e:
             raise Cut(
-                f"{e}; what has arrived of volume {name} stays: send the rest with `dfs send"
-                f" --resume` and what `dfs receive --token {name}` prints"
+                f"{e}; the received part of volume {name} is kept: send the rest with `dfs send"
+                f" --resume` and the token from `dfs receive --token {name}`"
             ) from e
 
 

@@ -153,7 +153,9 @@ class Put:
         if known >= self.least:
             self.acks[node] = run_id
             return
-        self.errors[node] = Outdated(f"it knows round {known}, not {self.least}", self.least)
+        self.errors[node] = Outdated(
+            f"the chunkserver is at GC cycle {known}, not {self.least}", self.least
+        )
         self._replace()
 
     def settled(self) -> int:
@@ -179,9 +181,9 @@ class Put:
         kinds = {type(e) for e in causes}
         name = self.client.get_map().name_of
         said = "; ".join(f"{name(n)}: {e}" for n, e in self.errors.items())
-        have = f"{len(self.acks)} of {self.wanted} servers have it"
+        have = f"{len(self.acks)} of {self.wanted} chunkservers stored it"
         if len(self.acks) >= self.wanted:
-            have = f"the servers that have it are on fewer than {self.hosts} hosts"
+            have = f"the chunkservers that stored it are on fewer than {self.hosts} hosts"
         message = f"chunk {self.chunk_id.hex()[:16]}: {text}, {have}; {said or 'no answer'}"
         full = [node for node, e in self.errors.items() if isinstance(e, DiskFull)]
         if full and (kinds == {DiskFull} or self.is_quorum([*self.acks, *full])):

@@ -355,7 +355,7 @@ def _prove(place: _Place, chunk_id: bytes) -> None:
     header.verify_id(chunk_id)
     header.sealer = place.sealer
     if header.length != plain:
-        raise Corrupt(f"chunk {chunk_id.hex()[:16]} has another length")
+        raise Corrupt(f"chunk {chunk_id.hex()[:16]} has an unexpected length")
     place.header = header
     place.base = offset + header.size
 

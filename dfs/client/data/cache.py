@@ -45,7 +45,7 @@ class _Fetch:
 
 
 def _ended() -> DfsError:
-    return DfsError("the client has ended")
+    return DfsError("the client has shut down")
 
 
 class ChunkCache:

@@ -141,7 +141,7 @@ class Commits:
                 try:
                     segments, done = await self._publish(file, buffer, segments, oldest, upto)
                 except Outdated as e:
-                    log.debug("inode %x is stored again: %s", file.ino, e)
+                    log.debug("storing the data of inode %x again: %s", file.ino, e)
                 else:
                     break
             size, crowded = done
@@ -224,7 +224,7 @@ class Commits:
                 try:
                     await locks.ask(WAIT, place, lock)
                 except FsError as e:
-                    log.debug("no turn for inode %x: %s", file.ino, e)
+                    log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
 
         try:
             return await self._session.transact(
@@ -256,7 +256,7 @@ class Commits:
         if file.buffer is buffer:
             self._committed(file, segments, self._clock.monotonic(), size, crowded=False)
             if done is None:
-                what = "it is not known whether it holds what was appended"
+                what = "the outcome of an append is unknown"
                 self.lose(file, fs_error(errno.EIO, f"inode {file.ino:x}: {what}"))
 
     def _committed(
@@ -352,7 +352,7 @@ class Commits:
 
         def publish(txn: Txn) -> tuple[int, bool]:
             if file.buffer is not buffer:  # a transaction may wait for another session
-                raise _Dropped("what was written is given up", errno.EIO)
+                raise _Dropped("the written data was discarded", errno.EIO)
             inode, placed = get_inode(txn, ino), new
             if tail >= 0 and (by := place(inode.size, tail, before) - tail):
                 placed = moved(new, tail, by)

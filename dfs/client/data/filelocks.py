@@ -52,7 +52,7 @@ class FileLocks:
         """
         self.check(handle)
         if not (claim.flock or (handle.readable if shared else handle.writable)):
-            raise fs_error(errno.EBADF, "it is not open for that")
+            raise fs_error(errno.EBADF, "the file is not open in the mode that this lock requires")
         place, lock = _parts(handle, claim, shared=shared)
         if (shared or claim.flock) and (error := await self._commit(handle, place, claim.owner)):
             raise error  # a stronger lock would be given up
@@ -188,4 +188,4 @@ def _parts(handle: FileHandle, claim: Claim, *, shared: bool) -> tuple[Place, Lo
     return Place(handle.file.ino, claim.flock), Lock(start, end, kind, (0, claim.owner))
 
 
-_LOST = "the session was lost, and with it what was locked: unlock or close the file"
+_LOST = "the session was lost, and its locks were released: unlock or close the file"

@@ -260,7 +260,7 @@ class Files:
                     if await self._session.read(partial(_nameless, file.ino)):
                         self._outlive(file)
             except FsError as e:
-                log.debug("it is not known whether open files have names: %s", e)
+                log.debug("cannot check whether open files were unlinked: %s", e)
                 await trio.sleep(AGE)
                 continue
             if doubts == self._doubts:
@@ -450,7 +450,9 @@ class Files:
                 if self.dirty.crowded:
                     failed = await self._commit_quietly(other) or failed
             if failed is not None and self.dirty.crowded:
-                raise FsError(f"too much waits to be committed: {failed}", failed.errno) from failed
+                raise FsError(
+                    f"too much data is waiting to be committed: {failed}", failed.errno
+                ) from failed
         await self._uploads.keep_below(MAX_DIRTY)
 
     # ------------------------------------------------------------------ committing
@@ -538,7 +540,7 @@ class Files:
         """Raise, once, that changes of a directory or a closed file went with a lost session."""
         if ino in self._losses:
             self._losses.discard(ino)
-            raise fs_error(errno.EIO, f"what was done to inode {ino:x} was lost with the session")
+            raise fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
 
     def _keeps(self, file: File) -> bool:
         """Whether something is not committed; a truncation that fails puts back what it has cut."""
@@ -548,7 +550,7 @@ class Files:
         """Drop what is not committed: it could overwrite what others wrote since."""
         file = self._files.get(ino)
         if file is not None and self._keeps(file):
-            self.commits.lose(file, fs_error(errno.EIO, "what was written is given up"))
+            self.commits.lose(file, fs_error(errno.EIO, "the written data was discarded"))
             self.dirty.drop(file)
             self._maybe_forget(file)
 

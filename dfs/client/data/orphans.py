@@ -81,7 +81,7 @@ class Orphans:
             try:
                 await self._purge([ino])
             except FsError as e:
-                log.warning("orphan %x stays for now: %s", ino, e)
+                log.warning("orphan inode %x cannot be removed yet: %s", ino, e)
             else:
                 return
         if len(self._new) + len(self._waiting) < MOST:
@@ -118,7 +118,11 @@ class Orphans:
                 if await self.purge() and (self._after or self._wanted):
                     self._look_at, self._wanted = now, True
             except FsError as e:
-                log.info("orphans of volume %s stay: %s", self._session.volume.hex(), e)
+                log.info(
+                    "orphan inodes of volume %s cannot be removed yet: %s",
+                    self._session.volume.hex(),
+                    e,
+                )
                 self._ask_at = self._clock.monotonic() + REST
 
     async def look(self) -> int:

@@ -76,18 +76,18 @@ async def asked_for(cluster: Cluster, copies: int) -> int:
     """
     current = cluster.get_map()
     if not 0 < copies <= MAX_COPIES:
-        raise InvalidArgument(f"there can be 1 to {MAX_COPIES} copies, not {copies}")
+        raise InvalidArgument(f"the replication factor must be 1 to {MAX_COPIES}, not {copies}")
     if copies > able(current):
         raise InvalidArgument(
-            f"{copies} copies need as many chunkservers, and the cluster has"
-            f" {able(current)}: add nodes or ask for fewer"
+            f"{copies} replicas need {copies} chunkservers, but the cluster has {able(current)}:"
+            " add nodes or lower the replication factor"
         )
     if copies == current.n:
         return 0
     for name, status in (await chunkservers(cluster)).items():
         if STATUS not in status:
             raise ConfigError(
-                f"{name} runs version {status['version']}, which keeps {current.n} copies of"
-                " everything: upgrade it first"
+                f"{name} runs version {status['version']}, which supports only the cluster's"
+                f" replication factor of {current.n}: upgrade it first"
             )
     return copies

@@ -28,7 +28,7 @@ class Untold:
         ino = _ino(handle)
         handle.untold = False
         self._files.told(ino)
-        raise fs_error(errno.EIO, f"what was done to inode {ino:x} was lost with the session")
+        raise fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
 
     async def during(self, handle: FileHandle | DirHandle, work: Awaitable[None]) -> None:
         """Do it; an error tells that changes were lost, if any were."""

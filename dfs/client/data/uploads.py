@@ -76,7 +76,7 @@ class Uploads:
         except DfsError as e:
             upload.error = e  # the commit tries again and reports
         except BaseException:  # the end of the client: nobody may commit what is not stored
-            upload.error = fs_error(errno.EIO, "the client has ended")
+            upload.error = fs_error(errno.EIO, "the client has shut down")
             raise
         finally:
             self.bytes -= upload.length

@@ -63,7 +63,9 @@ class _Side:
         path = await self.places.path(*entry)
         inode = self.inodes.get(ino) or await self.places.inode(ino)
         if path is None or inode is None:
-            raise Corrupt(f"inode {ino:x} is in no directory, or in one that is not there")
+            raise Corrupt(
+                f"inode {ino:x} has no parent directory, or its parent directory is missing"
+            )
         return path, inode
 
 

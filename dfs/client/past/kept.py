@@ -58,12 +58,12 @@ class Kept(NamedTuple):
             return named[0]
         if moment is None:
             raise InvalidArgument(
-                f"{when!r} is no time, such as {EXAMPLES}, and no snapshot of volume"
+                f"{when!r} is neither a time (such as {EXAMPLES}) nor a snapshot of volume"
                 f" {self.volume}: {self}"
             )
         if named:
             raise InvalidArgument(
-                f"{when!r} is a time and a snapshot of volume {self.volume}: say"
+                f"{when!r} is both a time and a snapshot of volume {self.volume}: write"
                 f" {TIME + text!r} or {SNAPSHOT + text!r}"
             )
         return self._newest(moment, repr(when), now)
@@ -80,7 +80,7 @@ class Kept(NamedTuple):
         known = [state for state in self.by_time() if state.time <= moment]
         if not known:
             raise NotFound(
-                f"nothing is kept of volume {self.volume} from {local_time(moment)} or before:"
+                f"volume {self.volume} has no restore point at or before {local_time(moment)}:"
                 f" {self}"
             )
         return known[-1]
@@ -89,11 +89,11 @@ class Kept(NamedTuple):
         """What there is, for messages."""
         found = self.by_time()
         if not found:
-            return "no past state of it is kept yet"
+            return "it has no restore points yet"
         first, last = (local_time(state.time) for state in (found[0], found[-1]))
-        told = f"kept is one state, of {first}"
+        told = f"it has one restore point, from {first}"
         if len(found) > 1:
-            told = f"kept are {len(found)} states from {first} to {last}"
+            told = f"it has {len(found)} restore points from {first} to {last}"
         if snapshots := [state.name for state in self.snapshots if until(state.name) is None]:
             names = ", ".join(snapshots[:SHOWN])
             more = len(snapshots) - SHOWN

@@ -54,7 +54,7 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> Purged:
         if (found := await Places(session, state.root, hints).find(names)) is not None
     }
     if not inos:
-        raise NotFound(f"nothing that is kept has it: {past}")
+        raise NotFound(f"no restore point of the volume contains this path: {past}")
     try:
         await _check_gone(Places(session, now.root, hints), inos)
     except InUse:
@@ -102,10 +102,12 @@ async def _check_gone(now: Places, inos: set[int]) -> None:
         if inode is None:
             continue
         if not inode.nlink:
-            raise InUse("it was deleted while a program had it open: end that, and purge it then")
+            raise InUse(
+                "the file is deleted, but a program still has it open: close it, then purge again"
+            )
         names = await now.place(ino)
         where = "" if names is None else f" as /{os.fsdecode(b'/'.join(names))}"
-        raise InUse(f"it is still there{where}: remove that first")
+        raise InUse(f"it still exists{where}: remove it first")
 
 
 async def _has(session: FixedSession, state: State, inos: set[int]) -> bool:

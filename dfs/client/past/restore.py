@@ -99,7 +99,7 @@ class Restore:
         """
         if past.session.params["salt"] != fs.session.params["salt"]:
             raise InvalidArgument(
-                "the two volumes share no data, since neither is a clone of the other: copy with"
+                "the two volumes share no data, because neither is a clone of the other: copy with"
                 " `dfs get --at` and `dfs put`"
             )
         self._past = past
@@ -154,8 +154,8 @@ class Restore:
             there = await self._fs.find(now, name)
             if there is not None and not there.is_dir:
                 raise FsError(
-                    f"{printable(os.fsdecode(name))} above it is no directory any more: restore to"
-                    " another place",
+                    f"its parent {printable(os.fsdecode(name))} is no longer a directory: restore"
+                    " to another path",
                     errno.ENOTDIR,
                 )
             now = there.ino if there is not None else (await self._add(now, name, then, b""))[1]
@@ -170,8 +170,8 @@ class Restore:
                 raise AlreadyExists(f"{name!r} exists already")
             if there is not None and self._lost:
                 raise FsError(
-                    f"it is left as it is, since {count(len(self._lost), 'file')} cannot be"
-                    " restored: restore the others to another place",
+                    f"the target is unchanged, because {count(len(self._lost), 'file')} cannot be"
+                    " restored: restore the other files to another path",
                     errno.EIO,
                 )
             flags = RENAME_NOREPLACE if there is None else RENAME_EXCHANGE
@@ -337,7 +337,7 @@ class Restore:
                 ino = int.from_bytes(key[:8], "big")
                 why = lost[chunk[0]]
                 files[ino] = FsError(
-                    f"not restored, since its data cannot be read: {why}", errno.EIO
+                    f"not restored, because its data cannot be read: {why}", errno.EIO
                 )
                 files[ino].__cause__ = why
         self._lost |= files

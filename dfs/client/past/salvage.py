@@ -172,9 +172,9 @@ class _Job:
         exact = not job.gaps
         if not exact and EVERYTHING in fills[-1].spans and not fills[-1].time:
             raise Corrupt(
-                f"the tree of volume {self._info.name} is lost on all homes, and no state of it is"
-                " kept: nothing is changed; receive a backup of it under another name"
-                " (`dfs receive`)"
+                f"the tree of volume {self._info.name} is lost on all replicas, and the volume has"
+                " no restore point: nothing was changed; receive a backup under another name (`dfs"
+                " receive`)"
             )
         outcome = job.complete(salt, now, session.mint_ino)
         if repair:
@@ -320,8 +320,8 @@ class _Job:
             check_there(txn, info)
             if not all(states.is_kept(txn, info.volume_id, state) for state in used):
                 raise NotFound(
-                    f"a past state of volume {info.name} was given up while it was needed: nothing"
-                    " is changed, run `dfs fsck --repair` again"
+                    f"a restore point of volume {info.name} expired during the repair: nothing was"
+                    " changed; run `dfs fsck --repair` again"
                 )
             for state in pins:
                 states.put_snapshot(txn, info.volume_id, state)

@@ -93,6 +93,6 @@ def exceeded(limit: str, used: str, what: str) -> FsError:
     """The error of something that goes over a limit."""
     return fs_error(
         errno.EDQUOT,
-        f"the volume's quota is {limit} {what} and {used} are used;"
-        " delete something or raise it with `dfs volume set`",
+        f"the volume's quota is {limit} {what} and {used} are used; delete data or raise the quota"
+        " with `dfs volume set`",
     )

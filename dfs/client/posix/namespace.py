@@ -247,7 +247,7 @@ class Namespace:
             raise fs_error(errno.EPERM, "hard link to a directory")
         if inode.nlink == 0:
             if not unnamed or txn.get(items.orphan_key(ino)) is None:
-                raise fs_error(errno.ENOENT, "file has no name any more")
+                raise fs_error(errno.ENOENT, "the file was unlinked")
             txn.delete(items.orphan_key(ino))
             inode.nlink, inode.ctime = 1, now
             changes = (items.F_NLINK, fx.SET, 1), (items.F_PARENT, fx.SET, parent)
@@ -448,7 +448,7 @@ class Namespace:
                 raise fs_error(errno.ELOOP, f"directory {ino:x} is its own ancestor")
             found.add(ino)
             if len(found) > MAX_DEPTH:
-                raise fs_error(errno.ELOOP, f"more than {MAX_DEPTH} directories in one another")
+                raise fs_error(errno.ELOOP, f"more than {MAX_DEPTH} nested directories")
         return found
 
     # ------------------------------------------------------------------ parts

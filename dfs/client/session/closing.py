@@ -40,7 +40,7 @@ async def withdraw(homes: HomeSelector, volume: bytes, mode: str, nonce: bytes) 
 
 async def _ask(homes: HomeSelector, method: str, args: tuple[Any, ...], seconds: float) -> Any:
     """Ask one home after the other, for so many seconds; raises the last failure."""
-    error: DfsError = DeadlineExceeded(f"no home answered {method} in time")
+    error: DfsError = DeadlineExceeded(f"no replica answered {method} in time")
     with trio.move_on_after(homes.stretch(seconds)):
         for _ in homes.numbers():
             try:

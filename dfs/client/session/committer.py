@@ -164,7 +164,7 @@ class Committer:
         with trio.move_on_after(deadline):
             await waiter.wait()
             return
-        raise FsError(f"no quorum took what was written for {deadline:g} s", errno.EIO)
+        raise FsError(f"written data did not reach a quorum within {deadline:g} s", errno.EIO)
 
     def _refuse(self, error: FsError) -> None:
         """Tell an error to all who need not know whether what they wait for will take effect."""
@@ -343,10 +343,10 @@ class Committer:
         try:
             verdicts = await self._send(request, batch)
         except DfsError as e:  # nothing that was acknowledged may be left out
-            standing.lose(f"its home refused what was done here: {e}", generation)
+            standing.lose(f"the leader refused this client's changes: {e}", generation)
             return
         if verdicts != (True,):
-            why = "its home found a conflict in what was done under the delegation"
+            why = "the leader found a conflict in changes made under the write lease"
             standing.lose(why, generation)
 
     def _request_of(self, batch: Batch) -> tuple[Any, ...]:
@@ -391,7 +391,7 @@ class Committer:
             try:
                 stamp = await standing.renew(named)
             except NotFound as e:
-                raise FsError(f"{e}; it waited too long for its commit", errno.EIO) from e
+                raise FsError(f"{e}; the commit was delayed for too long", errno.EIO) from e
             except DfsError as e:
                 log.debug("volume %s: chunks are not renewed yet: %s", standing.volume.hex(), e)
                 return batch.request
@@ -411,7 +411,7 @@ class Committer:
         attempt = 0
         while True:
             if generation != standing.generation or standing.over:
-                raise _unknown("the session was lost while a commit was on its way")
+                raise _unknown("the session was lost while a commit was in flight")
             asked_at = self._clock.monotonic()
             if batch is not None and asked_at >= renew_at:
                 request = await self._renewed(batch)
@@ -446,7 +446,7 @@ class Committer:
                     for submission in self._judged:
                         submission.resolve(_unknown(self.stall.full))
                 elif batch is None and self._clock.monotonic() > give_up:
-                    why = f"no verdict for a commit within {standing.deadline:g} s: {e}"
+                    why = f"no commit result within {standing.deadline:g} s: {e}"
                     standing.lose(why, generation)
                     raise standing.homes.no_quorum(standing.deadline, e) from e
                 attempt += 1
@@ -467,4 +467,4 @@ class Committer:
 
 
 def _unknown(why: str) -> FsError:
-    return FsError(f"it is not known whether the operation took place: {why}", errno.EIO)
+    return FsError(f"the outcome of the operation is unknown: {why}", errno.EIO)

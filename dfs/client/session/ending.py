@@ -43,7 +43,10 @@ async def end_volume(
                 if now > began + max(deadline, DEAD) or lives(e, first, now):
                     raise
             elif late and force:
-                log.warning("%s; who has the volume open is not told", homes.no_quorum(deadline))
+                log.warning(
+                    "%s; clients that have the volume open were not notified",
+                    homes.no_quorum(deadline),
+                )
                 return
             elif late:
                 raise homes.no_quorum(deadline, e) from e

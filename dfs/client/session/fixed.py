@@ -99,12 +99,12 @@ class FixedSession(Session):
         """See `Session.unreadable`."""
         if isinstance(error, NotFound):
             return FsError(
-                f"{what} is gone: this past state was given up to free its space, or what it had is"
-                " lost; choose another one",
+                f"{what} is gone: this restore point has expired or its data is lost; choose"
+                " another restore point",
                 errno.ESTALE,
             )
         return super().unreadable(what, error)
 
     async def transact(self, op: Callable[[Txn], T], **_options: Any) -> NoReturn:
         """Refused."""
-        raise fs_error(errno.EROFS, "a past state of the volume")
+        raise fs_error(errno.EROFS, "a restore point of the volume")

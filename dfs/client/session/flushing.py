@@ -85,7 +85,9 @@ class Flusher:
                 await self._settle()
                 await self._tell(done)
             except DfsError as e:
-                log.warning("volume %s is not flushed here: %s", self._standing.volume.hex(), e)
+                log.warning(
+                    "volume %s was not flushed on this client: %s", self._standing.volume.hex(), e
+                )
 
     async def _tell(self, call: int) -> None:
         standing = self._standing

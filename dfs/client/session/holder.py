@@ -83,7 +83,7 @@ class Holder:
         if epoch < held.epoch or (held.recalled and not held.batches):
             return False  # older than the grant; or we have given it back, or are about to
         if epoch > held.epoch or not ours:
-            standing.lose("its delegation was revoked")
+            standing.lose("its write lease was revoked")
             return False
         if wanted and not held.wanted:
             held.wanted = True
@@ -97,7 +97,7 @@ class Holder:
     def _recall(self, epoch: int) -> None:
         """Begin nothing new under the delegation of an epoch, and give it back."""
         if epoch == self._delegation.epoch and self._delegation.recall():
-            log.info("volume %s: the delegation is recalled", self._standing.volume.hex())
+            log.info("volume %s: the leader recalled the write lease", self._standing.volume.hex())
             self.work.unpark_all()
 
     async def refresh(self) -> None:
@@ -151,14 +151,14 @@ class Holder:
             return
         except DfsError as e:
             # Should it have been granted all the same, asking again says so, or the home revokes.
-            log.debug("delegation of volume %s: %s", standing.volume.hex(), e)
+            log.debug("write lease of volume %s: %s", standing.volume.hex(), e)
             self._ask_at = standing.clock.monotonic() + ATTEMPT
             return
         if generation == standing.generation and not standing.over:
             self.stray = 0
             self._delegation.grant(epoch)
             self._lease(asked_at, owner)
-            log.info("volume %s: delegated to us, epoch %d", standing.volume.hex(), epoch)
+            log.info("volume %s: acquired the write lease, epoch %d", standing.volume.hex(), epoch)
 
     def _lease(self, asked_at: float, owner: int | None) -> None:
         """The lease begins with the question, as every renewal does."""
@@ -182,7 +182,7 @@ class Holder:
                 standing.lose(str(e), generation)
                 return
             except DfsError as e:
-                log.debug("return of volume %s: %s", standing.volume.hex(), e)
+                log.debug("returning the write lease of volume %s: %s", standing.volume.hex(), e)
                 attempt += 1
                 await standing.homes.pause(attempt)
             else:
@@ -194,4 +194,4 @@ class Holder:
             self._ask_at = standing.clock.monotonic() + ASK_AGAIN
             self.stray = 0
             self._delegation.end()
-            log.info("volume %s: the delegation is given back", standing.volume.hex())
+            log.info("volume %s: returned the write lease", standing.volume.hex())

@@ -295,7 +295,7 @@ class HomeSelector:
         """What to tell when nobody gave a confirmed answer for `deadline` seconds."""
         homes = ", ".join(map(self._cluster.get_map().name_of, self.numbers()))
         error = VolumeSilent(
-            f"no quorum for volume {self._volume.hex()}: none of its homes ({homes}) gave a"
+            f"no quorum for volume {self._volume.hex()}: none of its replicas ({homes}) gave a"
             f" confirmed answer for {deadline:g} s; `dfs cluster status` shows which are up"
             + (f"; last: {last}" if last else ""),
             errno.EIO,

@@ -121,7 +121,9 @@ class Intents:
         try:
             validate(effects, system=self._standing.volume == SYSTEM_VOLUME)
         except InvalidArgument as e:
-            log.debug("volume %s: an intent does not count: %s", self._standing.volume.hex(), e)
+            log.debug(
+                "volume %s: an intent was not made durable: %s", self._standing.volume.hex(), e
+            )
             return False
         return True
 
@@ -208,7 +210,9 @@ class Intents:
             return
         self._asking.discard(home)
         if isinstance(answer, DfsError):
-            log.debug("volume %s: %d is no witness: %s", self._standing.volume.hex(), home, answer)
+            log.debug(
+                "volume %s: node %d is not a witness: %s", self._standing.volume.hex(), home, answer
+            )
             return
         number, members, collector_round = answer[0]
         self._standing.began(collector_round)

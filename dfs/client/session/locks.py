@@ -197,7 +197,9 @@ class Locks:
         for wish in waiting:
             place, lock = parts(0, wish.asked)
             if ended or any(other.owner == lock.owner for other in self.lost.at(place)):
-                wish.resolve(FsError(ended or "the session was lost, and its locks", errno.EIO))
+                wish.resolve(
+                    FsError(ended or "the session was lost, and its locks were released", errno.EIO)
+                )
             elif not wish.abandoned:
                 self._asks.append(wish)
 

@@ -70,11 +70,15 @@ class NearHome:
 
         def answered(answer: tuple[Any, Any] | DfsError) -> None:
             if isinstance(answer, DfsError):
-                log.debug("volume %s stays where it is: %s: %s", self._volume.hex(), name, answer)
+                log.debug("volume %s keeps its leader: %s: %s", self._volume.hex(), name, answer)
                 if isinstance(answer, Forbidden | UnknownMethod):  # it is of an older version
                     self._ask_at = cluster.clock.monotonic() + PAUSE_MAX
                 return
-            log.info("volume %s: its home is %s now, which is near", self._volume.hex(), name)
+            log.info(
+                "volume %s: the leader is now %s, which is near this client",
+                self._volume.hex(),
+                name,
+            )
             self._homes.heard(home)
 
         try:

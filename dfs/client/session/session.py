@@ -438,7 +438,7 @@ class Session:
                 if held.held and not self._freshness.now:
                     continue
             if 0 < oldest < self._standing.least_stamp:
-                raise Outdated("a round of the collector has begun since the chunks were put")
+                raise Outdated("a GC cycle has started since the chunks were stored")
             if held.held:
                 if held.recalled or held.crowded:
                     give_up = give_up or self._clock.monotonic() + self.deadline

@@ -73,7 +73,7 @@ class Stall:
 
     def _note(self, full: str) -> None:
         if full and not self.full:
-            log.warning("volume %s: commits wait: %s", self._volume.hex(), full)
+            log.warning("volume %s: commits are waiting: %s", self._volume.hex(), full)
         self.full = full
         if full:
             self._refuse(no_space(full))

@@ -96,7 +96,9 @@ class Standing:
         self.sid, self.minted = sid, 0
         self.over = False
         if rolled_back:
-            log.warning("volume %s was rolled back: what waited is void", self.volume.hex())
+            log.warning(
+                "volume %s was rolled back: uncommitted changes are discarded", self.volume.hex()
+            )
             for fn in self.on_fenced:
                 fn(True, set())
 
@@ -117,16 +119,17 @@ class Standing:
         """
         if self.over or self.closing or generation not in (0, self.generation):
             return
-        log.warning("session %x at volume %s is over: %s", self.sid, self.volume.hex(), why)
+        log.warning("session %x on volume %s has ended: %s", self.sid, self.volume.hex(), why)
         self.over = True
         self.freshness.lose()
         if self.exclusive:
-            self._end("the exclusive session is over: mount again")
+            self._end("the exclusive session has ended: mount again")
         self.freshness.limit = FRESH
         self.homes.owner = None
         held = self.delegation.held
         error = FsError(
-            "the session was lost, and with it what was not on stable storage", errno.EIO
+            "the session was lost, together with changes that were not yet on stable storage",
+            errno.EIO,
         )
         lost = self.delegation.lose(error)
         for fn in self.on_fenced:
@@ -134,7 +137,7 @@ class Standing:
 
     def deleted(self, e: VolumeDeleted) -> None:
         """The volume is gone, and with it what still waits to be committed."""
-        log.warning("%s: nothing can be read or written any more", e)
+        log.warning("%s: all further reads and writes fail", e)
         self._deleted = e
         self._end(str(e))
         for fn in self.on_fenced:
@@ -224,7 +227,7 @@ class Standing:
             return False
         sid, no, *_ = entry.body[0][0]
         if sid != self.sid or not held.journaled < no <= held.no:
-            self.lose("somebody else changed the volume under its delegation")
+            self.lose("another client changed the volume while this session held the write lease")
             return False
         held.confirm(self.view, no, seq)
         return True
@@ -245,7 +248,7 @@ class Standing:
         self.began(entries.marked(entry))
         ended = entries.closed(entry)
         if self.sid in ended:
-            self.lose("the volume's home closed it")
+            self.lose("the volume's leader closed it")
         if ended:
             for told in self.on_closed:
                 told(ended)

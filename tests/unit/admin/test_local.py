@@ -127,7 +127,7 @@ def test_maps_that_cannot_be_read_are_no_reason_to_make_a_new_cluster(tmp_path, 
             "log x at offset 9: damaged; promises may be lost, so this node must not vote: keep",
             True,
         ),
-        ("MANIFEST is no manifest; treat this data directory as a lost disk", True),
+        ("MANIFEST is not a manifest; treat this data directory as a lost disk", True),
         ("cannot listen at tcp://h:1: Address already in use", False),
     ],
 )
@@ -180,7 +180,7 @@ def test_format_refuses_a_directory_with_data(tmp_path, cluster):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (None, "no data directory"),
+        (None, "not a dfs data directory"),
         ("", "damaged"),
         ("{}", "damaged"),
         ('{"cluster_id":"","node_id":"","number":1,"role":"chunk","format":2}', "upgrade"),

@@ -49,7 +49,7 @@ async def test_the_older_of_two_processes_stops():
         other = copy.deepcopy(disk)
         second = await started(cluster, other, seed=3)
         assert second.boot > first.boot
-        with pytest.raises(Usurped, match="another process was started as the same server"):
+        with pytest.raises(Usurped, match="another process was started as the same chunkserver"):
             await first.tell()
         assert not await second.tell()
 

@@ -201,7 +201,7 @@ async def test_a_bad_copy_is_never_returned_and_heals():
             await node.store.check(chunk_id)
             assert node.status()["quarantined"] == 0
         assert sum(n.repair.repaired for n in cluster.nodes.values()) == 2
-        assert "was bad" in cluster.nodes[1].status()["errors"][0][0]
+        assert "corrupt chunk replica" in cluster.nodes[1].status()["errors"][0][0]
 
 
 async def test_scrub_finds_what_nobody_reads_and_goes_on_after_a_restart():
@@ -235,10 +235,10 @@ async def test_a_chunk_that_nobody_has_is_told_as_lost():
         with pytest.raises((Corrupt, NotFound, NoQuorum), match=r"read: .*\bn1: "):
             await client.read(chunk_id, 0, 10)
         await trio.sleep(30)
-        with pytest.raises(NotFound, match=r"\bn1: .*not here"):
+        with pytest.raises(NotFound, match=r"\bn1: .*not on this chunkserver"):
             await client.read(chunk_id, 0, 10)
         texts = [text for text, _ in cluster.nodes[1].status()["errors"]]
-        assert "chunks of which no server has a good copy" in texts
+        assert "chunks with no good replica on any chunkserver" in texts
         assert cluster.nodes[1].status()["quarantined"] == 1
 
 
@@ -341,7 +341,7 @@ async def test_put_survives_servers_that_are_down_and_fails_loudly_without_w():
         await client.sync()
         assert bytes(await client.read(chunk_id, 5, 10)) == data[5:15]
         cluster.crash(3)
-        with pytest.raises(NoQuorum, match=r"1 of 2 servers have it.*\bn\d: "):
+        with pytest.raises(NoQuorum, match=r"1 of 2 chunkservers stored it.*\bn\d: "):
             await client.put(b"y" * 10_000)
 
 
@@ -518,7 +518,7 @@ async def test_copies_of_earlier_rounds_do_not_count():
             assert stamp == stamp_of(5)
         for number in (1, 2):
             cluster.crash(number)
-        with pytest.raises(NoQuorum, match="it knows round 3, not 5"):
+        with pytest.raises(NoQuorum, match="is at GC cycle 3, not 5"):
             await client.put_prepared(await client.prepare(b"more"), least=stamp_of(5))
 
 
@@ -619,7 +619,7 @@ async def test_a_bad_copy_of_garbage_is_mended_no_more_though_a_server_is_away()
         assert not node.store.quarantine.ids
         assert not cluster.disks[1].listdir("quarantine")
         assert node.status()["errors"] == (
-            ("a copy of a chunk was bad and is quarantined until a good one is here", 1),
+            ("a corrupt chunk replica is quarantined until a good replica is fetched", 1),
         )
 
 

@@ -209,7 +209,7 @@ async def test_a_damaged_segment_header_is_read_by_its_hint_or_moved_away(kit):
     await store.close()
     kit.env.disk.flip(FIRST, 3)
     store = await kit.open()
-    assert "read by its hint" in store.recovery.errors[0]
+    assert "through its hint" in store.recovery.errors[0]
     for chunk_id in ids:
         await kit.check(chunk_id)
     await store.close()

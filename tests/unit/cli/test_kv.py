@@ -151,7 +151,7 @@ def test_errors_of_the_cluster_come_through(cluster):
     run("kv", "get", "", fails=InvalidArgument)
     run("kv", "put", "k" * 1025, "v", fails=InvalidArgument)
     error = run("kv", "put", "k", "-", stdin=b"x" * ((1 << 20) + 1), fails=InvalidArgument)
-    assert "put large things into a volume" in str(error.exception)
+    assert "store large data in a volume" in str(error.exception)
 
 
 # -------------------------------------------------------------------------------------------- lsm

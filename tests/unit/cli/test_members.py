@@ -125,7 +125,7 @@ def test_edits_that_cannot_be_staged_are_refused_in_words(cluster):
         ),
         (
             ("add", "a", "--chunk", "10.0.0.9:1"),
-            "'10.0.0.9:1' is no address: write tcp://HOST:PORT",
+            "'10.0.0.9:1' is not a valid address: write tcp://HOST:PORT",
         ),
         (("add", "a", FAR[0], FAR[1], "--chunk", FAR[1]), f"{FAR[1]} is given twice, to a: each"),
         (("add", "a", *FAR, "--weight", "nan"), "weights must be floats >= 0"),
@@ -278,10 +278,10 @@ def test_the_plan_counts_copies_that_are_lost_together(cluster):
     text = run("cluster", "plan")
     assert f"with two copies in one failure domain, of {PARTITIONS}: " in text
     assert " in one zone" in text
-    assert "WARNING: 3 metadata copies but 2 zones (zone1, zone2)" in text
+    assert "WARNING: 3 metadata replicas but 2 zones (zone1, zone2)" in text
     told = json.loads(run("cluster", "plan", "--json"))
     assert told["roles"]["metadata"]["partitions_sharing_zone"] > 0
-    assert any("3 chunk copies but 2 zones" in warning for warning in told["warnings"])
+    assert any("3 chunk replicas but 2 zones" in warning for warning in told["warnings"])
 
 
 # ------------------------------------------------------------------------------------------ apply
@@ -312,7 +312,7 @@ def test_apply_is_refused_for_another_epoch_and_without_edits(cluster):
     node("drain", "node1")
     told = run("cluster", "apply", "--epoch", 3, fails=StaleEpoch)
     assert told == (
-        "the cluster's map has epoch 1 and the next is 2, not 3: look at `dfs cluster plan` again"
+        "the cluster map has epoch 1, so the next epoch is 2, not 3: run `dfs cluster plan` again"
     )
     cluster.answers["map.propose"] = NoQuorum("1 of 3 voters answered")
     assert run("cluster", "apply", "--epoch", 2, fails=NoQuorum) == "1 of 3 voters answered"

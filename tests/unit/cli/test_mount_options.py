@@ -9,9 +9,9 @@ from dfs.cli.mount_cmd import mount
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["--map-uid", "alice:1"], "'alice:1' is no mapping FROM:TO[:COUNT]"),
+        (["--map-uid", "alice:1"], "'alice:1' is not a mapping FROM:TO[:COUNT]"),
         (["--map-gid", "1:2", "--map-gid", "3:2"], "2 is mapped twice"),
-        (["--root-squash", "--anon", "nobody"], "'nobody' is no UID:GID"),
+        (["--root-squash", "--anon", "nobody"], "'nobody' is not a UID:GID"),
         (["--anon", "1:1"], "--anon needs --root-squash"),
         (["--root-squash", "--exclusive"], "cannot be used together"),
     ],

@@ -142,7 +142,7 @@ async def test_a_part_that_is_missing_is_named(tmp_path):
 
 async def test_a_file_of_something_else_is_named(tmp_path):
     (tmp_path / "photo").write_bytes(b"JFIF" * 10)
-    with pytest.raises(Corrupt, match="photo is no stream"):
+    with pytest.raises(Corrupt, match="photo is not a `dfs send` stream"):
         await kinds(tmp_path / "photo")
 
 

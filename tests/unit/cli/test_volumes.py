@@ -66,7 +66,7 @@ async def test_a_block_that_adds_knows_from_its_start_that_the_disks_are_full():
         await watch.tell_now(fs.session.volume, fs.refuse)
         ((everything, data),) = fs.told
         assert everything == ""
-        assert "1 of 3 chunkservers have room and 2 must" in data
+        assert "1 of 3 chunkservers have free space, but 2 must" in data
         nodes.status["c2"]["disk_room"] = ENOUGH
         await trio.sleep(60)
         assert fs.told[1:] == [("", "")]

@@ -118,11 +118,11 @@ async def test_too_few_servers_with_room_are_told_and_when_there_are_enough_agai
         await trio.sleep(2 * NEAR_INTERVAL)
         (full, data, coming) = told.pop()
         assert (full, coming, told) == ("", False, [])
-        assert "1 of 3 chunkservers have room and 2 must" in data
+        assert "1 of 3 chunkservers have free space, but 2 must" in data
         assert "node1 /data, node2 /data" in data
         nodes.status["m2"]["disk_level"] = "full"
         await trio.sleep(2 * NEAR_INTERVAL)
-        assert "1 of 3 metadata nodes of the volume have room and 2 must" in told.pop()[0]
+        assert "1 of 3 metadata nodes of the volume have free space, but 2 must" in told.pop()[0]
         nodes.status["c2"]["disk_room"] = ENOUGH
         nodes.status["m2"]["disk_level"] = "ok"
         await trio.sleep(2 * NEAR_INTERVAL)

@@ -108,7 +108,7 @@ def test_a_failed_key_command_does_not_reveal_its_arguments(program, cause, monk
 def test_a_key_file_with_only_a_byte_order_mark_is_empty(monkeypatch, tmp_path):
     (tmp_path / "key").write_bytes("\r\n".encode("utf-16"))
     monkeypatch.setenv("DFS_KEY_FILE", f"{tmp_path}/key\r")
-    with pytest.raises(ConfigError, match="nothing in it"):
+    with pytest.raises(ConfigError, match="the key is empty"):
         new_key()
 
 

@@ -295,7 +295,7 @@ async def test_nobody_leaves_with_the_only_copy_of_a_chunk(cluster, edit):
     members = members_of(cluster)
     cluster.answers["node.status"] = lambda *_: ({"number": 4, "single": 2},)
     await members.stage([edit])
-    with pytest.raises(ConfigError, match="node4 may have the only copy of 2 chunks"):
+    with pytest.raises(ConfigError, match="node4 may hold the only replica of 2 chunks"):
         await members.begin(2)
     assert cluster.proposed == []
     assert (await members.staged()).edits == (edit,)
@@ -324,8 +324,8 @@ async def test_a_step_is_refused_when_the_cluster_moved_on(cluster):
         with pytest.raises(StaleEpoch) as told:
             await step(2)
         assert str(told.value) == (
-            "the cluster's map has epoch 2 and the next is 3, not 2: "
-            "look at `dfs cluster plan` again"
+            "the cluster map has epoch 2, so the next epoch is 3, not 2: "
+            "run `dfs cluster plan` again"
         )
     assert cluster.proposed == []
     assert (await members.staged()).edits == edits

@@ -85,7 +85,7 @@ async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
             nursery.start_soon(read)
             await trio.sleep(20)
             (first,) = await snapshots(p)
-            with pytest.raises(InUse, match="its past is read by dfs cat on "):
+            with pytest.raises(InUse, match="its history is being read by dfs cat on "):
                 await delete_volume(p.cluster, "v")
             (second,) = await snapshots(p)
             assert second != first  # so one can see that he lives

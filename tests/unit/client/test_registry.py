@@ -75,7 +75,7 @@ async def test_an_interrupted_creation_is_taken_up_again():
 
     async with open_registry(cluster) as registry:
         home.handle = handle
-        with pytest.raises(NoQuorum, match="0 of 3 homes"):
+        with pytest.raises(NoQuorum, match="0 of 3 replicas"):
             await registry.create("v", {"compress": False})
         [half] = await registry.list()
         assert half.state == "creating"

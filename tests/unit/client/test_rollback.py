@@ -59,7 +59,7 @@ async def test_who_is_overtaken_by_force_learns_what_to_look_at(monkeypatch):
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             await create_snapshot(volumes, "v", "s")
-            with pytest.raises(Fenced, match="volume v was taken over by force"):
+            with pytest.raises(Fenced, match="took over volume v by force"):
                 await roll_back(volumes, "v", "s", force=True)
 
 

@@ -249,7 +249,7 @@ async def test_an_interrupted_clone_is_taken_up_again_and_keeps_its_tree(monkeyp
             with pytest.raises(AlreadyExists):
                 await clone_volume(volumes, "v", "new")
             for given_up in (State(7, 1, b"r" * 32, "absent"), State(7, 1, b"r" * 32)):
-                with pytest.raises(NotFound, match="not kept any more"):
+                with pytest.raises(NotFound, match="no longer exists"):
                     await clone_volume(volumes, "v", "newer", given_up)
 
 
@@ -269,5 +269,5 @@ async def test_a_state_that_history_keeps_gets_a_name():
             await volumes.session.transact(drop)
             assert await list_snapshots(volumes, "v") == [good]
             await delete_snapshot(volumes, "v", "good")
-            with pytest.raises(NotFound, match="not kept any more"):
+            with pytest.raises(NotFound, match="no longer exists"):
                 await create_snapshot(volumes, "v", "late", state=kept)

@@ -166,10 +166,10 @@ def apart(count, zones):
     ("m", "away", "words"),
     [
         (cluster_map(3), {2: 1e4}, "3 copies need 3 nodes, and without n2 there are 2"),
-        (FIVE, {2: 1e4, 3: 1e4}, "2 of 5 nodes are away at once"),
-        (apart(12, 4), {1: 1e4, 5: 1e4, 9: 1e4}, "all nodes of zone z1 are away at once"),
+        (FIVE, {2: 1e4, 3: 1e4}, "2 of 5 nodes are down at once"),
+        (apart(12, 4), {1: 1e4, 5: 1e4, 9: 1e4}, "all nodes of zone z1 are down at once"),
         (apart(4, 3), {2: 1e4}, "without n2 there are nodes in 2 zones only"),
-        (cluster_map(8), {2: 1e4, 3: 9.0}, "n3 may only be starting again"),
+        (cluster_map(8), {2: 1e4, 3: 9.0}, "n3 may only be restarting"),
         (cluster_map(8), {2: 1e4, 3: 1e4}, "have no quorum without n2, n3, and cannot move"),
     ],
 )
@@ -194,7 +194,7 @@ def test_when_a_larger_failure_ends_the_last_ones_are_waited_for():
     past.see(FIVE, seen(FIVE, {2: 1e4, 3: 1e4})[0], 200.0)
     found = judged(FIVE, seen(FIVE, {2: 1e4}), past=past)
     assert found.out == NOBODY
-    assert "many nodes were away until now" in found.waits[0]
+    assert "many nodes were down until recently" in found.waits[0]
     past = Past()
     past.see(FIVE, seen(FIVE, {2: 1e4, 3: 1e4})[0], 100.0)
     assert judged(FIVE, seen(FIVE, {2: 1e4}), past=past).out == (frozenset({2}),) * 2

@@ -123,7 +123,7 @@ def test_remove_bans_for_ever():
     assert 2 not in homes(m)
     done = end(m)
     assert numbers(done) == [1, 3, 4, 5, 6]
-    with pytest.raises(ConfigError, match="banned for ever"):
+    with pytest.raises(ConfigError, match="permanently banned"):
         apply_edits(done, [Add(new(2))])
     assert apply_edits(done, [Add(new(9))]).node(7).name == "node9"
 
@@ -242,12 +242,14 @@ def test_it_warns_of_nodes_without_room_for_what_would_come():
     disks = dict.fromkeys(used, (size, size // 2))
 
     def without_room(edit):
-        return [text for text in plan(MAP, [edit], used, disks).warnings if "no room" in text]
+        return [
+            text for text in plan(MAP, [edit], used, disks).warnings if "lacks free space" in text
+        ]
 
     assert not without_room(Drain("node1"))
     disks["chunk", 4] = (size, size // 8)  # the other one in its zone
     (text,) = without_room(Drain("node1"))
-    assert text.startswith("node4 has no room for the chunk data that would move there")
+    assert text.startswith("node4 lacks free space for the chunk data that would move there")
     assert not without_room(Add(new(7)))  # it takes from all of them
 
 
@@ -267,7 +269,7 @@ def test_uneven_zones():
 
 def test_fewer_zones_than_copies():
     flat = ClusterMap.create(bytes(16), [spread_out(i, zone="z") for i in range(1, 5)])
-    assert "3 chunk copies but 1 zone (z)" in warned(flat, [Drain("node1")])
+    assert "3 chunk replicas but 1 zone (z)" in warned(flat, [Drain("node1")])
 
 
 def test_labels_that_lie():
@@ -281,7 +283,7 @@ def test_labels_that_lie():
 def test_removal_of_a_quorum():
     assert "fewer than" not in warned(MAP, [Remove("node1")])
     text = warned(MAP, [Remove("node1"), Remove("node2")])
-    assert "metadata partitions have fewer than 2 homes without node1, node2" in text
+    assert "metadata partitions have fewer than 2 replicas without node1, node2" in text
     assert "none at all" not in text
     nine = ClusterMap.create(bytes(16), map(spread_out, range(1, 10)))
     text = warned(nine, [Remove(f"node{i}") for i in (1, 2, 3)])

@@ -169,7 +169,7 @@ def test_chunks_are_done_when_every_new_home_has_everything():
     part = ChunkProgress(2, bitmap(range(5, PARTITIONS)))
     assert chunks_missing(ONE, {4: full, 5: part, 6: ChunkProgress(1, ALL)}) == [
         f"node node6 is still at epoch 1: {PARTITIONS} partitions waiting",
-        "node node5 has not got all chunks: 5 partitions waiting",
+        "node node5 has not received all chunks: 5 partitions waiting",
     ]
     found = lacking(ONE, CHUNK, {4: full, 5: part, 6: full})
     assert found.partitions == (0, 1, 2, 3, 4)

@@ -254,14 +254,14 @@ def test_nobody_is_dropped_while_it_votes():
     m = steps(grown(3).begin([node(1), node(2), node(3), node(4)], leaving=[1]))
     last = next(x for x in m if x.ends_with(CHUNK) or x.ends_with(METADATA))
     assert not last.leaving_voters
-    with pytest.raises(ConfigError, match="nobody who leaves votes"):
+    with pytest.raises(ConfigError, match="no leaving node is a voter"):
         last.shift_voters()
-    with pytest.raises(ConfigError, match="nobody who leaves votes"):
+    with pytest.raises(ConfigError, match="no leaving node is a voter"):
         grown(3).shift_voters()
     early = grown(3).begin([node(4), node(5), node(6)], leaving=[1, 2, 3])
     early = early.finish_chunks().advance()
     assert early.leaving_voters
-    with pytest.raises(ConfigError, match="their votes go before they do"):
+    with pytest.raises(ConfigError, match="must stop being voters before they leave"):
         early.advance()
     assert early.step(METADATA).transition == early.transition
 

@@ -63,7 +63,7 @@ def test_copies_grow_with_the_nodes_and_older_releases_can_read_the_result():
 
 def test_copies_never_shrink_by_an_ordinary_change():
     m = settled(apply_edits(recovered(cluster(3), 1), [Add(NewNode(*fields(4)))]))
-    with pytest.raises(ConfigError, match="2 copies need 2"):
+    with pytest.raises(ConfigError, match="2 replicas need 2"):
         apply_edits(m, [Remove("n4")])
 
 

@@ -126,4 +126,4 @@ async def test_a_disk_that_takes_no_note_loses_no_error(caplog):
     disk = SimDisk(Random(1))
     disk.full = True
     note_end(disk, SimClock(), "why")
-    assert "cannot be kept" in caplog.text
+    assert "cannot save the exit reason" in caplog.text

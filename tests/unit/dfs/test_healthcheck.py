@@ -52,4 +52,7 @@ def test_who_does_not_answer_is_not_healthy(daemon):
 
 
 def test_a_command_is_healthy_as_long_as_it_runs():
-    assert healthy("tini -- dfs cluster status") == (True, "it has no --metrics to ask at")
+    assert healthy("tini -- dfs cluster status") == (
+        True,
+        "the daemon was started without --metrics, so it has no health endpoint",
+    )

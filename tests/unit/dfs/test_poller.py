@@ -76,7 +76,7 @@ async def test_more_readers_than_are_watched_are_all_served(pair):
 async def test_a_trio_that_is_made_otherwise_is_only_slower(pair, monkeypatch, caplog):
     monkeypatch.setattr("dfs.poller.current_task", object)
     assert await rally(await enabled(), pair(), 10) >= 20
-    assert "messages take longer with trio" in caplog.text
+    assert "RPC latency is higher with trio" in caplog.text
 
 
 async def others_of_the_same_pass():

@@ -20,7 +20,7 @@ def test_a_message_is_logged_so_often_in_a_minute():
     log("another", 1e9 + 50)
     assert len(written) == LINES + 1
     assert written[0] == "closed the connection of 0"
-    assert written[LINES - 1].startswith(f"closed the connection of {LINES - 1} (more like this")
+    assert written[LINES - 1].startswith(f"closed the connection of {LINES - 1} (similar messages")
     log("closed the connection of %s", 1e9 + 61, "x")
     assert written[-1] == "closed the connection of x"
     log("closed the connection of %s", 5e8, "y")  # the clock was set back

@@ -161,7 +161,7 @@ async def test_the_list_and_the_steering():
         nursery.cancel_scope.cancel()
     with pytest.raises(NotFound, match="counter, flush"):
         steer("nonsense", "run")
-    with pytest.raises(InvalidArgument, match="cannot be steered"):
+    with pytest.raises(InvalidArgument, match="cannot be started, paused or resumed"):
         steer("flush", "run")
     with pytest.raises(InvalidArgument, match="dance"):
         CHECKS["node.steer"](("counter", "dance"))

@@ -265,7 +265,7 @@ async def test_other_tasks_get_a_turn(kernel):
 async def test_an_old_kernel_is_refused():
     k = Kernel()
     k.greet(minor=30)
-    with pytest.raises(ConfigError, match="is needed"):
+    with pytest.raises(ConfigError, match="is required"):
         await k.loop.serve()
     k.close()
 

@@ -75,6 +75,6 @@ def test_records_keep_their_order(file, monkeypatch):
 
 def test_another_version_is_refused(file):
     Slate(file, 1 << 21)._words[1] = 7
-    with pytest.raises(ConfigError, match="another version"):
+    with pytest.raises(ConfigError, match="another dfs version"):
         Slate(file, 1 << 21)
     assert SPACES % 4096 == 0

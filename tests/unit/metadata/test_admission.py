@@ -59,10 +59,10 @@ async def test_only_nodes_that_hold_metadata_get_the_authority(admission):
 async def test_nonsense_is_refused(admission, tmp_path, clock):
     with pytest.raises(InvalidArgument, match="no node with id 00"):
         admission.invite(bytes(16), 60)
-    with pytest.raises(InvalidArgument, match="no public key"):
+    with pytest.raises(InvalidArgument, match="not a valid public key"):
         await admission.join(admission.invite(MAP.nodes[0].node_id, 60), b"\x30\x00")
     (tmp_path / FILE).unlink()
-    with pytest.raises(ConfigError, match="has no authority"):
+    with pytest.raises(ConfigError, match="has no certificate authority"):
         admission.invite(MAP.nodes[0].node_id, 60)
 
 

@@ -109,7 +109,7 @@ async def test_put_refuses_wrong_bytes():
     store = await Store.open(make_env())
     blobs = Blobs(store)
     good = digest(b"good")
-    with pytest.raises(Corrupt, match="other bytes"):
+    with pytest.raises(Corrupt, match="does not match its hash"):
         await call(blobs, "blob.put", (((good, 4), (good, 4)),), b"goodevil")
     for pairs, data in [
         (((good, 5),), b"good"),
@@ -296,7 +296,7 @@ async def test_blobs_of_a_peer_are_verified():
     assert await blobs.merge(rows[:2]) == 2
     assert await blobs.merge(rows) == 1
     before = digests.totals(BLOBS, range(4096))
-    with pytest.raises(Corrupt, match="other bytes"):
+    with pytest.raises(Corrupt, match="does not match its hash"):
         await blobs.merge([(PREFIX + digest(b"new"), b"new"), (rows[0][0], b"evil")])
     assert blobs.get(digest(b"new")) is None
     assert digests.totals(BLOBS, range(4096)) == before

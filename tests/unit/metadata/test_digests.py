@@ -248,9 +248,9 @@ def test_partitions_of_rows():
     for partition in (0, 1, 0x123, 4095):
         assert module.partition_of_row(REGISTERS, register(partition, b"x" * 1024)) == partition
     for bad in (b"", b"r\x00\x00\x00", b"r\x10\x00\x00a", b"b" + bytes(32)):
-        with pytest.raises(ValueError, match="no row of table 0"):
+        with pytest.raises(ValueError, match="not a row of table 0"):
             module.partition_of_row(REGISTERS, bad)
-    with pytest.raises(ValueError, match="no row of table 1"):
+    with pytest.raises(ValueError, match="not a row of table 1"):
         module.partition_of_row(BLOBS, b"b" + bytes(31))
     blobs = sorted(b"b" + digest(b"%d" % i) for i in range(3000))
     store = DictStore()

@@ -244,7 +244,7 @@ async def test_a_map_that_cannot_be_fetched_is_asked_for_again():
         behind.keeper._save = refuse
         source.keeper.offer(newer)
         await until(lambda: behind.presence.last_error, CATCH_UP + 3)
-        assert "cannot get the one of epoch 2" in behind.presence.last_error
+        assert "cannot fetch epoch 2" in behind.presence.last_error
         assert behind.keeper().epoch == 1
         assert behind.error is None, "it goes on"
         behind.keeper._save = None

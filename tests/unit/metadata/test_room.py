@@ -95,7 +95,7 @@ async def test_pushes_are_refused_at_90_per_cent_and_deletes_in_them_are_taken()
         dead, tombstone = await one.delete(b"dead")
         now = one.sync.now()
         disk.percent = 90.0
-        with pytest.raises(DiskFull, match="takes no data from other nodes"):
+        with pytest.raises(DiskFull, match="accepts no data from other nodes"):
             await call("sync.push", 1, REGISTERS, ((live, value), (dead, tombstone)), now)
         assert two.store.get(live) is None
         assert two.store.get(dead) == tombstone
@@ -110,7 +110,7 @@ async def test_pushes_are_refused_at_90_per_cent_and_deletes_in_them_are_taken()
         # its own exchange names the cause, and brings the rows once there is room
         await trio.sleep(60)
         await one.antientropy.run_once()
-        assert "takes no data from other nodes" in one.antientropy.last_error
+        assert "accepts no data from other nodes" in one.antientropy.last_error
         disk.percent = 80.0
         await one.antientropy.run_once()
         assert two.store.get(live) == value

@@ -217,13 +217,13 @@ def test_options():
 @pytest.mark.parametrize(
     ("name", "options", "said"),
     [
-        ("../etc", {}, "no name of a volume"),
-        ("photos", {"size": "much"}, "no size such as"),
+        ("../etc", {}, "not a valid volume name"),
+        ("photos", {"size": "much"}, "not a size: write a size such as"),
         ("photos", {"mode": "fast"}, "but shared, exclusive, read-only"),
         (
             "photos",
             {"colour": "red"},
-            "no option colour=red; the options are .*; and for Docker size",
+            "no option colour=red; the options are .*; the Docker options are size",
         ),
     ],
 )

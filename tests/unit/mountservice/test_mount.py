@@ -37,7 +37,7 @@ def test_a_credential_is_in_no_log():
         ({"volume": "photos", "target": "/mnt/../etc"}, "absolute"),
         ({"volume": "photos", "target": "/mnt", "exclusive": 1}, "must be a bool"),
         ({"volume": "photos", "target": "/mnt", "group": True}, "must be a int"),
-        ({"volume": "photos", "target": "/mnt", "group": -1}, "no number of a group"),
+        ({"volume": "photos", "target": "/mnt", "group": -1}, "not a valid group ID"),
         ({"volume": "photos", "target": "/mnt", "options": [1]}, "each of the options"),
         ({"volume": "photos", "target": "/mnt", "colour": "red"}, "no 'colour'"),
         ({"volume": "photos", "target": "/mnt", "exclusive": True, "read_only": True}, "cannot be"),

@@ -296,7 +296,7 @@ async def test_puts_wait_while_too_much_is_under_way_and_fail_in_words():
     async with world(3) as w:
         w.client.inflight = inflight = InFlight(limit=1000)
         other = inflight.charge(900)
-        with pytest.raises(Busy, match="900 bytes of writes have been under way here for 3 s"):
+        with pytest.raises(Busy, match="900 bytes of writes have been in flight for 3 s"):
             await w.client.put_many([b"x" * 200], timeout=3)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(w.client.put_many, [b"x" * 200])

@@ -46,7 +46,9 @@ async def test_everybody_asks_what_his_certificate_allows(credential):
             assert await endpoint.call(address, "map.propose", propose, timeout=5)
         assert await node.call(address, "gc.round", (1,), timeout=5)
         asked.clear()
-        assert "gc.round is not for client" in await refusal(operator, address, "gc.round", (1,))
+        assert "gc.round is not permitted for client" in await refusal(
+            operator, address, "gc.round", (1,)
+        )
         operator.cast(address, "gc.round", (1,))
         assert await operator.call(address, "ping", timeout=5)
         assert asked == [()]
@@ -61,7 +63,7 @@ async def test_who_is_refused_reads_his_name_and_why(credential):
         alice = await client(credential(USER, "alice/0102"))
         for method, args in (("map.propose", (1, b"map", "note")), ("gc.round", (1,))):
             told = await refusal(alice, address, method, args)
-            assert told == f"{method} is not for user alice: it is for operators"
+            assert told == f"{method} is not permitted for user alice: it requires operator access"
 
 
 async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(credential):
@@ -71,7 +73,7 @@ async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(crede
 
     async with serving(credential(NODE, "a1"), users=SimpleNamespace(find=find)) as (_, at, *made):
         alice = await made[0](credential(USER, "alice/0102"))
-        with pytest.raises(Unreachable, match="can tell") as caught:
+        with pytest.raises(Unreachable, match="cannot read the grants") as caught:
             await load_map(alice, (at,))
         assert UNKNOWN in caught.value.details
 
@@ -133,10 +135,10 @@ async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypat
 async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
     async with serving(credential(OPERATOR, "eve")) as (_, address, client, asked):
         told = await refusal(await client(credential(NODE, "a1")), address)
-        assert "served by operator eve, who is no node" in told
+        assert "served by operator eve, which is not a node" in told
     async with serving(None) as (_, address, client, asked):
         told = await refusal(await client(credential(NODE, "a1")), address)
-        assert "it does not encrypt" in told
+        assert "it does not use TLS" in told
         assert asked == []
 
 

@@ -121,7 +121,7 @@ async def test_who_has_no_number_here_is_nobodys_friend(monkeypatch):
         monkeypatch.setattr(identity, "find_user", lambda _: 65534)
         told = await Trust(frozenset({65534})).find_stranger(server)
         assert "uid 65534" in told
-        assert "only 'any' lets them in" in told
+        assert "only 'any' admits it" in told
 
 
 async def test_users_and_groups_are_named():
@@ -175,7 +175,7 @@ def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypa
 
     def run_until_moved(_role, _make, args):
         assert daemon.choose_trust(args).everybody
-        raise daemon.Moved("there is another credential")
+        raise daemon.Moved("the credential has changed")
 
     def execve(_program, _argv, environment):
         raise SystemExit(environment[identity.VARIABLE])
@@ -195,7 +195,7 @@ async def test_who_is_gone_is_no_stranger():
     with server:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
-        with pytest.raises(ConnectionError, match="no process has the other end"):
+        with pytest.raises(ConnectionError, match="no process owns the other end"):
             await Trust.of("").find_stranger(server)
 
 

@@ -143,7 +143,7 @@ def test_a_fork_that_cannot_be_noted_is_one_all_the_same(caplog):
     keeper = MapKeeper(chain(2)[0], note=full)
     keeper.heard(1, b"x" * 32)
     assert keeper.forked
-    assert "cannot be noted" in caplog.text
+    assert "cannot record the map fork" in caplog.text
 
 
 def test_gossip_shows_forks_and_news_without_raising():

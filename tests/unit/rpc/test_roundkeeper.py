@@ -58,7 +58,9 @@ async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_
 async def test_a_file_that_holds_no_round_is_named():
     disk = SimDisk(random.Random(1))
     disk.write_atomic(FILE, b"\x01\x02")
-    with pytest.raises(Corrupt, match=r"round holds no round of the collector.*remove the file"):
+    with pytest.raises(
+        Corrupt, match=r"round does not contain a valid GC cycle number.*remove the file"
+    ):
         await RoundKeeper(disk).load()
 
 

@@ -22,7 +22,7 @@ def test_policies_are_read():
     "text", ["", "all", "1m", "0m:1h", "1h:1m", "1m:1h,1h:1d", "-1m:1h", "none 1m:1h"]
 )
 def test_what_is_no_policy_is_refused(text):
-    with pytest.raises(InvalidArgument, match="is no policy"):
+    with pytest.raises(InvalidArgument, match="is not a valid retention policy"):
         parse(text)
 
 

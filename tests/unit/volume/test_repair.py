@@ -105,7 +105,7 @@ def test_each_damage_is_mended_or_left_to_people(name):
         ("parent of a directory", "inode 11 (/d): corrected its parent, 11 to 1"),
         ("parent of a file", "inode 12 (/d/b): recorded b'b' as its first name"),
         ("usage", "the usage is 70100 bytes in 5 inodes; it said 1 bytes in 6"),
-        ("orphan with a name", "inode 12 (/d/b): dropped the mark of an orphan from a file with a name"),
+        ("orphan with a name", "inode 12 (/d/b): dropped the orphan mark from a file with a name"),
         ("size of a directory", "inode 11 (/d): corrected its number of entries, 1 to 2"),
         ("size", "inode 12 (/d/b): extended it from 69999 to 70000 bytes, its data"),
     ],
@@ -131,7 +131,7 @@ def test_an_inode_with_data_comes_back_under_its_name():
         11,
     )
     assert inode.dataver == 1  # or its extents would not be removed with it
-    assert ("V1", "inode 12 (/d/b): made the inode of a file again, for root only") in done
+    assert ("V1", "inode 12 (/d/b): recreated the inode of a file, accessible only to root") in done
 
 
 def test_a_name_that_leads_to_nothing_goes():

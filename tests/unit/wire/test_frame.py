@@ -114,12 +114,12 @@ def test_our_own_limits():
 @pytest.mark.parametrize(
     ("offset", "value", "text"),
     [
-        (0, b"GE", "start no frame"),
-        (3, b"\x00", "makes no sense"),
-        (3, b"\x63", "makes no sense"),
-        (8, b"\x04", "makes no sense"),
-        (9, b"\x01", "makes no sense"),
-        (11, b"\x01", "makes no sense"),
+        (0, b"GE", "not the start of a frame"),
+        (3, b"\x00", "invalid frame"),
+        (3, b"\x63", "invalid frame"),
+        (8, b"\x04", "invalid frame"),
+        (9, b"\x01", "invalid frame"),
+        (11, b"\x01", "invalid frame"),
         (15, b"\xee", "checksum"),
         (4, b"\x01\x02", "checksum"),
         (40, b"?", "checksum"),

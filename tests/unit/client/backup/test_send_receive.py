@@ -96,7 +96,7 @@ async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
             with pytest.raises(Cut):
                 await take(other, "copy", stream[:at])
             tries += 1
-            with pytest.raises(VolumeNotFound, match="not arrived completely"):
+            with pytest.raises(VolumeNotFound, match="not received completely"):
                 await root_of(other, "copy")
         assert tries == 6
         received = await take(other, "copy", stream)
@@ -246,7 +246,7 @@ async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
         with pytest.raises(NotFound) as refused:
             await send(world, "photos")
         assert f"since /{path.decode()} cannot be read: " in str(refused.value)
-        assert "delete it or have an older version of it back" in str(refused.value)
+        assert "delete the file or restore an older version" in str(refused.value)
 
 
 async def test_two_receivers_of_one_volume_do_not_mix():
@@ -498,5 +498,5 @@ async def test_who_goes_on_with_a_state_that_is_gone_is_told_what_to_do():
     async with make_world(Random(1)) as world:
         await world.create_volume("photos")
         where = str(Token(b"r" * 32, b"key"))
-        with pytest.raises(NotFound, match=r"leave --resume out, or name a new directory"):
+        with pytest.raises(NotFound, match=r"omit --resume, or use a new directory"):
             await send(world, "photos", resume=where)

@@ -91,14 +91,14 @@ async def test_what_was_given_up_meanwhile_is_stale(monkeypatch):
             handle = await volume.fs.open(big.ino)
 
             async def gone(*_, **__):
-                raise NotFound("on none of their homes")
+                raise NotFound("on none of their replicas")
 
             monkeypatch.setattr(volume.chunks, "read", gone)
             monkeypatch.setattr(p.cluster.blobs, "get_many", gone)
-            with pytest.raises(FsError, match="given up") as read:
+            with pytest.raises(FsError, match="has expired") as read:
                 await volume.fs.read(handle, 0, 10)
             volume.fs.session.nodes.clear()
-            with pytest.raises(FsError, match="given up") as looked:
+            with pytest.raises(FsError, match="has expired") as looked:
                 await volume.stat("a")
             assert read.value.errno == looked.value.errno == errno.ESTALE
 

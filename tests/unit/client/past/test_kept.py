@@ -54,8 +54,8 @@ def test_a_reference_leads_back():
 @pytest.mark.parametrize(
     ("when", "error", "told"),
     [
-        ("2023-11-14 22:13:19", NotFound, "nothing is kept of volume photos from"),
-        ("now+", InvalidArgument, "no time, .* and no snapshot .* kept are 6 states from .*; snap"),
+        ("2023-11-14 22:13:19", NotFound, "volume photos has no restore point at or before"),
+        ("now+", InvalidArgument, "neither a time .* nor a snapshot .* it has 6 restore points from .*; snap"),
         ("snapshot:none", NotFound, "no snapshot 'none': .*; snapshots: monday, release$"),
         ("snapshot:now", NotFound, "no snapshot 'now'"),
         ("2023-11-15 22:13", InvalidArgument, "is in the future"),
@@ -68,7 +68,7 @@ def test_what_is_not_found_says_what_there_is(when, error, told):
 
 
 def test_without_a_past_nothing_is_found():
-    with pytest.raises(NotFound, match="no past state of it is kept yet"):
+    with pytest.raises(NotFound, match="it has no restore points yet"):
         Kept("photos", [], []).find("now", NOW)
 
 

@@ -26,7 +26,7 @@ async def test_states_that_have_a_file_by_any_name_are_given_up_and_no_others():
         with_draft = await p.keep()
         await v.rename("draft", "secret")
         with_secret = await p.keep()
-        with pytest.raises(InUse, match="still there as /secret:"):
+        with pytest.raises(InUse, match="still exists as /secret:"):
             await purged(p, b"draft")
         named = await p.keep("release")
         await v.remove("secret")
@@ -41,7 +41,7 @@ async def test_what_was_never_there_is_told():
     async with past() as p, p.open() as v:
         await v.write_bytes("a", b"a")
         await p.keep()
-        with pytest.raises(NotFound, match="nothing that is kept has it"):
+        with pytest.raises(NotFound, match="no restore point of the volume contains"):
             await purged(p, b"b")
 
 
@@ -51,7 +51,7 @@ async def test_a_file_that_a_program_has_open_is_there():
         with_secret = await p.keep()
         async with v.open("secret"):
             await v.remove("secret")
-            with pytest.raises(InUse, match="a program had it open"):
+            with pytest.raises(InUse, match="a program still has it open"):
                 await purged(p, b"secret")
         done, _ = await purged(p, b"secret")
         assert [s.seq for s in done.given_up] == [with_secret.seq]

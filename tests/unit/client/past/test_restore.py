@@ -237,7 +237,7 @@ async def test_a_file_whose_data_is_lost_is_told_and_the_rest_restored():
         assert await v.read_bytes("copy/b/other1") == BIG[2:]
         assert [name for name in await v.list() if name.startswith(".")] == []
         # What exists is worth more than what lacks a file, and a file alone has no rest.
-        with pytest.raises(FsError, match="left as it is, since 1 file cannot be restored"):
+        with pytest.raises(FsError, match="unchanged, because 1 file cannot be restored"):
             await restore(p, v, state, "a", force=True, unreadable=told.__setitem__)
         with pytest.raises(FsError, match="its data cannot be read"):
             await restore(p, v, state, "a/b/big", "alone")

@@ -100,7 +100,7 @@ async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
         assert (found.older, found.lost, found.planned) == ([], [], [])
         done = await fsck(p.cluster, "v", repair=True)
         assert done.status == 1, done.lines()
-        assert "as it was" in done.repaired[0][1]
+        assert "rebuilt the volume exactly" in done.repaired[0][1]
         assert len(done.repaired) == 1
         assert (await fsck(p.cluster, "v")).status == 0
         async with p.open() as v:
@@ -144,8 +144,8 @@ async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
         assert done.status == 1
         assert done.older == found.older
         assert [state.name for state in done.damaged] == ["", "", "snap", ""]
-        assert "4 past states from" in done.lines()[-1]
-        assert "snapshots among them: snap" in done.lines()[-1]
+        assert "4 restore points from" in done.lines()[-1]
+        assert "including the snapshots snap" in done.lines()[-1]
         assert any(f"as of {local_time(state.time)}" in line for line in done.lines())
         assert (await fsck(p.cluster, "v")).status == 0
         async with p.open() as v:
@@ -194,7 +194,7 @@ async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
         assert done.status == 4
         async with p.open() as v:
             after = await contents(v)
-            assert "more files may have been there" in str(done.lost[0])
+            assert "more files may be lost" in str(done.lost[0])
             lost = {loss.path.removeprefix("/") for loss in done.lost[1:]}
             missing = before.keys() - after.keys()
             assert "d/f060" in missing
@@ -208,7 +208,7 @@ async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
             told = "\n".join(text for _, text in done.repaired)
             assert after.keys() <= before.keys()
             for path in after.keys() - lost - {"d"}:
-                if f"(/{path}): made the inode of a file again" in told:
+                if f"(/{path}): recreated the inode of a file" in told:
                     assert after[path][-1] == before[path][-1]
                 else:
                     assert after[path] == before[path]
@@ -276,7 +276,7 @@ async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one
         root, _ = await newest(p)
         await lose(p, root)
         for repair in (False, True):
-            with pytest.raises(Corrupt, match="no state of it is kept"):
+            with pytest.raises(Corrupt, match="has no restore point"):
                 await fsck(p.cluster, "v", repair=repair)
         monkeypatch.undo()
         assert (await fsck(p.cluster, "v", repair=True)).status == 1  # the journal had it

@@ -21,7 +21,7 @@ async def test_who_is_refused_does_not_wait_and_goes_on_when_he_is_let_in_again(
 
     async def handle(method, args):
         asked.append(method)
-        raise Forbidden("the credential of user alice is not good any more")
+        raise Forbidden("the credential of user alice is no longer valid")
 
     async with filesystem(home) as first:
         await first.mkdir(ROOT_INO, b"d", 0o755)
@@ -30,7 +30,7 @@ async def test_who_is_refused_does_not_wait_and_goes_on_when_he_is_let_in_again(
         home.handle = handle
         await trio.sleep(SOON)
         for call in ((fs.getattr, ROOT_INO), (fs.lookup, ROOT_INO, b"d")):
-            with trio.fail_after(SOON), pytest.raises(FsError, match="not good any more") as told:
+            with trio.fail_after(SOON), pytest.raises(FsError, match="no longer valid") as told:
                 await call[0](*call[1:])
             assert told.value.errno == errno.EACCES
         asked.clear()

@@ -25,7 +25,7 @@ def test_a_full_disk_is_named_and_what_was_counted_stays(path):
             with counts.transaction():
                 counts.name_nodes({os.urandom(16): 1 for _ in range(5000)})
 
-    with pytest.raises(DiskFull, match=f"{path}: .*full: make room"):
+    with pytest.raises(DiskFull, match=f"{path}: .*full: free space"):
         fill()
     with opened(path) as counts:
         assert counts.totals()["nodes"] == 1
@@ -39,7 +39,7 @@ def test_a_damaged_file_makes_way_for_a_new_one(path, at):
         size = file.seek(0, os.SEEK_END)
         file.seek(at)
         file.write(b"\xff" * (size - at))
-    with pytest.raises(Corrupt, match=f"{path}: .*: it was removed"), opened(path) as counts:
+    with pytest.raises(Corrupt, match=f"{path}: .*: the file was removed"), opened(path) as counts:
         counts.unname_nodes({os.urandom(16): 1 for _ in range(5000)})
     with opened(path) as counts:
         assert counts.totals()["nodes"] == 0

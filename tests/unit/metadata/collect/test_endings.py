@@ -57,7 +57,7 @@ async def test_a_creation_that_comes_late_is_told_of_the_end():
         await delete(world, "v")
         assert await collect(world) == 1
         async with open_registry(world.connect("slow operator")) as registry:
-            with pytest.raises(VolumeNotFound, match="deleted while it was created"):
+            with pytest.raises(VolumeNotFound, match="deleted while it was being created"):
                 await registry.genesis(info)
         assert held(world) == [set()] * 3
 

@@ -253,7 +253,7 @@ async def test_a_node_that_was_away_is_judged_anew():
         stand.world.machines[0].crash()
         await stand.remove(fs, b"a")
         report = await stand.round(4)
-        assert any("left out" in why for why in report.held_up)
+        assert any("is skipped" in why for why in report.held_up)
         assert stand.chunks() == [1, 1]
         await stand.world.machines[0].start()
         await stand.round(5, urgent=True)
@@ -316,7 +316,7 @@ async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
             await stand.remove(fs, b"a")
             report = await stand.round(4)
             assert stand.chunks() == [1, 1, 1]
-            assert any("programs of an older version" in why for why in report.held_up)
+            assert any("clients of an older version" in why for why in report.held_up)
         monkeypatch.undo()
         await stand.round(4, urgent=True)
         assert stand.chunks() == [0, 0, 0]

@@ -71,7 +71,7 @@ async def test_a_volume_in_use_is_kept_and_its_users_are_named():
         a, b = await Client(c, "mount /a on web1").open(), await Client(c, "reader").open("ro")
         for at in (0, 1):  # whichever home is asked
             with pytest.raises(
-                InUse, match=r"in use by mount /a on web1, heard of .*; reader"
+                InUse, match=r"in use by mount /a on web1, last seen .*; reader"
             ) as e:
                 await delete(c, at=at)
             assert e.value.details[0] == a.sid

@@ -248,7 +248,7 @@ async def test_who_waits_for_an_owner_that_hangs_is_not_taken_for_one():
         a = await opened(c)
         owner, other, _ = homes(c)
         c.network.isolate(c.nodes[owner].name)
-        with pytest.raises(NoQuorum, match="no owner"):
+        with pytest.raises(NoQuorum, match="no leader"):
             await a.client.call(other, "vol.sync", VOLUME, timeout=0.3)
 
 
@@ -300,7 +300,9 @@ async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch
         assert len(found) == 400
         assert await sessions[0].client.call(other, "vol.lead", VOLUME) == (other,)
         assert await sessions[0].client.call(third, "vol.lead", VOLUME) == (third,)
-        with pytest.raises(Busy, match="brought here less than 5 s ago"):  # no game of ping-pong
+        with pytest.raises(
+            Busy, match="moved to this node less than 5 s ago"
+        ):  # no game of ping-pong
             await sessions[0].client.call(other, "vol.lead", VOLUME)
 
 

@@ -40,7 +40,7 @@ async def test_what_is_cut_off_is_refused(tmp_path, missing):
     cut.write_bytes(data[:-missing])
     entries = iter(Spooled(str(cut)))
     assert next(entries) == b"one"
-    with pytest.raises(Corrupt, match="cut off"):
+    with pytest.raises(Corrupt, match="truncated"):
         next(entries)
 
 

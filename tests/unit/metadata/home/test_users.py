@@ -100,7 +100,7 @@ async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
             name = f"s{home}"
             sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
             args = VOLUME, sid, 1, seq, seq, (txn([put(home), QUOTA]),), 0
-            with pytest.raises(InvalidArgument, match="quota of a volume is set by operators"):
+            with pytest.raises(InvalidArgument, match="only operators can set the quota"):
                 await alice.call(home, "vol.commit", *args)
             assert (await operator.call(home, "vol.commit", *args))[2] == (True,)
 
@@ -153,7 +153,7 @@ async def test_dfs_volume_set_tells_a_user_why_not():
             await set_limits(fs.session, 1 << 30)
         alice.rpc.grants = Grants(b"k1", volumes={volume: ("v", True)})
         async with open_session(alice, volume, name="alice") as session:
-            with pytest.raises(FsError, match="set by operators") as caught:
+            with pytest.raises(FsError, match="only operators can set") as caught:
                 await set_limits(session, 0)
             assert caught.value.errno == errno.EACCES
         async with open_session(operator, volume, mode="ro") as session:

@@ -165,7 +165,7 @@ async def test_a_witness_that_started_again_takes_nothing_until_the_home_agrees(
         await machine.start()
         with pytest.raises(Busy, match="not open"):
             await s.ask(number, "intent.log", number, generation, 0, 1, 0, pack(()))
-        with pytest.raises(Busy, match="not delegated"):
+        with pytest.raises(Busy, match="has no write lease"):
             await s.ask(number, "intent.open", epoch)
 
 
@@ -197,7 +197,7 @@ async def test_a_home_that_was_deposed_gives_no_permit():
 def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
     core, made = SimpleNamespace(holder=7, epoch=3, seq=10, controlling=False), Generations()
     made.inherit(core)
-    with pytest.raises(Busy, match="yet to choose"):
+    with pytest.raises(Busy, match="not committed an entry yet"):
         made.permit(core, 3)
     core.seq = 11
     assert made.permit(core, 3) == 11
@@ -215,7 +215,7 @@ def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
     assert made.permit(core, 3) == 13
     made.seal(core)
     made.end(done=False)
-    with pytest.raises(Busy, match="yet to choose"):
+    with pytest.raises(Busy, match="not committed an entry yet"):
         made.permit(core, 3)
 
 
@@ -230,7 +230,7 @@ async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journa
     monkeypatch.setattr(Witness, "_seal", of_an_old_version)
     async with stage() as s:
         assert not await s.sync()
-        with pytest.raises(Busy, match="too old"):
+        with pytest.raises(Busy, match="version that cannot replay"):
             await s.ask(1, "intent.open", s.core.epoch)
         s.world.machines[2].crash()
         await s.ask(1, "vol.close", s.session.sid)  # it counts among those that are sealed
@@ -293,12 +293,12 @@ async def test_users_log_only_what_they_may_commit():
         generation, *_ = await s.ask(1, "intent.open", s.core.epoch)
         quota = pack([(PUT, items.QUOTA_KEY, items.encode_quota(0, 0))])
         s.anybody.grants = Grants(b"key", volumes={s.volume: ("v", True)})
-        with pytest.raises(InvalidArgument, match="set by operators"):
+        with pytest.raises(InvalidArgument, match="only operators can set"):
             await s.ask(1, "intent.log", 1, generation, 0, 1, 0, quota)
         with pytest.raises(Forbidden):
             await s.ask(1, "intent.seal", generation)
         s.anybody.grants = Grants(b"key", volumes={s.volume: ("v", False)})
-        with pytest.raises(Forbidden, match="reading only"):
+        with pytest.raises(Forbidden, match="read-only grant"):
             await s.ask(1, "intent.log", 1, generation, 0, 1, 0, pack(()))
 
 

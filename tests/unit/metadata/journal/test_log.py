@@ -180,7 +180,7 @@ async def test_a_log_that_vanished_is_not_begun_anew():
     await written(disk, history(3))
     for name in disk.listdir("journals"):
         disk.unlink(f"journals/{name}")
-    with pytest.raises(StoreFailed, match="is empty, but it was not"):
+    with pytest.raises(StoreFailed, match="is empty, but it had data before"):
         await running(disk)
 
 

@@ -95,7 +95,7 @@ async def test_what_was_pushed_is_written_like_that(monkeypatch):
     assert worker._load(2) == {4: {1, 4095}}
     assert worker._load(5) == {}, "that was another transition"
     rows[rebalance.KEY] = pack((1, 2, ((4, b"short"),)))
-    with pytest.raises(Corrupt, match="what was pushed"):
+    with pytest.raises(Corrupt, match="pushed partitions"):
         worker._load(2)
     rows[rebalance.KEY] = pack((2, "whatever a newer version keeps"))
     assert worker._load(2) == {}, "pushed again, which costs comparisons only"
@@ -108,7 +108,7 @@ def test_a_damaged_boot_number_is_named(data):
 
 
 def test_a_newer_format_is_named():
-    with pytest.raises(Corrupt, match="format 2, this program knows format 1"):
+    with pytest.raises(Corrupt, match="format 2, but this program reads format 1"):
         _decode(pack((2, 7, b"n", "more")), "the file `life`")
 
 

@@ -128,7 +128,7 @@ async def test_without_room_nobody_takes_over():
     assert await cluster.worker.run_once() == 0
     (reason,) = cluster.worker.told()["waits"]
     assert "n1 (metadata)" in reason
-    assert "too full to take over" in reason
+    assert "too full after re-replication" in reason
     cluster.free = 130 * GIB
     assert await cluster.worker.run_once() == 1
 
@@ -153,7 +153,7 @@ async def test_the_next_in_line_acts_when_nothing_comes_of_the_one_before(number
     cluster.lose(4)
     await trio.sleep(60 + PATIENCE * turn - 1)
     assert await cluster.worker.run_once() == 0
-    assert cluster.worker.progress == "n1 sees to it"
+    assert cluster.worker.progress == "handled by n1"
     await trio.sleep(1)
     assert await cluster.worker.run_once() == 1
 
@@ -163,7 +163,7 @@ async def test_the_owner_of_the_map_journal_is_first_unless_it_is_away():
     cluster.lose(4)
     await trio.sleep(60)
     assert await cluster.worker.run_once() == 0
-    assert cluster.worker.progress == "n5 sees to it"
+    assert cluster.worker.progress == "handled by n5"
     cluster = Cluster(1, owner=5)
     cluster.lose(5)
     await trio.sleep(60)

@@ -187,7 +187,7 @@ def test_a_forged_context_from_the_end_of_time_is_refused():
     n.mint(b"v", forged)  # a dot of this node that it does not know: a new actor
     actor = n.registers.actors.actor(PARTITION)
     n.registers.actors.last = versions.MAX_HLC
-    with pytest.raises(InvalidArgument, match="end of time"):
+    with pytest.raises(InvalidArgument, match="beyond the supported range"):
         n.mint(b"v", versions.encode_context(((actor, versions.MAX_HLC),)))
 
 
@@ -344,5 +344,5 @@ def test_raw_operations_are_made_at_their_turn():
 
 @pytest.mark.parametrize("key", [b"", b"x" * 1025, "text"])
 def test_impossible_keys(key):
-    with pytest.raises(InvalidArgument, match="a key is"):
+    with pytest.raises(InvalidArgument, match="a key must be"):
         row_of(0, key)

@@ -95,7 +95,7 @@ def test_malformed_registers_are_refused(body):
 
 
 def test_another_format_is_refused_by_name():
-    with pytest.raises(Corrupt, match="not a register this program knows"):
+    with pytest.raises(Corrupt, match="not a KV entry in a known format"):
         decode(b"\x02" + encode(golden()["one"])[1:])
 
 

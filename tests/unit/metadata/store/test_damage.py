@@ -297,7 +297,7 @@ async def test_a_store_that_vanished_is_not_begun_anew():
     store.close()
     for name in env.disk.listdir("lsm"):
         env.disk.unlink(f"lsm/{name}")
-    with pytest.raises(Corrupt, match=r"lsm is empty, but it was not; .* as a lost disk"):
+    with pytest.raises(Corrupt, match=r"lsm is empty, but it had data before; .* as a lost disk"):
         await Store.open(env, options=SMALL)
     assert env.disk.listdir("lsm") == []
 
@@ -309,7 +309,7 @@ async def test_a_log_that_vanished_is_not_begun_anew():
     for name in env.disk.listdir("lsm"):
         if name.endswith(".wal"):
             env.disk.unlink(f"lsm/{name}")
-    with pytest.raises(Corrupt, match=r"lsm has no log from segment \d+ on, but it had"):
+    with pytest.raises(Corrupt, match=r"lsm has lost its log from segment \d+ on"):
         await Store.open(env, options=SMALL)
 
 

@@ -159,7 +159,7 @@ def test_former_homes_give_blobs_away_but_no_registers():
     outcome = run(nodes, 1, nodes[1].sync.push_partition(p, 4, NOW, tables=(BLOBS,)), NOW)
     assert outcome.pushed == 1
     assert nodes[4].store.get(blob_row(blob)) == blob
-    with pytest.raises(NotHome, match="not both homes"):
+    with pytest.raises(NotHome, match="not both replicas"):
         run(nodes, 1, nodes[1].sync.push_partition(p, 4, NOW), NOW)
     value = nodes[1].store.get(row)
     for sender, receiver, method, args in [
@@ -180,7 +180,7 @@ def test_former_homes_give_blobs_away_but_no_registers():
     assert nodes[4].values(row) == []
     # and nobody pushes blobs to a node that is no home of them
     args = (BLOBS, ((blob_row(blob), blob),), NOW)
-    with pytest.raises(NotHome, match="no home"):
+    with pytest.raises(NotHome, match="not a replica"):
         run(nodes, 1, nodes[1].answer("sync.push", 4, after.epoch, args, NOW), NOW)
 
 

@@ -84,7 +84,7 @@ async def test_a_former_home_lets_go_of_its_rows_and_digests():
         await one.put(stays)
         assert await one.discard.run_once() == len(rows) + len(blobs)
         assert one.discard.last_error == ""
-        assert "20 registers and 20 blobs discarded" in one.discard.progress
+        assert "20 KV entries and 20 blobs discarded" in one.discard.progress
         assert [row for row in rows if one.store.get(row)] == []
         assert not any(one.sync.blobs.get(digest(blob)) for blob in blobs)
         for table in TABLES:

@@ -130,9 +130,9 @@ def test_the_window_begins_with_the_first_undelivered_hint():
     keep(node, 3, row, data, NOW + TTL - 1, NOW + TTL - 1)
     late = NOW + TTL + 1
     nodes[1] = node = SyncNode(1, node.get_map, rows=node.store.rows)  # it is persistent
-    with pytest.raises(Busy, match="first one waits"):
+    with pytest.raises(Busy, match="oldest hint has waited"):
         keep(node, 3, row, data, late, late)
-    with pytest.raises(Busy, match="anti-entropy will do it"):
+    with pytest.raises(Busy, match="anti-entropy will repair the node"):
         keep(node, 3, row, data, late, late)
     keep(node, 2, row, data, late, late)  # others are not concerned
     assert run(nodes, 1, node.hints.expire(late), late) == 2

@@ -311,7 +311,7 @@ async def test_nobody_asks_who_is_down():
         assert await one.repair.run_once() == 0
         assert 2 in asked
         assert 3 not in asked
-        assert f"partition {partition}: n3 is away" in one.repair.last_error
+        assert f"partition {partition}: n3 is down" in one.repair.last_error
         cluster.down.clear()
         assert await one.repair.run_once() == 1
         assert three.number in asked
@@ -331,7 +331,7 @@ def test_a_mute_node_is_asked_once_for_all_partitions():
         assert not run(nodes, 1, steps, NOW, down=[2])
     assert away == {2}
     assert sum("is down" in text for text in told) == 1
-    assert sum("is away" in text for text in told) == len(partitions) - 1
+    assert sum("is down" in text for text in told) == len(partitions) - 1
 
 
 @pytest.mark.parametrize("changes", [False, True])

@@ -209,7 +209,7 @@ async def test_partitions_that_wait_are_pulled_at_once_and_again_soon():
         two.repair.map_changed(cluster.map, cluster.map)
         await trio.sleep(20)
         assert two.sync.pull_first.partitions() == [7]
-        assert "1 partitions wait" in two.repair.progress
+        assert "1 partitions are waiting" in two.repair.progress
         await nursery.start(one.start)
         await nursery.start(three.start)
         await trio.sleep(15)
@@ -235,6 +235,6 @@ async def test_a_home_that_left_for_ever_is_not_waited_for_for_ever():
         await trio.sleep(GONE_AFTER)
         await two.repair.run_once()
         assert partition not in two.sync.pull_first.partitions()
-        assert "what only it had is lost" in two.repair.last_error
+        assert "data that only this node had is lost" in two.repair.last_error
         assert two.store.get(row) is not None
         nursery.cancel_scope.cancel()
