@@ -9,7 +9,13 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 F = TypeVar("F", bound=Callable[..., Any])
-_HELP = 'As it was then: "2 hours ago", "yesterday 14:00", "2026-12-23 14:30", or a snapshot.'
+_HELP = "Read the volume as it was at TIME."
+TIME_SYNTAX = (
+    'TIME is a snapshot name, a relative time ("2 hours ago", "yesterday 14:00", "monday"), a date'
+    ' ("2026-12-23 14:30", 2026-12-23T14:30+01:00) or @UNIXTIME. A time is local unless it has a'
+    " zone, and selects the newest restore point or snapshot that is not later. Write snapshot:NAME"
+    " or time:TIME if the text could be either."
+)
 
 
 def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
@@ -23,9 +29,17 @@ def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[Co
     return []
 
 
-def moment_option(name: str, *, text: str = _HELP, required: bool = False) -> Callable[[F], F]:
+def moment_option(
+    name: str, *, text: str = _HELP, syntax: str = TIME_SYNTAX, required: bool = False
+) -> Callable[[F], F]:
     """Add an option that takes a time or the name of a snapshot, see `dfs.client.past.kept`."""
-    return click.option(name, metavar="TIME", shell_complete=_states, required=required, help=text)
+    return click.option(
+        name,
+        metavar="TIME",
+        shell_complete=_states,
+        required=required,
+        help=f"{text} {syntax}",
+    )
 
 
 at_option: Callable[[F], F] = moment_option("--at")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.cli.at import TIME_SYNTAX
 from dfs.cli.completion import files, snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
@@ -39,13 +40,13 @@ def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
     callback=_filled,
     metavar="NAME",
     shell_complete=snapshot_names,
-    help="What to send; without it, what the volume holds now.",
+    help="Send this snapshot. [default: the current contents of the volume]",
 )
 @click.option(
     "--at",
     callback=_filled,
     metavar="TIME",
-    help="Send what it held at a time, such as `yesterday`.",
+    help=f"Send the volume as it was at TIME. {TIME_SYNTAX}",
 )
 @click.option(
     "--from",
@@ -53,13 +54,15 @@ def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
     callback=_filled,
     metavar="NAME",
     shell_complete=snapshot_names,
-    help="Send only what has changed since this snapshot, which the receiver has.",
+    help="Send an incremental stream: only the changes since this snapshot, which the "
+    "receiver must already have.",
 )
 @click.option(
     "--resume",
     metavar="TOKEN",
     default="",
-    help="Go on where `dfs receive --token VOLUME` says; empty: from the beginning.",
+    help="Resume an interrupted transfer, with the token that `dfs receive --token VOLUME` "
+    "prints. An empty token starts from the beginning.",
 )
 @click.option(
     "-o",
@@ -67,7 +70,8 @@ def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
     metavar="FILE|DIR",
     default="-",
     shell_complete=files,
-    help="Write there; into a directory in parts, which may be continued.",
+    help="Write the stream to a file, or to a directory as numbered parts. An interrupted "
+    "send to a directory resumes when you repeat it. [default: standard output]",
 )
 @click.option(
     "--part-size",
@@ -75,7 +79,7 @@ def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
     default="256MiB",
     show_default=True,
     metavar="SIZE",
-    help="Of the files in a directory.",
+    help="Size of each part when the output is a directory.",
 )
 @click.argument("volume", shell_complete=volume_names)
 def send(
@@ -89,11 +93,11 @@ def send(
     part_size: int,
     volume: str,
 ) -> None:
-    """Write VOLUME as a stream, from which `dfs receive` makes a volume on any cluster.
+    """Write VOLUME as a backup stream.
 
-    That goes to standard output, through ssh or into a file. Data is sent as it is stored,
-    compressed, and each chunk once. Files that change meanwhile do no harm: it is the state of one
-    moment.
+    `dfs receive` creates a volume from the stream, on this cluster or on another one. The
+    stream holds the volume as of one point in time, so files may change while it is sent. Data
+    is sent compressed, as it is stored, and each chunk is sent once.
 
     \b
     Examples:
@@ -162,16 +166,18 @@ def send(
     metavar="FILE|DIR",
     default="-",
     shell_complete=files,
-    help="Read from there: a file, or a directory with the parts of a stream.",
+    help="Read the stream from a file, or from a directory of parts. [default: standard input]",
 )
 @click.option(
-    "--check", is_flag=True, help="Receive nothing; read the stream, and prove that it is whole."
+    "--check",
+    is_flag=True,
+    help="Only verify that the stream is complete and intact. Needs no cluster and no VOLUME.",
 )
+@click.option("--token", is_flag=True, help="Only print the token for `dfs send --resume`.")
 @click.option(
-    "--token", is_flag=True, help="Receive nothing; print what `dfs send --resume` wants to know."
-)
-@click.option(
-    "--force", is_flag=True, help="Bring a volume forward that is in use; its mounts open it anew."
+    "--force",
+    is_flag=True,
+    help="Apply an incremental stream even if the volume is in use. Its mounts reopen the volume.",
 )
 @click.argument("volume", default="", shell_complete=volume_names)
 def receive(
@@ -183,17 +189,18 @@ def receive(
     force: bool,
     volume: str,
 ) -> None:
-    """Make VOLUME from a stream of `dfs send`, from standard input or a file.
+    """Create or update VOLUME from a stream written by `dfs send`.
 
-    It can be opened once all of it has arrived and was proven to be what was sent. What is cut off
-    stays, and the next attempt goes on there; data that the cluster has is not stored again.
+    The volume can be opened only after the whole stream has arrived and has been verified. If
+    the transfer is interrupted, the received part is kept and the next attempt continues from
+    there. Data that the cluster already has is not stored again.
 
-    A stream of `dfs send --from` brings a volume forward that was received before: all at once,
-    when everything is there. What was changed in it meanwhile is kept as a snapshot. To
-    receive such a stream again changes nothing.
+    An incremental stream (`dfs send --from`) updates a volume that was received before. The
+    update is atomic. If the volume was changed on this side, its previous contents are saved as
+    a snapshot. Receiving the same incremental stream twice changes nothing.
 
-    The volume gets the key, quotas and number of copies that the source had when it was sent,
-    except those that were changed on this side.
+    The volume gets the encryption key, quotas and replication factor that the source had when
+    it was sent, except for settings that were changed on this side.
 
     \b
     Examples:

@@ -26,14 +26,29 @@ class Scenario(Protocol):
 
 
 @click.command()
-@click.option("--scenario", help="Its name; see --list.")
-@click.option("--seeds", default="1..20", show_default=True, metavar="FIRST..LAST")
-@click.option("--mutant", help="Break one rule on purpose: the checks must notice.")
-@click.option("--mutants", is_flag=True, help="Look for every mutant; a table of seed and time.")
+@click.option("--scenario", help="The scenario to run; see --list.")
 @click.option(
-    "--nightly", type=int, metavar="N", help="N seeds, shared between all scenarios; a table."
+    "--seeds",
+    default="1..20",
+    show_default=True,
+    metavar="FIRST..LAST",
+    help="The range of seeds to run.",
 )
-@click.option("--list", "list_all", is_flag=True, help="Show scenarios and their mutants.")
+@click.option(
+    "--mutant", help="Inject this deliberate bug, which the checks are expected to detect."
+)
+@click.option(
+    "--mutants",
+    is_flag=True,
+    help="Try every mutant of the scenario, and print the first seed that detects each.",
+)
+@click.option(
+    "--nightly",
+    type=int,
+    metavar="N",
+    help="Run N seeds, divided among all scenarios, and print a summary table.",
+)
+@click.option("--list", "list_all", is_flag=True, help="List the scenarios and their mutants.")
 @json_option
 @click.pass_context
 def sim(
@@ -46,10 +61,15 @@ def sim(
     list_all: bool,
     as_json: bool,
 ) -> None:
-    """Run a scenario of the deterministic simulator once per seed.
+    """Run a scenario of the deterministic simulator, once per seed.
 
-    Every violation is printed with its seed; the same seed gives the same run on any machine.
-    Exit status 1 if there were violations.
+    This is a tool for developers of dfs; it needs no cluster. Each violation is printed with
+    its seed, and the same seed reproduces the same run on any machine. The exit status is 1 if
+    there were violations, or with --mutants if a mutant was not detected.
+
+    \b
+    Example:
+      dfs sim --scenario kv --seeds 1..5
     """
     known = scenarios()
     if list_all:
@@ -175,9 +195,15 @@ def _about(scenario: Any) -> str:
 @click.command()
 @cluster_option
 @json_option
-@click.option("--all-copies", is_flag=True, help="Every chunk must have all its copies, not W.")
-@click.option("--repair", is_flag=True, help="Make good what can be; nobody else may write.")
-@click.option("--lost", is_flag=True, help="Only name the files whose data no server has.")
+@click.option(
+    "--all-copies",
+    is_flag=True,
+    help="Require all replicas of every chunk, not only a write quorum.",
+)
+@click.option(
+    "--repair", is_flag=True, help="Repair what can be repaired. Needs exclusive write access."
+)
+@click.option("--lost", is_flag=True, help="Only list the files with data that no chunkserver has.")
 @click.argument("volume", required=False, shell_complete=volume_names)
 @click.pass_context
 def fsck(
@@ -189,33 +215,40 @@ def fsck(
     lost: bool,
     volume: str | None,
 ) -> None:
-    """Check VOLUME: its tree, link counts, usage, and that every chunk is there and intact.
+    """Check the consistency of VOLUME, and optionally repair it.
 
-    Without --repair it only reads, and others may go on writing.
+    The command checks the metadata tree, link counts and usage, and that every chunk is present
+    and intact. Without --repair it only reads, and mounts may keep writing.
 
-    --repair corrects link counts, parents, sizes of directories and the usage, drops names that
-    lead to nothing, finishes removals of files whose user is gone, gives what has lost its name one
-    in /lost+found, and waits for servers to copy chunks again. It prints what it did. It never
-    guesses: data that nobody has is listed with file, range and what to do. Chunks that nothing
-    refers to are left alone. Where parts of the volume's tree are lost, it takes them from the
-    newest past state that has them, and lists which files are as of when.
+    --repair corrects link counts, parents, directory sizes and usage. It removes dangling
+    names, completes interrupted deletions, links orphaned files into /lost+found, and waits for
+    missing replicas to be recreated. If parts of the metadata tree are lost, it takes them from
+    the newest restore point that has them, and lists the files that went back in time. It
+    prints every repair. Lost data is never replaced by a guess: it is listed with its file,
+    byte range and the next step. Unreferenced chunks are left to garbage collection.
 
-    --lost reads no data, so it is quick: it asks servers what they hold. Without VOLUME it looks at
-    all volumes. Run it when disks or nodes are gone.
+    --lost is fast, because it only asks the chunkservers which chunks they have. Without VOLUME
+    it checks all volumes. Run it after disks or nodes are lost.
 
     \b
-    Exit status, as of fsck(8):
-      0  sound
-      1  problems were found and all of them corrected
-      4  problems are left
-      8  the check could not be done; a line on stderr says why
+    Exit status, as in fsck(8):
+      0  no problems were found
+      1  problems were found, and all were corrected
+      4  problems remain, or data is lost
+      8  the check could not run; standard error gives the cause
+
+    \b
+    Examples:
+      dfs fsck photos
+      dfs fsck --repair photos
+      dfs fsck --lost
     """
     from dfs.cli.client import registry
     from dfs.client.diagnosis import known_forks, reached
 
     if lost:
         if repair or all_copies:
-            raise click.UsageError("--lost goes with neither --repair nor --all-copies")
+            raise click.UsageError("--lost cannot be used with --repair or --all-copies")
         ctx.exit(_lost(cluster_file(cluster_path), volume, as_json=as_json))
     if volume is None:
         raise click.UsageError("Missing argument 'VOLUME'.")

@@ -22,23 +22,34 @@ LONGEST = 7 * 86400.0  # seconds an invitation is good for, as in `dfs.metadata.
 
 @click.group()
 def cluster() -> None:
-    """Make, start, stop and look at a cluster."""
+    """Create, start, stop, inspect and change a cluster."""
 
 
 _DIR = click.option(
     "--dir",
     "directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="The cluster's directory. [default: the chosen cluster's]",
+    help="The cluster directory. [default: that of the selected cluster]",
 )
 _SPEC = click.option(
     "--spec",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     metavar="FILE",
-    help="List of nodes, YAML or JSON, instead of --nodes.",
+    help="Read the nodes from this YAML or JSON file instead of using --nodes.",
 )
-_NODES = click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 1000))
-_ZONES = click.option("--zones", type=click.IntRange(1), help="[default: 3, or one per node]")
+_NODES = click.option(
+    "--nodes",
+    default=3,
+    show_default=True,
+    type=click.IntRange(1, 1000),
+    help="Number of nodes to create on this machine.",
+)
+_ZONES = click.option(
+    "--zones",
+    type=click.IntRange(1),
+    help="Number of zones to spread the nodes over. [default: 3, or one per node if there are "
+    "fewer]",
+)
 
 
 @cluster.command()
@@ -48,24 +59,33 @@ _ZONES = click.option("--zones", type=click.IntRange(1), help="[default: 3, or o
     type=click.Path(path_type=Path, file_okay=False),
     default=DEFAULT_DIR,
     show_default=True,
+    help="The cluster directory to create.",
 )
 @_NODES
-@click.option("--base-port", default=7400, show_default=True, help="First of 2 ports per node.")
+@click.option(
+    "--base-port",
+    default=7400,
+    show_default=True,
+    help="First TCP port. Each node uses two consecutive ports.",
+)
 @_ZONES
 @click.option(
     "--host",
-    help="Address of this machine at which others reach its nodes. [default: they do not]",
+    help="Address at which other machines reach the nodes on this machine. [default: loopback "
+    "only]",
 )
 @_SPEC
 @click.option(
     "--machines",
     metavar="HOST,HOST,...",
-    help="One node on each of these machines, of which this is one; systemd runs them.",
+    help="Create one node on each of these machines, run by systemd. This machine must be one "
+    "of them. Cannot be used with other options.",
 )
 @click.option(
     "--secure",
     is_flag=True,
-    help="With --spec: credentials for nodes on other machines, too. See deploy/SECURITY.md.",
+    help="With --spec: turn on authentication and TLS between machines. Without it, such a "
+    "cluster accepts any client. See docs/security.md.",
 )
 def init(
     directory: Path,
@@ -77,13 +97,17 @@ def init(
     machines: str | None,
     secure: bool,
 ) -> None:
-    """Make a cluster: map, cluster file, data directories, credentials.
+    """Create a cluster.
 
-    Without --spec all nodes are on this machine.  With --spec the directories of
-    nodes with loopback or unix addresses are made here; on other machines use `dfs node format`.
+    The command writes the cluster map and the cluster file, and creates the data directories
+    and credentials. By default all nodes are on this machine; start them with `dfs cluster up`.
 
-    With --machines this machine is set up and its node started; then it prints the line that each
-    of the others pastes. ZONE=HOST says where one stands. Harmless to repeat.
+    With --spec, only the nodes with loopback or Unix socket addresses get their directories
+    here. Run `dfs node format` for each of the other nodes on its machine.
+
+    With --machines, run the command as root. It sets up this machine, starts its node, and
+    prints the command to run on each of the other machines. Write a machine as ZONE=HOST to
+    assign its zone. This form is safe to repeat.
 
     \b
     Examples:
@@ -175,13 +199,20 @@ def _found(machines: str) -> None:
 
 @cluster.command()
 @cluster_option
-@click.option("--finish", is_flag=True, help="Refuse who has no credential from now on.")
+@click.option("--finish", is_flag=True, help="Refuse connections without a credential from now on.")
 def secure(cluster_path: str | None, finish: bool) -> None:
-    """Give a cluster that has none credentials, while it is used.
+    """Turn on authentication and TLS in a running cluster.
 
-    Each daemon starts again once, one after the other; then all encrypt, and still take plain
-    connections. When everybody who comes from another machine has a credential, `--finish`.
-    Harmless to repeat.
+    The first run gives each daemon a certificate and restarts the daemons one at a time. They
+    then accept both TLS and unauthenticated connections. Give every client on another machine a
+    credential, then run the command again with --finish. All daemons must be up. Both steps are
+    safe to repeat.
+
+    \b
+    Example:
+      dfs cluster secure
+      dfs user add alice --grant photos:rw
+      dfs cluster secure --finish
     """
     from dfs.admin import switching
 
@@ -191,7 +222,7 @@ def secure(cluster_path: str | None, finish: bool) -> None:
 
 @cluster.group()
 def credential() -> None:
-    """The credential of the operator, who may do everything."""
+    """Manage the operator credential, which grants full access."""
 
 
 @credential.command()
@@ -200,13 +231,15 @@ def credential() -> None:
     "-o",
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Write it there, too, as a file for any machine (--cluster FILE).",
+    help="Also write the new credential to this file, which works with --cluster FILE on any "
+    "machine.",
 )
 def rotate(cluster_path: str | None, output: Path | None) -> None:
-    """Replace the operator's credential; all copies of the one before are good no more.
+    """Replace the operator credential and revoke the old one.
 
-    The cluster is used meanwhile, and what runs with the replaced file goes on. Daemons and users
-    keep theirs: `dfs user rotate` replaces a user's.
+    All copies of the old credential stop working. The cluster stays available, and programs
+    that use the replaced file keep running. The credentials of daemons and users do not change;
+    `dfs user rotate` replaces that of a user.
     """
     from dfs.admin.rotation import rotate as replace
 
@@ -232,14 +265,15 @@ def _valid(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
     default="1h",
     show_default=True,
     metavar="TIME",
-    help="For how long, 7d at most.",
+    help="How long the invitation is valid, at most 7d.",
 )
 @click.argument("name", shell_complete=node_names)
 def invite(cluster_path: str | None, valid: float, name: str) -> None:
-    """Print the command with which another machine becomes the node NAME.
+    """Print the command that sets up node NAME on its machine.
 
-    NAME is a member already: `dfs cluster node add` stages it, `dfs cluster apply` takes it in and
-    prints the first invitation. One works once.
+    The command contains an invitation, which works once. NAME must already be a member: `dfs
+    cluster node add` stages a node, and `dfs cluster apply` adds it and prints its first
+    invitation.
     """
     from dfs.admin.invitations import invitation_for
 
@@ -250,15 +284,18 @@ def invite(cluster_path: str | None, valid: float, name: str) -> None:
 @cluster.command()
 @_DIR
 @cluster_option
-@click.option("--timeout", default=60.0, show_default=True, help="Seconds to wait for answers.")
+@click.option(
+    "--timeout", default=60.0, show_default=True, help="Seconds to wait for the daemons to answer."
+)
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 def up(
     directory: Path | None, cluster_path: str | None, timeout: float, nodes: tuple[str, ...]
 ) -> None:
-    """Start local nodes, all or some, and wait until they answer.
+    """Start local nodes and wait until they answer.
 
-    What runs already stays as it is. A node whose data directory is gone is not started: it would
-    have forgotten what it promised.
+    Without NODE, the command starts all nodes in the cluster directory. Daemons that are
+    already running are left alone. A daemon whose data directory is missing is not started,
+    because an empty metadata node would vote without remembering its earlier votes.
 
     \b
     Examples:
@@ -278,7 +315,11 @@ def up(
 @cluster_option
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...]) -> None:
-    """Stop local nodes, all or some; with all of them also mounts made from here."""
+    """Stop local nodes.
+
+    Without NODE, the command first unmounts the mounts that were started from this cluster
+    directory, then stops all nodes in it.
+    """
     from dfs.admin.local import ClusterDir
     from dfs.admin.processes import LOCK_PATIENCE, stop_nodes
 
@@ -290,12 +331,17 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
 @cluster.command()
 @cluster_option
 @click.option(
-    "--wait", "timeout", default=60.0, show_default=True, help="Seconds to wait for answers."
+    "--wait",
+    "timeout",
+    default=60.0,
+    show_default=True,
+    help="Seconds to wait for the daemons to answer.",
 )
 def bootstrap(cluster_path: str | None, timeout: float) -> None:
-    """Give a new cluster its system volume, as `up` does.
+    """Create the system volume of a new cluster.
 
-    Needed once for a cluster whose daemons something else starts. Harmless to repeat.
+    The system volume holds the list of volumes. `dfs cluster up` creates it automatically. Run
+    this command once if you start the daemons in another way. It is safe to repeat.
     """
     from dfs.admin.processes import bootstrap_cluster
 
@@ -311,10 +357,10 @@ def bootstrap(cluster_path: str | None, timeout: float) -> None:
 def status(
     ctx: click.Context, directory: Path | None, cluster_path: str | None, as_json: bool
 ) -> None:
-    """Show nodes, disks, volumes, and what is wrong.
+    """Show nodes, disks, volumes and current problems.
 
-    Exit status 1 if some partition cannot be written, or a journal has forked. dfs/cli/README.md
-    describes --json.
+    The exit status is 1 if a partition has no write quorum or a journal has forked.
+    docs/reference/json.md describes the output of --json.
     """
     from dfs.cli.status import show
 
@@ -324,7 +370,11 @@ def status(
 
 @cluster.command()
 @cluster_option
-@click.option("--nodes", type=click.IntRange(1, 1000), help="Plan a new cluster of N local nodes.")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 1000),
+    help="Plan a new cluster with this number of local nodes.",
+)
 @_ZONES
 @_SPEC
 @json_option
@@ -335,10 +385,11 @@ def plan(
     spec: Path | None,
     as_json: bool,
 ) -> None:
-    """Show what a change would do before it is done.
+    """Preview the staged changes, or the layout of a new cluster.
 
-    Without --nodes or --spec: the changes that `dfs cluster node` staged. With them: a cluster that
-    is not made yet.
+    Without --nodes or --spec, the command shows how the changes staged by `dfs cluster node`
+    would move data, and prints the epoch for `dfs cluster apply`. With either option, it shows
+    how a new cluster would place its replicas. It changes nothing.
 
     \b
     Examples:
@@ -359,19 +410,29 @@ def plan(
 
 @cluster.command()
 @cluster_option
-@click.option("--epoch", required=True, type=int, help="The epoch that `dfs cluster plan` showed.")
-@click.option("--wait", default=0.0, metavar="SECONDS", help="Wait until the change is complete.")
+@click.option("--epoch", required=True, type=int, help="The epoch that `dfs cluster plan` printed.")
+@click.option(
+    "--wait",
+    default=0.0,
+    metavar="SECONDS",
+    help="Wait up to this long for the change to complete. [default: do not wait]",
+)
 @click.option(
     "--start-timeout",
     type=float,
-    help="Seconds to wait for new nodes. [default: 30; 600 if they are on other machines]",
+    help="Seconds to wait for new nodes to start. [default: 30; 600 if they are on other machines]",
 )
 def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None) -> None:
-    """Do what is staged, if the cluster is still the one that was planned for.
+    """Apply the staged membership changes.
 
-    New nodes join first, without data; those of this machine are started, for others it prints the
-    command to run there. When they answer, the change begins: data moves in the background while
-    reads and writes go on. `dfs cluster status` shows how far it is and what it waits for.
+    The command refuses to run if the cluster map has changed since the plan was shown. New
+    nodes join first, without data. The command starts those on this machine, and prints the
+    command to run for each of the others. When they all answer, data moves in the background
+    while reads and writes continue. `dfs cluster status` shows the progress.
+
+    \b
+    Example:
+      dfs cluster apply --epoch 2 --wait 600
     """
     from dfs.admin.changes import apply as apply_staged
 
@@ -390,9 +451,9 @@ def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: floa
 
 @cluster.command("wait")
 @cluster_option
-@click.option("--timeout", default=600.0, show_default=True, help="Seconds to wait.")
+@click.option("--timeout", default=600.0, show_default=True, help="Seconds to wait before failing.")
 def wait_(cluster_path: str | None, timeout: float) -> None:
-    """Wait until no change of members is under way."""
+    """Wait until the current membership change is complete."""
     from dfs.admin.changes import wait_for_change
 
     run_async(wait_for_change, cluster_file(cluster_path), timeout, patience())
@@ -401,20 +462,25 @@ def wait_(cluster_path: str | None, timeout: float) -> None:
 @cluster.command("map")
 @cluster_option
 @json_option
-@click.option("--history", is_flag=True, help="Show the last maps and why they were made.")
-@click.option("--output", type=click.Path(path_type=Path, dir_okay=False), help="Write it there.")
+@click.option("--history", is_flag=True, help="Show the most recent maps and the reason for each.")
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the current map to this file.",
+)
 @click.option(
     "--update",
     is_flag=True,
-    help="Write it beside the cluster file, and its members' addresses into that.",
+    help="Update the local files `map` and cluster.json from the current map.",
 )
 def map_(
     cluster_path: str | None, as_json: bool, history: bool, output: Path | None, update: bool
 ) -> None:
-    """Show the cluster map: who is home to what.
+    """Show the cluster map: members, voters and partitions.
 
-    What runs learns of new members by itself. `--update` brings up to date what a machine begins
-    with: run it where the members were changed from another machine.
+    Running daemons and clients fetch new maps automatically, but a program starts from the
+    local files. Run `dfs cluster map --update` on a machine after the members were changed from
+    another machine.
     """
     from dfs.admin.changes import update_files
     from dfs.cli.members import show_map
@@ -434,14 +500,17 @@ def map_(
     "--out-after",
     type=duration,
     metavar="TIME",
-    help="How long a node is away until the others take over its copies, such as 90s, 15m or 2h; "
-    "never: only when you change the members.",
+    help="How long a node may be down before it is marked out and its data is re-replicated "
+    "on other nodes, such as 90s, 15m or 2h. With `never`, data moves only when you "
+    "change the members.",
 )
 def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> None:
-    """Set what holds for the whole cluster; without an option, show it.
+    """Change cluster-wide settings, or show them.
+
+    Without an option, the command prints the current settings.
 
     \b
-    Example, before a long maintenance:
+    Example, before long maintenance:
       dfs cluster set --out-after never
     """
     from dfs.admin.members import settings

@@ -1,7 +1,7 @@
 """The tree of commands, each loaded only when it is used.
 
 Start-up is what a user feels, so this module imports click and nothing else of weight; the table
-`COMMANDS` knows where each command lives and what `dfs --help` says about it.
+`SECTIONS` knows where each command lives and what `dfs --help` says about it.
 """
 
 import contextlib
@@ -11,56 +11,109 @@ from typing import Any
 
 import click
 
-COMMANDS = {
-    # name: (module, attribute, one line for --help)
-    "cluster": ("dfs.cli.cluster_cmd", "cluster", "Make, start, stop and look at a cluster."),
-    "node": (
-        "dfs.cli.node_cmd",
-        "node",
-        "Prepare a node; list and steer its background loops.",
-    ),
-    "volume": ("dfs.cli.volume_cmd", "volume", "Create, clone, list and delete volumes."),
-    "snapshot": (
-        "dfs.cli.snapshot_cmd",
-        "snapshot",
-        "Keep states of a volume under a name.",
-    ),
-    "put": ("dfs.cli.transfer_cmd", "put", "Copy local files into a volume."),
-    "get": ("dfs.cli.transfer_cmd", "get", "Copy files out of a volume."),
-    "send": ("dfs.cli.backup_cmd", "send", "Write a volume as a stream: a backup."),
-    "receive": ("dfs.cli.backup_cmd", "receive", "Make a volume from such a stream."),
-    "ls": ("dfs.cli.file_cmd", "ls", "List a directory of a volume."),
-    "cat": ("dfs.cli.file_cmd", "cat", "Write files of a volume to standard output."),
-    "stat": ("dfs.cli.file_cmd", "stat", "Show what is known about a file."),
-    "mkdir": ("dfs.cli.file_cmd", "mkdir", "Make directories in a volume."),
-    "mv": ("dfs.cli.file_cmd", "mv", "Rename within a volume."),
-    "rm": ("dfs.cli.file_cmd", "rm", "Remove files or directories of a volume."),
-    "du": ("dfs.cli.file_cmd", "du", "Add up the sizes below a directory."),
-    "log": ("dfs.cli.past_cmd", "log", "List the versions of a file or directory."),
-    "diff": ("dfs.cli.past_cmd", "diff", "List what differs between two states of a volume."),
-    "restore": ("dfs.cli.past_cmd", "restore", "Have a file or directory back as it was."),
-    "kv": ("dfs.cli.kv_cmd", "kv", "Read and write the cluster's key-value store."),
-    "user": ("dfs.cli.user_cmd", "user", "Let others use volumes and keys."),
-    "hints": ("dfs.cli.hints_cmd", "hints", "List or drop what is kept for nodes that are away."),
-    "history": (
-        "dfs.cli.history_cmd",
-        "history",
-        "List past states of a volume, or give some up.",
-    ),
-    "gc": ("dfs.cli.gc_cmd", "gc", "Look at garbage collection, and steer it."),
-    "mount": ("dfs.cli.mount_cmd", "mount", "Mount a volume on a directory."),
-    "umount": ("dfs.cli.mount_cmd", "umount", "Unmount a directory."),
-    "mount-service": (
-        "dfs.cli.mount_service_cmd",
-        "mount_service",
-        "Own the mounts that container engines ask for.",
-    ),
-    "csi": ("dfs.cli.csi_cmd", "csi", "Give volumes to Kubernetes: the driver."),
-    "fsck": ("dfs.cli.check_cmd", "fsck", "Check a volume: tree, links, usage, chunk copies."),
-    "sim": ("dfs.cli.check_cmd", "sim", "Run a simulation of the protocols from seeds."),
-    "config": ("dfs.cli.config_cmd", "config", "Check the options in dfs.toml."),
-    "version": ("dfs.cli.commands", "version", "Show the release number and the commit."),
+SECTIONS = {
+    # heading in --help: {name: (module, attribute, one line for --help)}
+    "Cluster commands": {
+        "cluster": (
+            "dfs.cli.cluster_cmd",
+            "cluster",
+            "Create, start, stop, inspect and change a cluster.",
+        ),
+        "node": (
+            "dfs.cli.node_cmd",
+            "node",
+            "Set up a node on this machine, and inspect running nodes.",
+        ),
+        "user": (
+            "dfs.cli.user_cmd",
+            "user",
+            "Manage users, their credentials and their access rights.",
+        ),
+        "config": (
+            "dfs.cli.config_cmd",
+            "config",
+            "Check the configuration file dfs.toml, or print a template.",
+        ),
+    },
+    "Volume commands": {
+        "volume": (
+            "dfs.cli.volume_cmd",
+            "volume",
+            "Create, clone, configure, list and delete volumes.",
+        ),
+        "mount": ("dfs.cli.mount_cmd", "mount", "Mount a volume on a directory."),
+        "umount": ("dfs.cli.mount_cmd", "umount", "Unmount a volume."),
+    },
+    "File commands": {
+        "put": ("dfs.cli.transfer_cmd", "put", "Copy local files into a volume."),
+        "get": (
+            "dfs.cli.transfer_cmd",
+            "get",
+            "Copy files from a volume to the local file system.",
+        ),
+        "ls": ("dfs.cli.file_cmd", "ls", "List a directory of a volume."),
+        "cat": ("dfs.cli.file_cmd", "cat", "Write files of a volume to standard output."),
+        "stat": ("dfs.cli.file_cmd", "stat", "Show the attributes of a file in a volume."),
+        "mkdir": ("dfs.cli.file_cmd", "mkdir", "Create directories in a volume."),
+        "mv": ("dfs.cli.file_cmd", "mv", "Rename or move a file within a volume."),
+        "rm": ("dfs.cli.file_cmd", "rm", "Remove files or directories from a volume."),
+        "du": ("dfs.cli.file_cmd", "du", "Show the total size of the files under a path."),
+    },
+    "Snapshot and backup commands": {
+        "snapshot": (
+            "dfs.cli.snapshot_cmd",
+            "snapshot",
+            "Create, list, roll back to and delete snapshots.",
+        ),
+        "history": (
+            "dfs.cli.history_cmd",
+            "history",
+            "List or purge the automatic restore points of a volume.",
+        ),
+        "log": ("dfs.cli.past_cmd", "log", "List the versions of a file or directory."),
+        "diff": (
+            "dfs.cli.past_cmd",
+            "diff",
+            "List the paths that differ between two versions of a volume.",
+        ),
+        "restore": (
+            "dfs.cli.past_cmd",
+            "restore",
+            "Restore a file or directory from a snapshot or a point in time.",
+        ),
+        "send": ("dfs.cli.backup_cmd", "send", "Write a volume as a backup stream."),
+        "receive": (
+            "dfs.cli.backup_cmd",
+            "receive",
+            "Create or update a volume from a backup stream.",
+        ),
+    },
+    "Key-value commands": {
+        "kv": ("dfs.cli.kv_cmd", "kv", "Read and write the cluster's key-value store."),
+    },
+    "Maintenance commands": {
+        "fsck": ("dfs.cli.check_cmd", "fsck", "Check the consistency of a volume, or repair it."),
+        "gc": ("dfs.cli.gc_cmd", "gc", "Inspect and control garbage collection."),
+        "hints": (
+            "dfs.cli.hints_cmd",
+            "hints",
+            "List or drop the writes stored for unreachable nodes.",
+        ),
+    },
+    "Container commands": {
+        "mount-service": (
+            "dfs.cli.mount_service_cmd",
+            "mount_service",
+            "Run the mount service for Docker and Kubernetes.",
+        ),
+        "csi": ("dfs.cli.csi_cmd", "csi", "Run the CSI driver for Kubernetes."),
+    },
+    "Other commands": {
+        "sim": ("dfs.cli.check_cmd", "sim", "Run the deterministic simulator of the protocols."),
+        "version": ("dfs.cli.commands", "version", "Show the release number and the commit."),
+    },
 }
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 
 @contextlib.contextmanager
@@ -103,9 +156,13 @@ class LazyGroup(click.Group):
             return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the commands without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, _, text) in COMMANDS.items()])
+        """List the commands under their headings, without importing them."""
+        width = max(map(len, COMMANDS))  # one column for all sections
+        for heading, section in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), text) for name, (_, _, text) in section.items()]
+                )
 
 
 def _print_version() -> None:
@@ -135,29 +192,32 @@ def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -
     "cluster_path",
     envvar="DFS_CLUSTER",
     metavar="FILE|DIR",
-    help="The cluster's file cluster.json, or its directory. [env: DFS_CLUSTER]",
+    help="The cluster file (cluster.json or a user's credential file), or the cluster "
+    "directory. [env: DFS_CLUSTER]",
 )
 @click.option(
     "--timeout",
     type=click.FloatRange(0.1),
     envvar="DFS_TIMEOUT",
     metavar="SECONDS",
-    help="How long to wait for a quorum. [default: 20; env: DFS_TIMEOUT]",
+    help="How long a command waits for a quorum. [default: 20; env: DFS_TIMEOUT]",
 )
 def cli(cluster_path: str | None, timeout: float | None) -> None:
-    """Use and run dfs, a distributed file system.
+    """Use and operate dfs, a distributed file system.
 
-    The cluster is chosen by --cluster FILE|DIR or the environment variable DFS_CLUSTER; without
-    either, ./.demo/cluster.json, ./cluster.json and /etc/dfs/cluster.json are tried.
+    Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,
+    dfs tries ./.demo/cluster.json, ./cluster.json and /etc/dfs/cluster.json, in that order. A
+    path in a volume is written VOLUME:/PATH. `dfs COMMAND --help` describes a command.
 
     \b
-    Begin with:
+    To get started:
       dfs cluster init && dfs cluster up
       dfs volume create photos
       dfs put -r ~/Pictures photos:/
       dfs mount photos /mnt/photos
 
-    Exit status: 0 done, 1 failed, 2 wrong usage, 130 interrupted.
+    The exit status is 0 on success, 1 on failure, 2 for a usage error and 130 after an
+    interrupt. `dfs fsck` has its own exit statuses.
     """
 
 

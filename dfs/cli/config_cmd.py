@@ -10,18 +10,21 @@ from dfs.errors import ConfigError
 
 @click.group()
 def config() -> None:
-    """Check the file `dfs.toml`, or begin one; deploy/CONFIGURATION.md describes it."""
+    """Check the configuration file dfs.toml, or print a template.
+
+    The file holds options for daemons and mounts. docs/reference/configuration.md lists them.
+    """
 
 
 @config.command()
 @cluster_option
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
 def check(cluster_path: str | None, file: Path | None) -> None:
-    """Say what is wrong with FILE, each thing in a line.
+    """Check a configuration file and print each error.
 
-    Without FILE it is the one that mounts and daemons here use: that of DFS_CONFIG, or dfs.toml
-    beside the cluster file. Users of this machine that it names are looked up. Exit status 1 if
-    something is wrong.
+    Without FILE, the command checks the file that daemons and mounts on this machine use: the
+    one that DFS_CONFIG names, or dfs.toml next to the cluster file. User names in the file are
+    looked up on this machine. The exit status is 1 if there are errors.
     """
     from dfs.arguments import OPTIONS
     from dfs.cli.configured import find_mistakes
@@ -42,7 +45,7 @@ def check(cluster_path: str | None, file: Path | None) -> None:
 
 @config.command()
 def example() -> None:
-    """Print a file with every option, all of them commented out.
+    """Print a dfs.toml with every option commented out.
 
     \b
     Example:

@@ -50,13 +50,16 @@ def cluster_option(command: F) -> F:
         "cluster_path",
         metavar="FILE|DIR",
         shell_complete=_files,
-        help="The cluster's file cluster.json, or its directory.",
+        help="The cluster file (cluster.json or a user's credential file), or the cluster "
+        "directory.",
     )(command)
 
 
 def json_option(command: F) -> F:
     """Add `--json`, output for programs, to a command."""
-    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
+    return click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
+        command
+    )
 
 
 def cluster_file(choice: str | None) -> Path:

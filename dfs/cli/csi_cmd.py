@@ -18,27 +18,38 @@ from dfs.errors import ConfigError
     required=True,
     envvar="CSI_ENDPOINT",
     metavar="unix:///PATH",
-    help="The socket to answer at.  [env: CSI_ENDPOINT]",
+    help="The socket to listen on.  [env: CSI_ENDPOINT]",
 )
 @click.option(
     "--node-id",
     envvar="NODE_NAME",
     metavar="NAME",
-    help="What the orchestrator calls this machine.  [default: its host name; env: NODE_NAME]",
+    help="The name of this machine in Kubernetes.  [default: the host name; env: NODE_NAME]",
 )
-@click.option("--zone", default="", help="Of this machine.  [default: as the map said at first]")
+@click.option(
+    "--zone",
+    default="",
+    help="The zone of this machine.  [default: the zone that the cluster map gave this machine on "
+    "first use]",
+)
 @click.option(
     "--mounts",
     type=click.Path(path_type=Path),
     metavar="SOCKET",
-    help="Of this machine's mount service.  [default: /run/dfs/mounts.sock]",
+    help="The socket of the mount service on this machine.  [default: /run/dfs/mounts.sock]",
 )
 def csi(
     cluster_path: str | None, endpoint: str, node_id: str | None, zone: str, mounts: Path | None
 ) -> None:
-    """Answer calls of the Container Storage Interface, for all of its services.
+    """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
-    Mounts are made by the machine's mount service, and go on when the driver ends.
+    One process serves all CSI services. The driver asks `dfs mount-service` on the same machine
+    to create mounts, so mounts keep running when the driver stops. It needs the gRPC packages:
+    pip install 'dfs[csi]'.
+
+    \b
+    Example:
+      dfs csi --endpoint unix:///csi/csi.sock
     """
     try:
         from dfs.csi.driver import run

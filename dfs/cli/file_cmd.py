@@ -83,10 +83,19 @@ def _on_each(
 @cluster_option
 @json_option
 @at_option
-@click.option("-l", "long", is_flag=True, help="Show mode, links, owner, size and time.")
-@click.option("-d", "--directory", is_flag=True, help="Show the directory itself.")
-@click.option("-h", "--human-readable", is_flag=True, help="With -l: sizes as 1.5 MiB.")
-@click.argument("place", type=PLACE)
+@click.option(
+    "-l",
+    "long",
+    is_flag=True,
+    help="Show mode, link count, owner, group, size and modification time.",
+)
+@click.option(
+    "-d", "--directory", is_flag=True, help="Show a directory itself instead of its contents."
+)
+@click.option(
+    "-h", "--human-readable", is_flag=True, help="With -l: print sizes with units, such as 1.5 MiB."
+)
+@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
 def ls(
     cluster_path: str | None,
     as_json: bool,
@@ -96,10 +105,10 @@ def ls(
     human_readable: bool,
     place: Place,
 ) -> None:
-    """List a directory, or show a file, of a volume.
+    """List a directory of a volume, or show one file.
 
     \b
-    Example:
+    Examples:
       dfs ls -l photos:/docs
       dfs ls --at "2 hours ago" photos:/docs
     """
@@ -143,9 +152,14 @@ def ls(
 @click.command()
 @cluster_option
 @at_option
-@click.argument("places", type=PLACE, nargs=-1, required=True)
+@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def cat(cluster_path: str | None, at: str | None, places: tuple[Place, ...]) -> None:
-    """Write files of a volume to standard output, one after the other."""
+    """Write files of a volume to standard output, in the order given.
+
+    \b
+    Example:
+      dfs cat photos:/docs/notes.txt
+    """
     from dfs.cli.client import found
     from dfs.cli.outlet import standard_output
 
@@ -161,9 +175,16 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[Place, ...]) -> 
 @cluster_option
 @json_option
 @at_option
-@click.argument("place", type=PLACE)
+@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
 def stat(cluster_path: str | None, as_json: bool, at: str | None, place: Place) -> None:
-    """Show what is known about a file of a volume."""
+    """Show the mode, owner, size and timestamps of a file in a volume.
+
+    A symbolic link is shown itself, with its target.
+
+    \b
+    Example:
+      dfs stat photos:/docs/report.pdf
+    """
     from dfs.cli.client import found, naming
 
     async def work(fs: "FileSystem") -> "tuple[Attr, bytes]":
@@ -189,10 +210,20 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: Place) 
 
 @click.command()
 @cluster_option
-@click.option("-p", "--parents", is_flag=True, help="Make what is missing above, too.")
-@click.argument("places", type=PLACE, nargs=-1, required=True)
+@click.option(
+    "-p",
+    "--parents",
+    is_flag=True,
+    help="Create missing parent directories, and accept a directory that exists.",
+)
+@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) -> None:
-    """Make directories in a volume."""
+    """Create directories in a volume.
+
+    \b
+    Example:
+      dfs mkdir -p photos:/2026/summer
+    """
     from dfs.cli.preserve import caller
     from dfs.client.paths import make_directories, resolve_parent
     from dfs.errors import AlreadyExists
@@ -214,7 +245,14 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) ->
 @click.argument("source", type=PLACE)
 @click.argument("target", type=PLACE)
 def mv(cluster_path: str | None, source: Place, target: Place) -> None:
-    """Rename SOURCE to TARGET, or into TARGET if that is a directory."""
+    """Rename SOURCE to TARGET, or move it into the directory TARGET.
+
+    Both paths must be in the same volume.
+
+    \b
+    Example:
+      dfs mv photos:/report.pdf photos:/docs/
+    """
     from dfs.cli.client import arriving, entry, naming
     from dfs.client.paths import resolve_parent
     from dfs.errors import InvalidArgument
@@ -241,11 +279,14 @@ def mv(cluster_path: str | None, source: Place, target: Place) -> None:
 
 @click.command()
 @cluster_option
-@click.option("-r", "--recursive", is_flag=True, help="Remove directories with their content.")
-@click.option("-f", "--force", is_flag=True, help="What does not exist is no error.")
-@click.argument("places", type=PLACE, nargs=-1, required=True)
+@click.option("-r", "--recursive", is_flag=True, help="Remove directories and their contents.")
+@click.option("-f", "--force", is_flag=True, help="Ignore paths that do not exist.")
+@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Place, ...]) -> None:
-    """Remove files, and with -r directories, of a volume.
+    """Remove files or directories from a volume.
+
+    Snapshots and restore points keep the removed files. `dfs restore` brings them back, and
+    `dfs history purge` removes them from the history.
 
     \b
     Example:
@@ -283,8 +324,13 @@ def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Pla
 @cluster_option
 @json_option
 @at_option
-@click.option("-h", "--human-readable", is_flag=True, help="Sizes with units: always so.")
-@click.argument("places", type=PLACE, nargs=-1, required=True)
+@click.option(
+    "-h",
+    "--human-readable",
+    is_flag=True,
+    help="Accepted for compatibility with du(1). Sizes always have units.",
+)
+@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def du(
     cluster_path: str | None,
     as_json: bool,
@@ -292,7 +338,14 @@ def du(
     human_readable: bool,
     places: tuple[Place, ...],
 ) -> None:
-    """Add up the sizes of all files at and below a path of a volume."""
+    """Show the total size of the files under each path.
+
+    The total counts file sizes, before compression and replication.
+
+    \b
+    Example:
+      dfs du photos:/docs
+    """
     from dfs.cli.client import found
     from dfs.client.paths import disk_usage
 

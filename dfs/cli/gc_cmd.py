@@ -35,10 +35,10 @@ class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8
 
 @click.group()
 def gc() -> None:
-    """Look at garbage collection, and steer it.
+    """Inspect and control garbage collection (GC).
 
-    It runs by itself: what no volume, snapshot or kept state names any more is deleted within a few
-    minutes, and sooner when disks fill up.
+    Garbage collection runs automatically, in cycles. It deletes data that no volume, snapshot
+    or restore point references. That normally takes a few minutes, and less when disks fill up.
     """
 
 
@@ -46,7 +46,7 @@ def gc() -> None:
 @cluster_option
 @json_option
 def status(cluster_path: str | None, as_json: bool) -> None:
-    """Show what the last round found and deleted, and when the next one is."""
+    """Show the result of the last GC cycle and the next start."""
     found = run_async(_status, cluster_file(cluster_path))
     if as_json:
         echo_json(found)
@@ -108,11 +108,14 @@ def _lines(found: dict[str, Any]) -> list[str]:
 
 @gc.command()
 @cluster_option
-@click.option("--dry-run", is_flag=True, help="Only find out how much there is.")
+@click.option("--dry-run", is_flag=True, help="Only count the garbage; delete nothing.")
 def run(cluster_path: str | None, dry_run: bool) -> None:
-    """Delete all garbage now, also what is spared for a day otherwise.
+    """Delete all garbage now.
 
-    It takes a few rounds, about a minute; `dfs gc status` shows them. History stays.
+    This includes unreferenced data that would otherwise be kept for a grace period of one day.
+    Restore points are kept. The command returns at once; the work takes a few GC cycles, about
+    a minute, and `dfs gc status` shows its progress. The command is refused while garbage
+    collection is paused.
     """
     run_async(_run, cluster_file(cluster_path), dry_run)
     click.echo("garbage collection has started; `dfs gc status` shows its progress")
@@ -121,14 +124,14 @@ def run(cluster_path: str | None, dry_run: bool) -> None:
 @gc.command()
 @cluster_option
 def pause(cluster_path: str | None) -> None:
-    """Delete nothing until `dfs gc resume`."""
+    """Pause garbage collection until `dfs gc resume`."""
     _steer(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
 
 
 @gc.command()
 @cluster_option
 def resume(cluster_path: str | None) -> None:
-    """Go on after `dfs gc pause`."""
+    """Resume garbage collection after `dfs gc pause`."""
     _steer(cluster_path, "resume", "garbage collection resumed")
 
 
@@ -137,10 +140,15 @@ def resume(cluster_path: str | None) -> None:
 @json_option
 @click.argument("rate", type=_Rate(), metavar="[N|unlimited]", required=False)
 def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
-    """Delete at most N things a second, chunks and tree nodes; without N, show the limit.
+    """Limit deletions to N per second, or show the limit.
 
-    It holds from the next round on, for the whole cluster, and not while a disk fills up or after
-    `dfs gc run`: who waits for room is not kept waiting.
+    The limit counts chunks and metadata tree nodes. It applies to the whole cluster, starting
+    with the next GC cycle. It does not apply while a disk is filling up, or after `dfs gc run`.
+
+    \b
+    Examples:
+      dfs gc rate 500
+      dfs gc rate unlimited
     """
     from dfs.admin.members import settings
 
@@ -164,12 +172,13 @@ def _steer(cluster_path: str | None, action: str, done: str) -> None:
 @json_option
 @click.argument("what", metavar="CHUNK|VOLUME:/PATH")
 def why(cluster_path: str | None, as_json: bool, what: str) -> None:
-    """Tell what keeps a chunk, or the chunks of a file, as of the last round.
+    """Show what references a chunk, or the chunks of a file.
 
-    A chunk is given by the first digits of its id, as `dfs fsck` and the logs of chunkservers do.
+    The answer is as of the last GC cycle. CHUNK is the start of a chunk ID, at least 8 hex
+    digits, as `dfs fsck` and the chunkserver logs print it.
 
     \b
-    Example:
+    Examples:
       dfs gc why 8c16b0c6a545f193
       dfs gc why photos:/docs/report.pdf
     """

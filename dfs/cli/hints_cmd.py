@@ -17,10 +17,11 @@ Kept = tuple[dict[str, Any], ...]
 
 @click.group()
 def hints() -> None:
-    """Look at hints: writes that are kept for nodes which could not be reached.
+    """List or drop hints (hinted handoff).
 
-    They are handed over as soon as the node is back, for up to three hours and 1 GiB; after that
-    anti-entropy brings the node up to date, as it does in any case.
+    A hint is a write that a metadata node stores for an unreachable replica and delivers when
+    that replica returns. Hints are kept for up to three hours and 1 GiB. Anti-entropy brings
+    the replica up to date in any case, with or without hints.
     """
 
 
@@ -30,9 +31,9 @@ def hints() -> None:
 @click.argument("node", default="", shell_complete=node_names)
 @click.pass_context
 def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str) -> None:
-    """List the hints that every metadata node keeps, or NODE.
+    """List the hints stored on NODE, or on all metadata nodes.
 
-    Exit status 1 if a node does not answer.
+    The exit status is 1 if a node does not answer.
     """
     names, found = run_async(_collect, cluster_file(cluster_path), node)
     if as_json:
@@ -55,11 +56,14 @@ def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str
 @hints.command()
 @cluster_option
 @click.argument("target", metavar="NODE-OR-TARGET", shell_complete=node_names)
-@click.option("--at", "holder", metavar="NODE", help="Only what this node keeps.")
+@click.option(
+    "--at", "holder", metavar="NODE", help="Drop only the hints that are stored on this node."
+)
 def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
-    """Drop what is kept for a node, by name, or by number if it is no member any more.
+    """Drop the hints that are addressed to a node.
 
-    Nothing is lost: anti-entropy visits that node first and brings what it lacks.
+    Give the name of the node, or its number if it is no longer a member. No data is lost,
+    because anti-entropy repairs that node first.
 
     \b
     Examples:

@@ -17,9 +17,11 @@ if TYPE_CHECKING:
 
 @click.group()
 def history() -> None:
-    """Look at the past states that are kept of a volume, or give some up.
+    """List or purge the automatic restore points of a volume.
 
-    `dfs volume set --history` says how many are kept while there is room.
+    dfs records restore points as a volume changes; together they are its history. The retention
+    policy (`dfs volume set --history`) determines which are kept. Restore points expire early
+    when disks fill up, so use a snapshot for anything that must be kept.
     """
 
 
@@ -28,7 +30,11 @@ def history() -> None:
 @json_option
 @click.argument("volume", shell_complete=volume_names)
 def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
-    """List the states that --at finds by a time, the oldest first."""
+    """List the restore points of VOLUME, oldest first.
+
+    Each line shows a time that --at accepts, and the clients that wrote to the volume since the
+    previous restore point.
+    """
     from dfs.cli.past_cmd import past_of
     from dfs.client.diagnosis import reached
     from dfs.client.session.users import brief
@@ -50,14 +56,17 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
 @history.command()
 @cluster_option
 @json_option
-@click.argument("place", type=PLACE)
+@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
 def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
-    """Give up all past states that have PLACE, which was deleted and must be gone.
+    """Expire all restore points that contain a deleted file.
 
-    Its data is deleted with the next rounds of garbage collection, if nothing else has the same.
-    Snapshots that have it are named: delete those yourself. Clones of the volume are volumes of
-    their own: purge it there, too. What was moved into a directory PLACE had another name before.
-    No disk is erased: whoever reads one may still find the data, unless it is encrypted.
+    Delete the file or directory first. The next GC cycles delete its data, unless another file
+    has the same data. The disks are not erased, so unencrypted data may still be recoverable
+    from them.
+
+    Snapshots are not changed. The command lists those that contain the file and exits with
+    status 1; delete them yourself. Purge clones of the volume separately. If files were moved
+    into a purged directory, also purge their earlier paths.
 
     \b
     Example:

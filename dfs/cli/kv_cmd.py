@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 _CHECK = 6  # bytes in front of a context
 _NUMBERS = {
-    "n": "Replicas that take part.",
-    "r": "Answers a read needs.",
-    "w": "Durable copies a write needs.",
-    "pr": "Answers of homes a read needs.",
-    "pw": "Durable copies on homes a write needs.",
+    "n": "Number of replicas that take part (N).",
+    "r": "Read quorum: the number of replies that a read needs (R).",
+    "w": "Write quorum: the number of durable copies that a write needs (W).",
+    "pr": "Replies that must come from the key's own replicas, not from fallback nodes (PR).",
+    "pw": "Durable copies that must be on the key's own replicas, not on fallback nodes (PW).",
 }
 
 
@@ -46,22 +46,29 @@ def _options(*names: str) -> Callable[[F], F]:
         command = click.option(
             "--eventual",
             is_flag=True,
-            help="Allow R + W <= N, and do not wait for repair: reads may be old.",
+            help="Allow R + W <= N, and do not wait for read repair. Reads may return stale "
+            "values.",
         )(command)
         for name in reversed(names):
             command = click.option(f"--{name}", type=click.IntRange(0), help=_NUMBERS[name])(
                 command
             )
         levels = click.Choice(["one", "quorum", "all", "local-quorum", "each-zone"])
-        return click.option("--level", type=levels, help="How many replicas. [default: quorum]")(
-            command
-        )
+        return click.option(
+            "--level",
+            type=levels,
+            help="Consistency level: how many replicas must answer. local-quorum is a majority in "
+            "the coordinator's zone; each-zone is a majority in every zone. [default: quorum]",
+        )(command)
 
     return add
 
 
 _hex_option = click.option(
-    "--hex", "as_hex", is_flag=True, help="Keys and values are hexadecimal: for binary ones."
+    "--hex",
+    "as_hex",
+    is_flag=True,
+    help="Read and print keys and values as hexadecimal, for binary data.",
 )
 
 
@@ -87,8 +94,8 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
 def kv() -> None:
     """Read and write the cluster's key-value store.
 
-    A key may hold several values that were written concurrently. `get` shows them all with a
-    context; a put with that context resolves them.
+    Concurrent writes to a key are all kept, as siblings. `dfs kv get` prints the siblings and a
+    context. A `dfs kv put` with that context replaces them with one value.
     """
 
 
@@ -101,9 +108,9 @@ def kv() -> None:
 def get(cluster_path: str | None, as_json: bool, as_hex: bool, key: str, **options: Any) -> None:
     """Print the value of KEY.
 
-    With several values (siblings): all of them, newest first, one a line, and the context on
-    standard error. Exit status 1 if there is none.  A value is written as it is; with --hex in
-    hexadecimal.
+    If the key has siblings, the command prints them one per line, newest first, and prints
+    their context on standard error. If the key has no value, the exit status is 1; with --json,
+    the list of values is empty instead.
 
     \b
     Examples:
@@ -143,8 +150,14 @@ def get(cluster_path: str | None, as_json: bool, as_hex: bool, key: str, **optio
 @cluster_option
 @json_option
 @_options("n", "w", "pw", "r")
-@click.option("--context", metavar="CONTEXT", help="What `get` printed: supersede just that.")
-@click.option("--blind", is_flag=True, help="Supersede nothing: leave a sibling if there is one.")
+@click.option(
+    "--context",
+    metavar="CONTEXT",
+    help="Replace only the values that `dfs kv get` returned with this context.",
+)
+@click.option(
+    "--blind", is_flag=True, help="Replace nothing. An existing value stays as a sibling."
+)
 @_hex_option
 @click.argument("key")
 @click.argument("value")
@@ -158,9 +171,10 @@ def put(
     value: str,
     **options: Any,
 ) -> None:
-    """Set KEY to VALUE (`-`: standard input).
+    """Set KEY to VALUE.
 
-    Without --context it supersedes what its coordinator sees at that moment.
+    If VALUE is `-`, it is read from standard input. Without --context or --blind, the write
+    replaces the values that the coordinating node sees at that moment.
 
     \b
     Examples:
@@ -186,7 +200,11 @@ def put(
 @cluster_option
 @json_option
 @_options("n", "w", "pw", "r")
-@click.option("--context", metavar="CONTEXT", help="What `get` printed: delete just that.")
+@click.option(
+    "--context",
+    metavar="CONTEXT",
+    help="Delete only the values that `dfs kv get` returned with this context.",
+)
 @_hex_option
 @click.argument("key")
 def delete(
@@ -197,7 +215,10 @@ def delete(
     key: str,
     **options: Any,
 ) -> None:
-    """Delete what KEY holds; harmless if it holds nothing."""
+    """Delete the values of KEY.
+
+    Deleting a key that has no value is not an error.
+    """
     name = _bytes(key, "the key", as_hex=as_hex)
     seen = _context(context, name, blind=False)
 
@@ -211,8 +232,14 @@ def delete(
 @cluster_option
 @json_option
 @_options("n", "r", "pr")
-@click.option("--limit", type=click.IntRange(1), default=1000, show_default=True)
-@click.option("--keys", "only_keys", is_flag=True, help="Print keys without values.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=1000,
+    show_default=True,
+    help="Maximum number of keys to print.",
+)
+@click.option("--keys", "only_keys", is_flag=True, help="Print only the keys.")
 @_hex_option
 @click.argument("prefix", default="")
 def scan(
@@ -224,9 +251,14 @@ def scan(
     prefix: str,
     **options: Any,
 ) -> None:
-    """List the keys that start with PREFIX, with their values, in order.
+    """List the keys that start with PREFIX, with their values.
 
-    The order is complete as long as there are at most --limit keys; of more, some are shown.
+    The output is sorted by key. If more than --limit keys match, the command prints a subset,
+    which is not necessarily the first keys in that order.
+
+    \b
+    Example:
+      dfs kv scan --keys config/
     """
 
     start = _bytes(prefix, "the prefix", as_hex=as_hex)
@@ -259,7 +291,7 @@ def scan(
 @json_option
 @click.argument("key")
 def where(cluster_path: str | None, as_json: bool, key: str) -> None:
-    """Show where KEY lives: its partition, its homes, and who stands in for them."""
+    """Show the partition, replicas and fallback nodes of KEY."""
     from dfs.client.diagnosis import reached
     from dfs.client.kv import partition_of_key
     from dfs.cluster.map import METADATA
@@ -290,9 +322,10 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
 @json_option
 @click.argument("node", default="", shell_complete=node_names)
 def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
-    """Show the storage engine of every metadata node, or of NODE.
+    """Show storage engine statistics of the metadata nodes.
 
-    Levels with their tables and sizes, amplification, caches and filters.
+    For NODE, or for every metadata node, the command shows the levels of the LSM tree with
+    their tables and sizes, write and space amplification, caches and filters.
     """
     from dfs.cli.lsm import show_lsm
 

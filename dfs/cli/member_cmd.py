@@ -19,9 +19,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @click.group()
 def node() -> None:
-    """Change who is in the cluster: stage changes, look at the plan, apply.
+    """Stage changes to the members of the cluster.
+
+    These commands only stage a change. Review the staged changes with `dfs cluster plan`, then
+    carry them out with `dfs cluster apply`.
 
     \b
+    Example:
       dfs cluster node add node4 node5
       dfs cluster plan
       dfs cluster apply --epoch 2
@@ -34,26 +38,32 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
         click.option(
             "--metadata",
             metavar="ADDRESS",
-            help="Where its metadata node listens: tcp://HOST:PORT or unix:///PATH. "
-            "[default: free ports on a local cluster; no metadata if only --chunk is given]",
+            help="Address of the node's metadata daemon: tcp://HOST:PORT or unix:///PATH. "
+            "[default: a free port on a local cluster; no metadata daemon if only "
+            "--chunk is given]",
         ),
         click.option(
-            "--chunk", metavar="ADDRESS", help="Likewise, for its chunkserver; no chunks without."
+            "--chunk",
+            metavar="ADDRESS",
+            help="Address of the node's chunkserver. [default: a free port on a local "
+            "cluster; no chunkserver if only --metadata is given]",
         ),
-        click.option("--zone", help=f"Failure domain. [default: {zone}]"),
+        click.option("--zone", help=f"Zone, the largest failure domain. [default: {zone}]"),
         click.option(
-            "--rack", default="", help=f"Failure domain within the zone. [default: {rack}]"
+            "--rack",
+            default="",
+            help=f"Rack, the failure domain within the zone. [default: {rack}]",
         ),
         click.option(
             "--host",
-            help="Failure domain within the rack. [default: the host of its address; "
-            "host-NAME if ports are chosen]",
+            help="Machine, the failure domain within the rack. [default: the host in the "
+            "address; host-NAME if dfs chooses the ports]",
         ),
         click.option(
             "--weight",
             type=click.FloatRange(0.0),
-            help="Capacity in each role, in the unit of the other nodes' weights: its share of "
-            f"the data is in proportion. [default: {weight}]",
+            help="Capacity in each role, relative to the weights of the other nodes. The "
+            f"node's share of the data is proportional to it. [default: {weight}]",
         ),
     )
 
@@ -68,8 +78,10 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 @node.command()
 @cluster_option
 @_description(
-    zone="that of the other nodes on its host; else, if ports are chosen, the zone with the least "
-    "capacity; else a zone of its own, NAME",
+    zone=(
+        "that of the other nodes on its host; otherwise the zone with the least capacity if "
+        "dfs chooses the ports; otherwise a new zone called NAME"
+    ),
     rack="that of the other nodes on its host",
     weight="1",
 )
@@ -77,9 +89,15 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 def add(
     cluster_path: str | None, names: tuple[str, ...], weight: float | None, **given: Any
 ) -> None:
-    """Stage new nodes.
+    """Stage the addition of new nodes.
 
-    On a local cluster their ports are chosen; elsewhere give addresses, for one node at a time.
+    On a local cluster, dfs chooses the ports. Otherwise give the addresses, and add one node
+    per command.
+
+    \b
+    Examples:
+      dfs cluster node add node4 node5
+      dfs cluster node add node4 --metadata tcp://10.0.0.4:7401 --chunk tcp://10.0.0.4:7402
     """
     from dfs.admin.members import new_node
     from dfs.cluster.change import Add
@@ -103,7 +121,10 @@ def add(
 @cluster_option
 @click.argument("name", shell_complete=node_names)
 def drain(cluster_path: str | None, name: str) -> None:
-    """Stage that NAME gives away all it has, and stays a member."""
+    """Stage moving all data off node NAME.
+
+    The node stays a member. `dfs cluster node undrain` reverses the change.
+    """
     from dfs.cluster.change import Drain
 
     _stage(cluster_file(cluster_path), lambda *_: [Drain(name)])
@@ -112,11 +133,13 @@ def drain(cluster_path: str | None, name: str) -> None:
 @node.command()
 @cluster_option
 @click.option(
-    "--weight", default=0.0, help="Capacity in each role. [default: the mean of the others]"
+    "--weight",
+    default=0.0,
+    help="Capacity in each role. [default: the mean weight of the other nodes]",
 )
 @click.argument("name", shell_complete=node_names)
 def undrain(cluster_path: str | None, name: str, weight: float) -> None:
-    """Stage that NAME, once drained, takes its share again."""
+    """Stage moving data back onto the drained node NAME."""
     from dfs.cluster.change import Undrain
 
     _stage(cluster_file(cluster_path), lambda *_: [Undrain(name, weight)])
@@ -126,9 +149,10 @@ def undrain(cluster_path: str | None, name: str, weight: float) -> None:
 @cluster_option
 @click.argument("name", shell_complete=node_names)
 def remove(cluster_path: str | None, name: str) -> None:
-    """Stage that NAME, alive or dead, leaves for ever.
+    """Stage the permanent removal (decommissioning) of node NAME.
 
-    Others take over from the copies that are left; then the id of NAME is banned.
+    The node may be up or down. The other nodes re-replicate its data from the remaining
+    replicas. Its node ID is then banned, so it cannot rejoin.
     """
     from dfs.cluster.change import Remove
 
@@ -138,19 +162,24 @@ def remove(cluster_path: str | None, name: str) -> None:
 @node.command()
 @cluster_option
 @_description(
-    zone="that of the other nodes on its host, or else of OLD",
-    rack="likewise, unless --zone is another zone",
-    weight="that of OLD; if it is drained, the mean of the others",
+    zone="that of the other nodes on its host, otherwise that of OLD",
+    rack="chosen like the zone, unless --zone names a different zone",
+    weight="that of OLD; if OLD is drained, the mean weight of the other nodes",
 )
 @click.argument("old", shell_complete=node_names)
 @click.argument("new")
 def replace(
     cluster_path: str | None, old: str, new: str, weight: float | None, **given: Any
 ) -> None:
-    """Stage that the new node NEW takes the place of OLD, which leaves for ever.
+    """Stage the replacement of node OLD by a new node NEW.
 
-    For a lost disk: a node must not come back empty under its old name.
-    On a local cluster the ports of NEW are chosen; elsewhere give addresses.
+    OLD is removed permanently. Use this command after a disk is lost, because a node must never
+    return empty under its old name. On a local cluster, dfs chooses the ports of NEW. Otherwise
+    give its addresses.
+
+    \b
+    Example:
+      dfs cluster node replace node2 node4
     """
     from dfs.admin.members import new_node
     from dfs.cluster.change import Replace
@@ -173,13 +202,14 @@ def replace(
 
 @node.command()
 @cluster_option
-@click.option("--metadata", metavar="ADDRESS", help="Where its metadata node is to listen.")
-@click.option("--chunk", metavar="ADDRESS", help="Likewise, for its chunkserver.")
+@click.option("--metadata", metavar="ADDRESS", help="New address of the node's metadata daemon.")
+@click.option("--chunk", metavar="ADDRESS", help="New address of the node's chunkserver.")
 @click.argument("name", shell_complete=node_names)
 def address(cluster_path: str | None, metadata: str | None, chunk: str | None, name: str) -> None:
-    """Stage that NAME, with all its data, has other addresses; one node at a time.
+    """Stage new addresses for node NAME, which keeps its data.
 
-    Once that is applied its daemons, if they run, start again by themselves and listen there.
+    Change one node at a time. When the change is applied, the running daemons of the node
+    restart automatically and listen at the new addresses.
 
     \b
     Example:
@@ -195,11 +225,23 @@ def address(cluster_path: str | None, metadata: str | None, chunk: str | None, n
 
 @node.command()
 @cluster_option
-@click.option("--role", type=click.Choice(["metadata", "chunk"]), required=True)
+@click.option(
+    "--role",
+    type=click.Choice(["metadata", "chunk"]),
+    required=True,
+    help="The role whose weight changes.",
+)
 @click.argument("name", shell_complete=node_names)
 @click.argument("weight", type=click.FloatRange(0.0))
 def weight(cluster_path: str | None, role: str, name: str, weight: float) -> None:
-    """Stage another capacity of NAME in one role."""
+    """Stage a new weight for node NAME in one role.
+
+    The node's share of the data is proportional to its weight.
+
+    \b
+    Example:
+      dfs cluster node weight --role chunk node3 2
+    """
     from dfs.cluster.change import SetWeight
 
     _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
@@ -209,19 +251,20 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Non
 @cluster_option
 @click.option("--zone", help="The new zone. [default: unchanged]")
 @click.option("--rack", help="The new rack. [default: unchanged]")
-@click.option("--host", help="The new name of the machine. [default: unchanged]")
+@click.option("--host", help="The new host label. [default: unchanged]")
 @click.option(
     "--by-host",
     is_flag=True,
-    help="Instead of NAME: put all nodes that share a host into one zone and rack.",
+    help="Put all nodes that share a host into one zone and rack. Use it without NAME and the "
+    "other labels.",
 )
 @click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=node_names)
 def place(
     cluster_path: str | None, by_host: bool, names: tuple[str, ...], **labels: str | None
 ) -> None:
-    """Stage other failure domains for nodes.
+    """Stage new failure domains (zone, rack, host) for nodes.
 
-    Copies are placed by these labels, so applying the change moves data.
+    Replicas are placed according to these labels, so applying the change moves data.
 
     \b
     Examples:
@@ -244,7 +287,7 @@ def place(
 @node.command()
 @cluster_option
 def staged(cluster_path: str | None) -> None:
-    """Show what is staged."""
+    """List the staged changes."""
     from dfs.cli.members import show_staged
 
     run_async(show_staged, cluster_file(cluster_path))
@@ -253,7 +296,7 @@ def staged(cluster_path: str | None) -> None:
 @node.command()
 @cluster_option
 def reset(cluster_path: str | None) -> None:
-    """Drop what is staged."""
+    """Discard the staged changes."""
     from dfs.admin.members import membership
 
     async def work() -> int:

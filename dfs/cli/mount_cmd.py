@@ -49,7 +49,8 @@ def _mapping(what: str, who: str) -> Callable[[Callable[..., None]], Callable[..
         multiple=True,
         metavar="FROM:TO[:COUNT]",
         callback=_checked(IdMap.parse),
-        help=f"The {who} with {what} FROM here has TO in the volume. May be repeated.",
+        help=f"Map {who} ID FROM on this machine to TO in the volume, for COUNT consecutive "
+        "IDs. May be repeated.",
     )
 
 
@@ -62,58 +63,75 @@ def _switch(
 
 @click.command(cls=ConfiguredCommand)
 @cluster_option
-@click.option("--foreground", is_flag=True, help="Serve in this process until interrupted.")
-@_switch("read-only", "Refuse every change.", off="read-write")
+@click.option(
+    "--foreground", is_flag=True, help="Serve the mount in the foreground until it is interrupted."
+)
+@_switch("read-only", "Mount read-only. Every change fails with EROFS.", off="read-write")
 @at_option
 @_switch(
     "exclusive",
-    "Be the only one that writes, and let the kernel keep writes back; for databases.",
+    (
+        "Make this mount the only writer of the volume, and turn on the kernel's writeback cache. "
+        "Intended for databases."
+    ),
 )
-@_switch("xattrs", "Serve extended attributes.")
-@_switch("acls", "Enforce POSIX ACLs; includes --xattrs.")
-@_switch("relatime", "Keep access times, as seldom as relatime does.")
+@_switch("xattrs", "Support extended attributes.")
+@_switch("acls", "Store and enforce POSIX ACLs. Implies --xattrs.")
+@_switch(
+    "relatime",
+    (
+        "Update access times as the relatime mount option does. By default, reads do not update "
+        "them."
+    ),
+)
 @_switch(
     "survive",
-    "Let programs go on, their files open, when the mount's process is killed.",
+    (
+        "Run the mount under a supervisor process that restarts the mount process if it dies. "
+        "Programs keep their open files. [env: DFS_SURVIVE]"
+    ),
     variable="DFS_SURVIVE",
 )
-@_switch("noexec", "Let nobody run programs that are in it.", off="exec")
-@_switch("require-encryption", "Refuse the volume unless it is encrypted.")
+@_switch("noexec", "Do not allow programs in the mount to be executed.", off="exec")
+@_switch("require-encryption", "Refuse to mount a volume that is not encrypted.")
 @click.option(
     "--upgrade",
     is_flag=True,
-    help="Have the installed version serve a mount with --survive, under running programs.",
+    help="Replace the process of a running --survive mount with the installed version of dfs, "
+    "without unmounting.",
 )
-@_switch("root-squash", "Do what root asks for as an anonymous user.")
+@_switch("root-squash", "Treat requests from root as requests from an anonymous user.")
 @click.option(
     "--anon",
     metavar="UID:GID",
     callback=_checked(parse_anonymous),
-    help=f"Who that is here.  [default: {ANONYMOUS}]",
+    help=f"UID and GID that root is mapped to with --root-squash.  [default: {ANONYMOUS}]",
 )
 @_mapping("uid", "user")
 @_mapping("gid", "group")
 @click.option(
     "--gid",
     type=click.IntRange(0, LAST),
-    help="Show that group for all files, and let it do what their owners may.",
+    help="Show this group for all files, and give it the permissions of each file's owner.",
 )
 @click.option(
     "--transport",
     type=click.Choice(["kernel", "pyfuse3"]),
-    help="Who speaks the kernel's protocol: dfs itself, or libfuse.  [default: kernel]",
+    help="FUSE implementation: the one built into dfs (kernel), or libfuse (pyfuse3), which "
+    "lacks locks across mounts and fallocate.  [default: kernel]",
 )
 @click.option(
     "--metrics",
     metavar="[HOST:]PORT",
     callback=_checked(_listen),
-    help="Serve numbers for Prometheus there.",
+    help="Serve Prometheus metrics at this address.",
 )
-@click.option("--source", hidden=True, help="What /proc/mounts calls it.")
+@click.option("--source", hidden=True, help="The source name shown in /proc/mounts.")
 @click.option(
     "--pid-file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="[default: run/mount-VOLUME.pid next to the cluster file]",
+    help="Write the process ID to this file. [default: run/mount-VOLUME.pid next to the "
+    "cluster file]",
 )
 @click.argument("volume", metavar="VOLUME[:/PATH]", shell_complete=volumes_and_places)
 # click.Path looks at it, which may take long
@@ -143,20 +161,22 @@ def mount(
     volume: str,
     mountpoint: Path,
 ) -> None:
-    """Mount VOLUME on the empty directory MOUNTPOINT and return once it can be used.
+    """Mount VOLUME on the empty directory MOUNTPOINT.
 
-    VOLUME:/some/folder mounts that folder only.
+    The command returns when the mount is ready. VOLUME:/PATH mounts only that directory of the
+    volume. With --at, the mount is read-only and its contents never change.
+
+    An exclusive mount is refused while another mount has the volume open for writing, and it
+    keeps other writers out. Read-only mounts are always allowed.
+
+    Defaults for the options can be set in dfs.toml next to the cluster file; see `dfs config`.
+    The negative form of an option overrides that file.
 
     \b
-    Example:
+    Examples:
       mkdir -p /mnt/photos && dfs mount photos /mnt/photos
       dfs mount --exclusive pgdata /var/lib/postgresql
       dfs mount --at "yesterday 14:00" photos /mnt/before
-
-    An exclusive mount is refused while another one that writes lives, and others that would write
-    while it lives; read-only ones are let in. With --at it is read-only, and stays as it was then.
-
-    What is not said here may stand in dfs.toml beside the cluster file: see `dfs config`.
     """
     from dfs.admin.local import LAUNCH, environment
     from dfs.admin.mounts import (
@@ -241,18 +261,19 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 
 
 @click.command()
-@click.option("--lazy", is_flag=True, help="Detach now, even if files are open.")
+@click.option("--lazy", is_flag=True, help="Detach the mount now, even if files are open.")
 @cluster_option
 # click.Path looks at it, which may take long
 @click.argument("mountpoint", type=Path, shell_complete=directories)
 def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
-    """Unmount MOUNTPOINT; returns when everything written there is in the cluster.
+    """Unmount MOUNTPOINT and wait until its writes are committed.
 
-    If something uses the mount it says what. If the volume is also mounted elsewhere, say in the
-    namespace of a container, its process goes on, and that is said, too.
+    If the mount is busy, the command lists what uses it. If the same mount is also attached
+    elsewhere, for example in a container, the mount process keeps running and the command
+    reports that. The command also cleans up a mount whose process has died.
 
-    Also removes what is left of a mount whose process has ended. With --lazy it returns at once if
-    files are open; what is written to them is committed until the last one is closed.
+    With --lazy, the command does not wait for open files. The mount process keeps committing
+    writes to them until the last one is closed.
     """
     from dfs.admin.mounts import forget_dead, place_of
     from dfs.admin.unmount import unmount

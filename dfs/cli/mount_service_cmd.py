@@ -19,7 +19,8 @@ _PATH = click.Path(path_type=Path)
     type=_PATH,
     default=["/run/dfs/mounts.sock"],
     show_default=True,
-    help="Answer there, to root and our own user. May be repeated.",
+    help="Listen on this socket. Only root and the user of the service may connect. May be "
+    "repeated.",
 )
 @click.option(
     "--state",
@@ -27,7 +28,7 @@ _PATH = click.Path(path_type=Path)
     default="/var/lib/dfs-mounts",
     show_default=True,
     metavar="DIR",
-    help="Keep there which mounts there are, and their logs.",
+    help="Directory for the list of mounts and their logs.",
 )
 @click.option(
     "--secrets",
@@ -35,9 +36,13 @@ _PATH = click.Path(path_type=Path)
     default="/run/dfs/mounts",
     show_default=True,
     metavar="DIR",
-    help="Keep credentials of mounts there: in memory, not on a disk.",
+    help="Directory for the credentials of mounts. It should be in memory (tmpfs), not on a disk.",
 )
-@click.option("--unmount-all", is_flag=True, help="Unmount what a service has left, and end.")
+@click.option(
+    "--unmount-all",
+    is_flag=True,
+    help="Unmount all mounts that a stopped service left behind, and exit.",
+)
 def mount_service(
     cluster_path: str | None,
     sockets: tuple[Path, ...],
@@ -45,9 +50,10 @@ def mount_service(
     secrets: Path,
     unmount_all: bool,
 ) -> None:
-    """Own the mounts that Kubernetes and Docker ask for; runs until it is stopped.
+    """Run the service that mounts volumes for Docker and Kubernetes.
 
-    Mounts go on while it is stopped, killed or upgraded.
+    The service runs until it is stopped. Its mounts keep running when the service is stopped,
+    killed or upgraded.
 
     \b
     Example:

@@ -15,7 +15,10 @@ ROLE_OF = {program: role for role, program in PROGRAMS.items()}
 
 @click.group()
 def node() -> None:
-    """Prepare the data directories of a node, list and steer its background loops."""
+    """Set up a node on this machine, and inspect running nodes.
+
+    To add or remove members of the cluster, use `dfs cluster node`.
+    """
 
 
 @node.command("format")
@@ -23,39 +26,49 @@ def node() -> None:
     "--cluster-map",
     required=True,
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="The map that `dfs cluster init --spec` made.",
+    help="The map file that `dfs cluster init --spec` wrote.",
 )
-@click.option("--name", required=True, help="The node's name in the map.")
+@click.option("--name", required=True, help="The name of the node in the cluster map.")
 @click.option(
     "--data",
     required=True,
     type=click.Path(path_type=Path, file_okay=False),
-    help="The node's directory; with --role, the data directory of that role itself.",
+    help="The directory of the node (DATA). With --role, the data directory of that daemon.",
 )
 @click.option(
     "--role",
     type=click.Choice(sorted(PROGRAMS.values())),
-    help="Make the data directory of one daemon only.",
+    help="Create the data directory of this daemon only.",
 )
 @click.option(
     "--authority",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     metavar="FILE",
-    help="Give the node a credential, with what `dfs cluster init --secure` made.",
+    help="Issue the node's credential with this certificate authority file, which `dfs "
+    "cluster init --secure` wrote.",
 )
 @click.option(
     "--new",
     is_flag=True,
-    help="Make a metadata directory although the cluster is in use; see below.",
+    help="Confirm that this node has never served, so that an empty metadata directory may be "
+    "created in a cluster that is in use.",
 )
 @click.option(
     "--join",
     metavar="ADDRESS",
-    help="If the cluster has no node NAME, have it take one in whose daemon listens here.",
+    help="If the cluster has no node of this name, add one whose daemon listens at ADDRESS. "
+    "Needs --role.",
 )
-@click.option("--zone", default="", help="With --join: failure domain. [default: see below]")
 @click.option(
-    "--host", default="", help="With --join: the machine it is on. [default: the host of ADDRESS]"
+    "--zone",
+    default="",
+    help="With --join: the zone of the new node. [default: that of the other nodes on its host, "
+    "otherwise a new zone]",
+)
+@click.option(
+    "--host",
+    default="",
+    help="With --join: the machine of the new node. [default: the host in ADDRESS]",
 )
 def format_(
     cluster_map: Path,
@@ -68,21 +81,25 @@ def format_(
     zone: str,
     host: str,
 ) -> None:
-    """Make DATA/metadata and DATA/chunks, with their markers, and DATA/map.
+    """Create the data directories of a node.
 
-    With --role make DATA, with its marker and map, for one daemon of the node.
+    The command creates DATA/metadata and DATA/chunks, each with a marker file that identifies
+    the node, and DATA/map. With --role, it creates DATA itself, with marker and map, for one
+    daemon. It is safe to repeat: directories that already belong to this node are not changed.
 
-    Harmless to repeat: directories that belong to this node already stay as they are.
+    A metadata node that has lost its disk must never return empty under its old name. It would
+    vote without remembering its earlier votes, and acknowledged changes could be lost. The
+    command therefore refuses to create a metadata directory if the cluster is in use and the
+    node has a share of the data or was seen running. Pass --new only if the node has never
+    served.
 
-    A metadata node that has served and lost its disk must not come back empty under its old name:
-    it would vote without remembering its promises, and acknowledged changes could be lost. So an
-    empty metadata directory is refused while the cluster is in use and the node has a share in it
-    or was seen running, unless --new says that this node has never served.
+    With --join, the command fetches the current map from the cluster, using the cluster.json
+    and credential.pem next to the given map. A node that is added in this way receives its
+    share of the data after it has been up for a minute.
 
-    With --join, which needs --role, the cluster is asked for its newest map, by the cluster.json
-    and credential.pem beside the given one. A node that it takes in gets its share of the data once
-    it was up for a minute. Without --zone it is where others of its host are, else in a zone of its
-    own.
+    \b
+    Example:
+      dfs node format --cluster-map /etc/dfs/map --name node2 --data /var/lib/dfs/node2
     """
     import trio
 
@@ -154,28 +171,32 @@ def format_(
     "--dir",
     "directory",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Keep all of it in DIR and start it as `dfs cluster up` does, without systemd.",
+    help="Keep all files in this directory and start the node as `dfs cluster up` does, "
+    "without systemd.",
 )
 @click.option(
     "--insecure-listen-any",
     "allow",
     is_flag=True,
-    help="Without an invitation: let its daemons listen although nothing asks for credentials.",
+    help="When joining without an invitation: let the daemons listen on the network although "
+    "the cluster has no authentication.",
 )
-@click.option("--cluster-id", default="", metavar="HEX", help="Which cluster is at ADDRESS.")
+@click.option("--cluster-id", default="", metavar="HEX", help="The ID of the cluster at ADDRESS.")
 @click.argument("name")
 @click.argument("seeds", nargs=-1, metavar="[INVITATION | ADDRESS...]")
 def join(
     directory: Path | None, allow: bool, cluster_id: str, name: str, seeds: tuple[str, ...]
 ) -> None:
-    """Make this machine the node NAME that the cluster has taken in, and start it.
+    """Set up this machine as node NAME, and start it.
 
-    `dfs cluster apply` prints the command. An INVITATION works once and for an hour; `dfs cluster
-    invite NAME` gives another. ADDRESS is that of any metadata node of a cluster that asks for no
-    credentials, and not needed where the cluster's files are already.
+    NAME must already be a member of the cluster. `dfs cluster apply` prints the complete
+    command. An INVITATION works once and expires after an hour; `dfs cluster invite NAME`
+    issues another. For a cluster without authentication, give the ADDRESS of any metadata node
+    instead. ADDRESS is not needed if the cluster files are already on this machine.
 
-    As root: the cluster's files go to /etc/dfs, the data to /var/lib/dfs/NAME, and systemd runs the
-    daemons, as user dfs. What is missing of that is made. Harmless to repeat.
+    Without --dir, run the command as root. It writes the cluster files to /etc/dfs and the data
+    to /var/lib/dfs/NAME, and systemd runs the daemons as the user dfs. The command creates the
+    user, directories and units if they are missing. It is safe to repeat.
     """
     from functools import partial
 
@@ -187,11 +208,11 @@ def join(
 
 @node.command()
 def setup() -> None:
-    """Bring this machine's units and links up to date with this version of dfs.
+    """Update this machine's systemd units and mount helpers.
 
-    As root, after an upgrade; what runs goes on until it is restarted. `dfs cluster init
-    --machines` and `dfs node join` do that on a new machine. What you have changed by `systemctl
-    edit` stays.
+    Run the command as root after you upgrade dfs. Running daemons keep the old version until
+    you restart them. Overrides made with `systemctl edit` are kept. On a new machine, `dfs
+    cluster init --machines` and `dfs node join` do this step for you.
     """
     from functools import partial
 
@@ -206,9 +227,9 @@ def setup() -> None:
 
 @node.command()
 @click.argument("name", metavar="[NODE]", required=False, shell_complete=node_names)
-@click.option("--run", "action", metavar="WORKER", help="Begin a round of this loop of NODE now.")
-@click.option("--pause", metavar="WORKER", help="Stop it between two steps, until it is resumed.")
-@click.option("--resume", metavar="WORKER", help="Let it go on.")
+@click.option("--run", "action", metavar="WORKER", help="Start a pass of this worker on NODE now.")
+@click.option("--pause", metavar="WORKER", help="Pause this worker on NODE after its current step.")
+@click.option("--resume", metavar="WORKER", help="Resume this worker on NODE.")
 @cluster_option
 @json_option
 @click.pass_context
@@ -221,10 +242,16 @@ def workers(
     cluster_path: str | None,
     as_json: bool,
 ) -> None:
-    """List the background loops of NODE, or of every node: state, progress, rate, last error.
+    """List or control the background workers of nodes.
 
-    A paused loop stays paused until it is resumed, run, or its daemon restarts. Exit status 1 if a
-    daemon does not answer.
+    For NODE, or for every node, the command shows the state, progress, rate and last error of
+    each worker. A paused worker stays paused until it is resumed or run, or until its daemon
+    restarts. The exit status is 1 if a daemon does not answer.
+
+    \b
+    Examples:
+      dfs node workers
+      dfs node workers node1 --run scrub
     """
     from dfs.cli import workers as listing
 
@@ -242,10 +269,11 @@ def workers(
 @cluster_option
 @json_option
 def members(name: str | None, cluster_path: str | None, as_json: bool) -> None:
-    """Show who is alive as NODE, or the first node that answers, has it from the gossip.
+    """Show which nodes are alive according to gossip.
 
-    Other nodes may see it differently for some seconds. Liveness changes nothing about where data
-    belongs; it decides who is asked first and when hints are delivered.
+    The command shows the view of NODE, or of the first node that answers. The views of
+    different nodes may differ for a few seconds. Liveness determines which replica is contacted
+    first and when hints are delivered. It does not change where data is placed.
     """
     from dfs.cli.gossip import show_members
 

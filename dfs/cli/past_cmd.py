@@ -42,13 +42,14 @@ async def past_of(cluster: "Cluster", volume: str) -> "tuple[Kept, FixedSession]
 @click.command()
 @cluster_option
 @json_option
-@click.argument("place", type=PLACE)
+@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
 def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
-    """List the versions of a file or directory, the newest first.
+    """List the versions of a file or directory, newest first.
 
-    One line for each kept state that shows a change: its time, which --at takes, the size, what
-    happened, and which sessions wrote to the volume since the state before. A directory changes
-    with the names in it. What was renamed is followed.
+    The command prints one line for each restore point or snapshot in which the file changed. A
+    line shows the time (which --at accepts), the size, the kind of change, and the clients that
+    wrote to the volume since the previous restore point. A directory changes when entries are
+    added or removed. Renames are followed.
 
     \b
     Example:
@@ -150,17 +151,20 @@ def _inode_as_dict(inode: "Inode | None") -> dict[str, Any]:
 @click.command()
 @cluster_option
 @json_option
-@moment_option("--from", text="The earlier state: a time or a snapshot.", required=True)
-@moment_option("--to", text="The later state.  [default: as it is now]")
+@moment_option("--from", text="The earlier point in time.", required=True)
+@moment_option(
+    "--to", text="The later point in time.", syntax="Same syntax as --from. [default: now]"
+)
 @click.argument("volume", shell_complete=volume_names)
 def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | None) -> None:
-    """List what differs between two states of VOLUME.
+    """List the paths that differ between two versions of VOLUME.
 
-    What is below a renamed directory has not changed. Only what differs is read, and the
-    directories on the way to it.
+    Each line shows whether the path was created, changed, renamed or removed, or only its
+    attributes changed. The contents of a renamed directory are not listed as changed. The
+    command reads only the metadata that differs, and the directories above it.
 
     \b
-    Example:
+    Examples:
       dfs diff photos --from yesterday
       dfs diff photos --from release --to "2026-12-23 14:30"
     """
@@ -204,10 +208,20 @@ def _change_as_dict(change: "Change") -> dict[str, Any]:
 @click.command()
 @cluster_option
 @json_option
-@moment_option("--at", text="As it was then: a time or a snapshot.", required=True)
-@click.option("--to", "target", type=PLACE, help="Restore to this place, or into this directory.")
-@click.option("-f", "--force", is_flag=True, help="Replace what exists, with all that is in it.")
-@click.argument("place", type=PLACE)
+@moment_option("--at", text="Restore the version that existed at TIME.", required=True)
+@click.option(
+    "--to",
+    "target",
+    type=PLACE,
+    help="Restore to this path, or into this directory. [default: the original path]",
+)
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Replace an existing file, or an existing directory with all its contents.",
+)
+@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
 def restore(
     cluster_path: str | None,
     as_json: bool,
@@ -216,14 +230,14 @@ def restore(
     force: bool,
     place: Place,
 ) -> None:
-    """Have a file or a directory of a volume back as it was, deleted ones too.
+    """Restore a file or directory from a snapshot or a point in time.
 
-    Content, names, owners, modes, times, links and extended attributes are those of then. No file
-    data is copied, so it takes a moment whatever the size. Directories above that are gone are made
-    again, without their other content.
+    The path may have been deleted. The command restores contents, names, owners, modes,
+    timestamps, links and extended attributes. It copies no file data, so the size of the files
+    does not matter. Missing parent directories are recreated, without their other contents.
 
-    A file whose data is lost is named and left out, and the exit status is 1. With -f nothing is
-    replaced then.
+    A file whose data is lost is reported and skipped, and the exit status is 1. In that case -f
+    replaces nothing.
 
     \b
     Examples:

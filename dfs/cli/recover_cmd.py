@@ -22,15 +22,15 @@ RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="DIR",
-    help="The metadata directory of a survivor on this machine. "
-    "[default: NODE/metadata of the first NODE, in the cluster's directory]",
+    help="The metadata directory of a surviving node on this machine. [default: NODE/metadata "
+    "of the first NODE, in the cluster directory]",
 )
 @click.option(
     "--chunks-of",
     multiple=True,
     metavar="NODE",
     shell_complete=node_names,
-    help="Keep only the chunkserver of this node; may be repeated.",
+    help="Keep only the chunkserver of this node. May be repeated.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what may be lost, and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -43,12 +43,15 @@ def recover(
     yes: bool,
     nodes: tuple[str, ...],
 ) -> None:
-    """Go on with the surviving NODEs after most nodes are lost for good.
+    """Recover from the permanent loss of a majority of nodes.
 
-    All other nodes are excluded for ever, and changes that only they had are lost. The command
-    shows what that means and asks before it changes anything. It refuses while a majority is alive.
-    Run it once, on the machine of a surviving metadata node. It is safe to interrupt and to repeat.
-    docs/disaster-recovery.md has the whole procedure.
+    The cluster continues with only the surviving NODEs. All other nodes are excluded
+    permanently, and changes that only they had are lost. The command shows what may be lost and
+    asks for confirmation before it changes anything. It refuses to run while a majority is
+    alive.
+
+    Run it once, on the machine of a surviving metadata node. It is safe to interrupt and to
+    repeat. docs/disaster-recovery.md describes the whole procedure.
 
     \b
     Examples:

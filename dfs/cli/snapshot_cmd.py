@@ -40,10 +40,11 @@ def _with_registry(
 
 @click.group()
 def snapshot() -> None:
-    """Keep states of a volume under a name, for as long as you like.
+    """Create, list, roll back to and delete snapshots.
 
-    A snapshot is made at once, whatever the size of the volume, and takes only the space of what is
-    changed or deleted afterwards.
+    A snapshot is a named, read-only version of a volume that is kept until you delete it.
+    Creating one copies no data. It uses space only for data that is changed or deleted
+    afterwards.
     """
 
 
@@ -53,24 +54,28 @@ def snapshot() -> None:
 @click.option(
     "--sync",
     is_flag=True,
-    help="First have all mounts commit what was written there, as sync(1) does; 10 s at most.",
+    help="First make all mounts commit their pending writes. Waits at most 10 s.",
 )
-@moment_option("--at", text="Keep what it held then, which history would give up in time.")
+@moment_option(
+    "--at", text="Create the snapshot from the restore point at TIME, so that it does not expire."
+)
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("name", required=False, default="")
 def create(
     cluster_path: str | None, as_json: bool, sync: bool, at: str | None, volume: str, name: str
 ) -> None:
-    """Keep what VOLUME holds now as the snapshot NAME.
+    """Create the snapshot NAME of VOLUME.
 
-    It is what a crash of all mounts at this moment would leave: everything that was synced, and of
-    the last second before it a part, in order. With --sync it has all that was written before; if a
-    mount does not answer the snapshot is made without, and the exit status is 1. NAME has up to 127
-    letters, digits, dots, dashes and underscores; without it the snapshot is called after the time
-    (UTC).
+    The snapshot is crash-consistent. It contains everything that was synced, and may lack the
+    last second of other writes. With --sync, it contains everything that was written before the
+    command. If a mount does not answer, the snapshot is created anyway and the exit status is
+    1.
+
+    NAME has up to 127 letters, digits, dots, dashes and underscores. The default name is the
+    time in UTC.
 
     \b
-    Example:
+    Examples:
       dfs snapshot create --sync photos before-cleanup
       dfs snapshot create --at "yesterday 14:00" photos good
     """
@@ -112,7 +117,7 @@ def create(
 @json_option
 @click.argument("volume", shell_complete=volume_names)
 def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
-    """List the snapshots of VOLUME, the oldest first."""
+    """List the snapshots of VOLUME, oldest first."""
     from dfs.client.snapshots import list_snapshots
 
     found = _with_registry(cluster_path, lambda v: list_snapshots(v, volume), mode="ro")
@@ -139,20 +144,21 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
 @click.option(
     "--force",
     is_flag=True,
-    help="Also while it is in use: mounts go on with what it held then, and lose what they have not"
-    " synced.",
+    help="Roll back even if the volume is in use. Its mounts switch to the contents of the "
+    "snapshot and lose their unsynced writes.",
 )
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("name", shell_complete=snapshot_names)
 def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, name: str) -> None:
-    """Have VOLUME hold again what its snapshot NAME holds.
+    """Roll VOLUME back to its snapshot NAME.
 
-    What it holds now is kept as a snapshot first, whose name is told: to roll back to that one
-    undoes it. All snapshots stay, and so do the volume's key, quotas and other settings. To go back
-    to a time, first make a snapshot of it.
+    The command first saves the current contents as a new snapshot and prints its name. Roll
+    back to that snapshot to undo the rollback. All snapshots are kept, and the volume keeps its
+    current encryption key, quotas and other settings. To roll back to a point in time, first
+    create a snapshot of it with --at.
 
     \b
-    Example:
+    Examples:
       dfs snapshot rollback photos before-cleanup
       dfs snapshot create --at "2 hours ago" photos good && dfs snapshot rollback photos good
     """
@@ -187,7 +193,10 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=snapshot_names)
 def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> None:
-    """Delete snapshots of VOLUME; the volume itself and its clones stay as they are."""
+    """Delete snapshots of VOLUME.
+
+    The volume and its clones are not affected.
+    """
     from dfs.cli.problems import Problems
     from dfs.client.snapshots import delete_snapshot
     from dfs.errors import NotFound

@@ -14,11 +14,11 @@ from dfs.cli.place import PLACE, Place, is_place
 from dfs.errors import InvalidArgument
 from dfs.words import count, human_size
 
-_RECURSIVE = click.option("-r", "--recursive", is_flag=True, help="Copy directories, too.")
+_RECURSIVE = click.option("-r", "--recursive", is_flag=True, help="Copy directories recursively.")
 _PRESERVE = click.option(
-    "-p", "--preserve", is_flag=True, help="Keep owner, group and all of the mode, as cp -p does."
+    "-p", "--preserve", is_flag=True, help="Preserve owner, group and all mode bits, as cp -p does."
 )
-_FORCE = click.option("-f", "--force", is_flag=True, help="Replace files that exist.")
+_FORCE = click.option("-f", "--force", is_flag=True, help="Overwrite existing files.")
 
 
 @click.command()
@@ -30,7 +30,7 @@ _FORCE = click.option("-f", "--force", is_flag=True, help="Replace files that ex
 @click.argument(
     "sources", nargs=-1, required=True, metavar="SOURCE...", shell_complete=sources_to_put
 )
-@click.argument("target", type=PLACE)
+@click.argument("target", type=PLACE, metavar="VOLUME:/PATH")
 def put(
     cluster_path: str | None,
     as_json: bool,
@@ -40,13 +40,15 @@ def put(
     sources: tuple[str, ...],
     target: Place,
 ) -> None:
-    """Copy local files to TARGET in a volume, or into it if it is a directory.
+    """Copy local files into a volume.
 
-    SOURCE `-` is standard input. A link, pipe or device that is named is read; with -r, links below
-    a directory stay links. Times of change are kept, and you own what is made. Chunks that the
-    cluster has already are not sent again. When the command returns, everything is on stable
-    storage. What cannot be copied is named, and makes the exit status 1; the rest is copied all
-    the same.
+    The files are copied to VOLUME:/PATH, or into it if it is a directory. The SOURCE `-` is
+    standard input. If a SOURCE is a symbolic link, pipe or device, its contents are copied.
+    With -r, symbolic links inside a directory are copied as links. Modification times are
+    preserved, and you own the new files unless you pass -p.
+
+    Chunks that the cluster already has are not sent again. When the command returns, all data
+    is durable. A file that cannot be copied is reported and skipped, and the exit status is 1.
 
     \b
     Examples:
@@ -122,11 +124,12 @@ def get(
     sources: tuple[Place, ...],
     target: str,
 ) -> None:
-    """Copy files out of a volume to the local TARGET, or into it if it is a directory.
+    """Copy files from a volume to the local file system.
 
-    TARGET `-` is standard output; a pipe or device is written into. Times of change are kept.
-    Every byte is checked against the hash that names it. What cannot be copied is named, and makes
-    the exit status 1; the rest is copied all the same.
+    The files are copied to TARGET, or into it if it is a directory. The TARGET `-` is standard
+    output; a pipe or device is written to, not replaced. Modification times are preserved, and
+    all data is verified against its hash. A file that cannot be copied is reported and skipped,
+    and the exit status is 1.
 
     \b
     Examples:

@@ -20,10 +20,11 @@ if TYPE_CHECKING:
 
 @click.group()
 def user() -> None:
-    """Let others use the cluster: some volumes, some keys, or all as you do.
+    """Manage users, their credentials and their access rights.
 
-    A user gets one file. With `dfs --cluster FILE` or DFS_CLUSTER=FILE it does what was granted,
-    from any machine.
+    Each user gets one credential file. With `dfs --cluster FILE` or DFS_CLUSTER=FILE, that file
+    authenticates the user from any machine. Grants authorize the user to access specific
+    volumes and key prefixes.
     """
 
 
@@ -40,12 +41,17 @@ def _volumes(
     return found
 
 
-_KEYS = click.option("--keys", multiple=True, metavar="PREFIX", help="Keys that begin so (dfs kv).")
+_KEYS = click.option(
+    "--keys",
+    multiple=True,
+    metavar="PREFIX",
+    help="A key prefix in the key-value store (`dfs kv`). May be repeated.",
+)
 _FILE = click.option(
     "-o",
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Where his file goes. [default: NAME.dfs]",
+    help="Write the credential file to this path. [default: NAME.dfs]",
 )
 _NAME = click.argument("name", shell_complete=user_names)
 
@@ -126,12 +132,17 @@ def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     multiple=True,
     callback=_volumes,
     metavar="VOLUME:ro|rw",
-    help="A volume.",
+    help="Grant read-only or read-write access to a volume. May be repeated.",
     shell_complete=volume_grants,
 )
 @_KEYS
-@click.option("--admin", is_flag=True, help="Everything that you may do.")
-@click.option("--expires", type=duration, metavar="TIME", help="After so long, such as 30d or 8h.")
+@click.option("--admin", is_flag=True, help="Grant full access, like that of the operator.")
+@click.option(
+    "--expires",
+    type=duration,
+    metavar="TIME",
+    help="End the user's access after this time, such as 30d or 8h. [default: never]",
+)
 @_FILE
 @click.argument("name")
 def add(
@@ -143,7 +154,9 @@ def add(
     output: Path | None,
     name: str,
 ) -> None:
-    """Add a user and write his file.
+    """Add a user and write the user's credential file.
+
+    Keep the file secret: it is all that a client needs to act as this user.
 
     \b
     Example:
@@ -174,9 +187,10 @@ def add(
 @cluster_option
 @json_option
 def list_(cluster_path: str | None, as_json: bool) -> None:
-    """List users and what they may do.
+    """List the users and their grants.
 
-    A grant ends when its volume is deleted. A new volume of the same name must be granted again.
+    A grant ends when its volume is deleted. A new volume with the same name must be granted
+    again.
     """
     found: dict[str, Grants] = _admin(cluster_path, "list")
     deleted = _deleted(cluster_path, *found.values())
@@ -204,7 +218,10 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
 @cluster_option
 @_KEYS
 @click.option(
-    "--expires", type=duration, metavar="TIME|never", help="All of it ends after so long from now."
+    "--expires",
+    type=duration,
+    metavar="TIME|never",
+    help="End all of the user's access after this time, counted from now.",
 )
 @_NAME
 @click.argument(
@@ -221,12 +238,13 @@ def grant(
     name: str,
     volumes: dict[str, bool],
 ) -> None:
-    """Let a user use more, or the same otherwise or for longer; prints what he may do now.
+    """Add or change grants of a user, or change their expiry.
 
-    It works at once for new connections, and within 10 seconds on mounts that are open.
+    The command prints the resulting grants. They apply at once to new connections, and within
+    10 seconds to existing mounts.
 
     \b
-    Example:
+    Examples:
       dfs user grant alice music:rw
       dfs user grant alice --expires 30d
     """
@@ -247,9 +265,16 @@ def grant(
 def revoke(
     cluster_path: str | None, keys: tuple[str, ...], name: str, volumes: tuple[str, ...]
 ) -> None:
-    """Take volumes or keys from a user; without any, everything: then the user is gone.
+    """Revoke grants from a user, or delete the user.
 
-    It works within 10 seconds, on open mounts too, wherever a majority of metadata nodes answers.
+    Without VOLUME or --keys, the command revokes everything and deletes the user. A revocation
+    takes effect within 10 seconds, also on existing mounts, wherever a majority of the metadata
+    nodes is reachable.
+
+    \b
+    Examples:
+      dfs user revoke alice music
+      dfs user revoke alice
     """
     _admin(cluster_path, "revoke", name, volumes, keys)
     what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
@@ -261,7 +286,10 @@ def revoke(
 @_FILE
 @_NAME
 def rotate(cluster_path: str | None, output: Path | None, name: str) -> None:
-    """Write a new file for a user; the one before is good no more."""
+    """Issue a new credential file and revoke the old one.
+
+    The user keeps all grants.
+    """
     from dfs.grants import check_name
 
     path = output or Path(f"{name}.dfs")

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 
 @click.group()
 def volume() -> None:
-    """Create, clone, list and delete volumes: file systems that are independent of each other."""
+    """Create, clone, configure, list and delete volumes.
+
+    A volume is an independent file system with its own quotas, snapshots and history.
+    """
 
 
 def _owner() -> tuple[int, int]:
@@ -52,15 +55,15 @@ def _owner() -> tuple[int, int]:
 @volume.command()
 @cluster_option
 @json_option
-@click.option("--no-compress", is_flag=True, help="Store chunks as they are.")
+@click.option("--no-compress", is_flag=True, help="Store file data without compression.")
 @quota_options
 @history_option
 @copies_option
 @click.option(
     "--encrypt",
     is_flag=True,
-    help="Encrypt file data with the key in DFS_KEY_FILE, or what DFS_KEY_COMMAND prints."
-    " Who loses it loses the data.",
+    help="Encrypt file data with the key in the file DFS_KEY_FILE, or the key that "
+    "DFS_KEY_COMMAND prints. If the key is lost, the data is lost.",
 )
 @click.argument("name")
 def create(
@@ -74,13 +77,14 @@ def create(
     encrypt: bool,
     name: str,
 ) -> None:
-    """Create the volume NAME: up to 63 letters, digits, dots, dashes and underscores.
+    """Create the volume NAME.
 
-    Its root directory belongs to you, so that you can use it in a mount; to root, if a user of the
-    daemons or of a container makes it.
+    NAME has up to 63 letters, digits, dots, dashes and underscores. The root directory of the
+    volume belongs to the user who runs the command. It belongs to root if that user is the
+    daemons' account, or has no name, as in many containers.
 
     \b
-    Example:
+    Examples:
       dfs volume create photos
       dfs volume create --quota-bytes 10GiB --quota-files 100000 scratch
       head -c 32 /dev/urandom | base64 > vault.key
@@ -133,9 +137,9 @@ def create(
     "--snapshot",
     metavar="NAME",
     shell_complete=snapshot_names,
-    help="What this snapshot of VOLUME holds.",
+    help="Clone this snapshot of VOLUME.",
 )
-@moment_option("--at", text="What VOLUME held then; TIME as of `dfs get --at`.")
+@moment_option("--at", text="Clone VOLUME as it was at TIME.")
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("new")
 def clone(
@@ -146,14 +150,14 @@ def clone(
     volume: str,
     new: str,
 ) -> None:
-    """Create the volume NEW with everything that VOLUME holds.
+    """Create the volume NEW as a writable copy of VOLUME.
 
-    It is there at once, whatever its size: both share the data until one of them changes it. NEW
-    gets the key, quotas and other settings that VOLUME has now. Each may be deleted without the
-    other.
+    No data is copied: the two volumes share data until one of them changes it. NEW gets the
+    current encryption key, quotas and other settings of VOLUME. Either volume can be deleted
+    without affecting the other.
 
     \b
-    Example:
+    Examples:
       dfs volume clone photos photos-test
       dfs volume clone --snapshot before-cleanup photos photos-then
       dfs volume clone --at "yesterday 14:00" photos photos-yesterday
@@ -193,10 +197,11 @@ def clone(
 @cluster_option
 @json_option
 def list_(cluster_path: str | None, as_json: bool) -> None:
-    """List the volumes with their contents and quotas; for a user those that were granted.
+    """List volumes with their usage and quotas.
 
-    Sizes are what files hold, once: copies and compression are not in them. A size that cannot be
-    found out is shown as `?`, and a warning gives the cause.
+    A user sees only the granted volumes. Sizes are the sum of the file sizes, before
+    compression and replication. A size that cannot be determined is shown as `?`, and a warning
+    gives the cause.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
@@ -241,7 +246,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 @json_option
 @click.argument("name", shell_complete=volume_names)
 def info(cluster_path: str | None, as_json: bool, name: str) -> None:
-    """Show what is known about the volume NAME."""
+    """Show the settings, usage and metadata replicas of a volume."""
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
     from dfs.client.data.redundancy import read_copies
@@ -314,16 +319,18 @@ def set_(
     copies: int | None,
     name: str,
 ) -> None:
-    """Change limits of the volume NAME, of which mounts hear within a second, and how it is kept.
+    """Change the quotas, retention policy or replication factor.
 
-    A limit below what is used refuses everything that would add to it, and nothing else. What a
-    shorter history does not ask for is gone within minutes.
+    Mounts apply a new quota within a second. If a quota is below the current usage, only
+    operations that would increase the usage fail. Restore points that a shorter retention
+    policy no longer covers expire within minutes.
 
-    Another number of copies holds for what is written from then on; what is there is copied before
-    the command ends. If it is interrupted, repeat it. Past states keep the old copies.
+    A new replication factor applies to new writes at once, and the command re-replicates
+    existing data before it returns. If it is interrupted, repeat it. Snapshots and restore
+    points keep the old replication factor.
 
     \b
-    Example:
+    Examples:
       dfs volume set --quota-bytes 20GiB --quota-files none scratch
       dfs volume set --history "10m:1d" --copies 2 scratch
     """
@@ -394,14 +401,19 @@ def set_(
     "--new-key-file",
     required=True,
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="The key that is to open it from now on.",
+    help="The file that contains the new key.",
 )
 @click.argument("name", shell_complete=volume_names)
 def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
-    """Give the encrypted volume NAME another key, without writing its data anew.
+    """Change the key of an encrypted volume.
 
-    DFS_KEY_FILE or DFS_KEY_COMMAND gives the present one, so a lost key cannot be replaced.
-    Snapshots and history open only with the new key. Existing clones and backup files keep the old.
+    The data is not re-encrypted. DFS_KEY_FILE or DFS_KEY_COMMAND must supply the current key,
+    so a lost key cannot be replaced. Afterwards, snapshots and restore points open only with
+    the new key. Existing clones and backup streams keep the old key.
+
+    \b
+    Example:
+      DFS_KEY_FILE=old.key dfs volume rekey --new-key-file new.key vault
     """
     from dfs.cli.client import volume as open_volume
     from dfs.client.encryption import change_secret
@@ -421,17 +433,19 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
 
 @volume.command()
 @cluster_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--force",
     is_flag=True,
-    help="Also while it is in use, when its mounts fail then, or has snapshots: with them.",
+    help="Delete the volume even if it is in use or has snapshots. Its mounts fail, and its "
+    "snapshots are deleted.",
 )
 @click.argument("name", shell_complete=volume_names)
 def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
-    """Delete the volume NAME with everything in it.
+    """Delete the volume NAME with all its files and history.
 
-    While a mount or another program has it open, or it has snapshots, it is kept, and why is told.
+    Without --force, the command refuses to delete a volume that has snapshots, or that a mount
+    or another program has open.
     """
     from dfs.cli.client import registry, session_name
     from dfs.client.diagnosis import reached

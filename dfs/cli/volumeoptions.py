@@ -17,13 +17,15 @@ def quota_options(command: F) -> F:
         "--quota-bytes",
         type=limit_of_bytes,
         metavar="SIZE",
-        help="What the sizes of all files may add up to, such as 10GiB; none: no limit.",
+        help="Limit on the sum of all file sizes, such as 500M or 10GiB (units are powers of "
+        "1024), or `none`.",
     )
     files = click.option(
         "--quota-files",
         type=limit_of_files,
         metavar="N",
-        help="How many files, directories and links there may be, the root among them.",
+        help="Limit on the number of files, directories and symbolic links, including the "
+        "root directory, or `none`.",
     )
     return size(files(command))
 
@@ -42,8 +44,11 @@ history_option = click.option(
     "--history",
     callback=_policy,
     metavar="none|POLICY",
-    help="Past states to keep while there is room: steps and for how long."
-    " [default: 1m:1h 1h:1d 1d:30d]",
+    help="Retention policy for automatic restore points: `none`, or a space-separated list of "
+    "STEP:SPAN rules. Each rule keeps one restore point per STEP for the last SPAN, so "
+    "1h:7d keeps one per hour for seven days. The units are s, m, h, d, w, mo and y. "
+    "Restore points expire early when disks fill up. [default for a new volume: 1m:1h "
+    "1h:1d 1d:30d]",
 )
 
 
@@ -51,5 +56,6 @@ copies_option = click.option(
     "--copies",
     type=click.IntRange(1, MAX_COPIES),
     metavar="N",
-    help="How many chunkservers have each piece of file data.  [default: as the cluster keeps]",
+    help="Replication factor of file data: the number of chunkservers that store each chunk.  "
+    "[default for a new volume: that of the cluster]",
 )

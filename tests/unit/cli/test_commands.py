@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import types
@@ -45,14 +46,36 @@ def test_every_command_has_help(name):
     assert "Usage:" in result.output
 
 
+def test_help_lists_each_command_once_under_a_heading():
+    sections = re.split(r"^\S.* commands:$", run("--help").output, flags=re.MULTILINE)[1:]
+    listed = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
+    assert [name for names in listed for name in names] == list(COMMANDS)
+    assert ["volume", "mount", "umount"] in listed
+
+
+def test_every_option_is_explained_and_no_summary_is_cut_off():
+    def check(command, path):
+        for option in command.params:
+            assert not isinstance(option, click.Option) or option.help, (path, option.name)
+        if isinstance(command, click.Group):
+            assert "...\n" not in run(*path, "--help").output.partition("ommands:")[2], path
+            context = click.Context(command)
+            for name in command.list_commands(context):
+                check(command.get_command(context, name), [*path, name])
+
+    check(cli, [])
+
+
 def test_help_imports_nothing_heavy():
     code = (
         "import sys\nfrom dfs.cli.commands import cli\n"
         "cli.main(['--help'], standalone_mode=False)\n"
-        "print('HEAVY', [m for m in ('trio', 'rich', 'msgpack', 'blake3') if m in sys.modules])"
+        "print('HEAVY', [m for m in ('trio', 'rich', 'msgpack', 'blake3') if m in sys.modules])\n"
+        "print('COMMAND MODULES', [m for m in sys.modules if m.endswith('_cmd')])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert "HEAVY []" in done.stdout
+    assert "COMMAND MODULES []" in done.stdout
     for name in COMMANDS:
         assert name in done.stdout
 
