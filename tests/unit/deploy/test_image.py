@@ -60,7 +60,7 @@ def image(tmp_path_factory):
 
 
 def test_programs_run_outside_the_checkout(image):
-    assert "Use and run dfs" in run(image / "dfs", "--help")
+    assert "Use and operate dfs" in run(image / "dfs", "--help")
     run(image / "mount.dfs", "photos", "/mnt", "-f")
     for program in ("metadata", "chunkserver", "fuse"):
         assert f"python -m {program}" in run(image / "python", "-m", program, "--help")
