@@ -1,10 +1,9 @@
-"""Every RPC method: who may send it, what it takes and gives.  The only list of them, so it is long.
+"""The table of all RPC methods: their senders, arguments and results.
 
-Arguments and results are tuples of `dfs.codec` values.  Methods are only ever extended by appending
-optional arguments; a change of meaning gets a new name.  Nodes are named by their map number,
-volumes by 16 bytes, hashes are BLAKE3 digests of 32.
+Arguments and results are tuples of `dfs.codec` values. A method may only be extended by appending
+optional arguments; a change of meaning needs a new name.
 
-`python -m dfs.wire.catalogue` writes it down as dfs/wire/README.md.
+`python -m dfs.wire.catalogue` generates dfs/wire/README.md from this table.
 """
 
 import textwrap
@@ -47,7 +46,7 @@ NONCES = Kind(
 _VOLUME = ("volume", ID)
 _VOLUMES = ("volumes", many("volume ids", ID))
 _SID = ("sid", COUNT)
-_HOPS = ("hops", COUNT)  # homes that forwarded it
+_HOPS = ("hops", COUNT)  # replicas that forwarded the request
 _FROM = ("from_node", COUNT)
 _TABLE = ("table", COUNT)  # 0 registers, 1 blobs
 _SPACE = ("space", COUNT)
@@ -57,22 +56,28 @@ _CHUNKS = ("chunk_ids", many("chunk ids", HASH))
 
 ROOMS = {
     "Every daemon": "",
-    "Cluster map and life of nodes": "See `metadata/maps/README.md`. A request whose header has a newer epoch makes a "
-    "node fetch that map before it answers.",
-    "Admission": "At metadata nodes: how another machine gets a credential, see `deploy/SECURITY.md`.",
-    "Blobs": "Immutable, named by their hash; at metadata nodes.",
-    "Journals": "Between metadata nodes, see `metadata/journal/README.md`.",
-    "Registers": "`metadata/registers/README.md` has levels and guarantees. Errors of `kv.*`: NoQuorum (details: "
-    'wanted, {node: "ok" or why not}), TooManySiblings, DiskFull, Busy.',
-    "Volumes": "Any metadata node that is a home of the volume answers; one that does not own the ballot forwards to "
-    "the owner, and counts `hops`. While one session holds the delegation, `vol.open`, `vol.commit` and `vol.watch` "
-    "of others and `vol.sync` make the home want it back; they wait for up to a second, then fail with Busy: ask "
-    "again. `metadata/home/README.md` has the rules.",
-    "Intents": "At the members of a volume's journal, see `metadata/intents/README.md`.",
-    "Collection": "From the collector, see `metadata/collect/README.md`.",
-    "Synchronisation": "Between metadata nodes, see `metadata/sync/README.md`; the header carries the epoch. For "
-    "registers both must be homes of the partitions by the map here (NotHome, StaleEpoch).",
-    "Chunks": "At chunkservers. An encoded chunk is `dfs.chunks.format`: header and stored blocks.",
+    "Cluster map and life of nodes": "See [cluster maps](../../metadata/maps/README.md). If the header of a request has a newer epoch, the "
+    "node fetches that map before it replies.",
+    "Admission": "Metadata nodes issue credentials through these methods; see [Security](../../docs/security.md).",
+    "Blobs": "Metadata nodes store blobs, which are immutable and named by their hash.",
+    "Journals": "Metadata nodes replicate journals through these methods; see "
+    "[journals](../../metadata/journal/README.md).",
+    "Registers": "A register is an entry of the key-value store. Its [design note](../../metadata/registers/README.md) "
+    'defines the consistency levels. Errors of `kv.*`: NoQuorum (details: wanted, {node: "ok" or the '
+    "reason}), TooManySiblings, DiskFull, Busy.",
+    "Volumes": "Any replica of a volume accepts these requests. A follower forwards them to the leader (`owner`) and "
+    "increments `hops`. While a session holds the write lease (`delegation`), `vol.sync` and other sessions' "
+    "`vol.open`, `vol.commit` and `vol.watch` make the leader recall it. Those requests wait for up to a "
+    "second and then fail with Busy, and the client retries. See [the leader's design "
+    "note](../../metadata/home/README.md).",
+    "Intents": "The members of a volume's journal serve these methods; see [the intent "
+    "log](../../metadata/intents/README.md).",
+    "Collection": "These methods belong to [garbage collection](../../metadata/collect/README.md).",
+    "Synchronisation": "Metadata nodes use these methods for [anti-entropy](../../metadata/sync/README.md). The header carries "
+    "the map epoch. For registers, both nodes must be replicas of the partitions in the receiver's map. "
+    "Errors: NotHome, StaleEpoch.",
+    "Chunks": "Chunkservers serve these methods. An encoded chunk is a header and the stored blocks; see "
+    "`dfs.chunks.format`.",
 }
 
 METHODS: dict[str, dict[str, Method]] = {
@@ -82,43 +87,62 @@ METHODS: dict[str, dict[str, Method]] = {
             ANYBODY | FORMER,
             (("epoch", COUNT),),
             "(map,)",
-            "0, the default, is the newest; metadata nodes have some older ones. Errors: NotFound.",
+            "Returns the map of `epoch`; 0, the default, means the newest. Metadata nodes also keep some older maps. "
+            "Errors: NotFound.",
             needed=0,
         ),
         "node.status": Method(
             ANYBODY,
             (),
             "({name: value},)",
-            'Always there: role "metadata" or "chunkserver", number, name, map_epoch. Then uptime (s), version; disk_total, '
-            'disk_free, disk_room, used (bytes), disk_path, disk_level "ok", "near", "backfill" or "full" (`dfs.limits`); '
-            "errors: ((text, count), ...) that an operator should see; unhealthy: why it cannot do its work; workers: "
-            "((name, state, progress, last error), ...); volumes: ((volume, seq, owner), ...); forks: ((volume, node, node), ...); needs_nodes: how many metadata nodes must run before this one starts to serve; chunks, chunk_bytes, "
-            "quarantined, lost (no server has a good copy), to_move (chunks that are not where they belong), single "
-            "(those of them that ask for one copy and would be lost if the server were removed now), incomplete "
-            "(partitions that move here and lack some); metrics (HOST:PORT); redundancy: out_after, away ((number, role, seconds), "
-            "...), back (likewise: until it is in again) and waits (reasons), at the metadata node that sees to it while somebody is away.",
+            'Always present: role ("metadata" or "chunkserver"), number, name and map_epoch.\n'
+            "General fields: uptime (seconds), version, commit, metrics (HOST:PORT), unhealthy (why the daemon cannot "
+            "work), errors ((text, count), ...) for the operator, and workers ((name, state, progress, last error), "
+            "...).\n"
+            'Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level ("ok", "near", '
+            '"backfill" or "full"; see `dfs.limits`).\n'
+            "Metadata nodes add volumes ((volume, seq, owner), ...), forks ((volume, node, node), ...) and "
+            "needs_nodes (how many metadata nodes must run before this one serves requests). While a node is down, "
+            "the node that marks nodes out adds redundancy: out_after, away ((number, role, seconds), ...), back (the "
+            "same, with the seconds until the node is marked in) and waits (the reasons that prevent marking it out).\n"
+            "Chunkservers add chunks, chunk_bytes, quarantined, lost (chunks without an intact replica on any "
+            "server), to_move (misplaced chunks), single (misplaced chunks with replication factor 1, which would be "
+            "lost with this server) and incomplete (incoming partitions that still lack chunks).",
         ),
         "node.workers": Method(
-            ANYBODY, (), "(({name: value}, ...),)", "Background loops, see `dfs.workers.STATUS`."
+            ANYBODY,
+            (),
+            "(({name: value}, ...),)",
+            "Returns the state of the background workers; see `dfs.workers.STATUS`.",
         ),
         "node.steer": Method(
             OPERATOR,
             (("worker", text()), ("action", one_of("run", "pause", "resume"))),
             "({name: value},)",
-            "Its status then. Errors: NotFound.",
+            "Runs, pauses or resumes a worker, and returns its new state. Errors: NotFound.",
         ),
-        "node.members": Method(ANYBODY, (), "(({name: value}, ...),)", "Who is alive, as this daemon sees it."),
+        "node.members": Method(
+            ANYBODY,
+            (),
+            "(({name: value}, ...),)",
+            "Returns this daemon's view of which members are alive.",
+        ),
     },
     "Cluster map and life of nodes": {
         "map.propose": Method(
             OPERATOR | NODE,
             (("epoch", COUNT), ("map", BYTES), ("note", text()), ("told", COUNT)),
             "(epoch,)",
-            "The map that follows `epoch`; idempotent. told 1: do not pass it on. Errors: StaleEpoch (with the newest map), "
-            "NoQuorum, NotHome.",
+            "Proposes the map that follows `epoch`. Idempotent. With `told` = 1 the receiver does not forward the "
+            "request. Errors: StaleEpoch (with the newest map), NoQuorum, NotHome.",
             needed=2,
         ),
-        "map.history": Method(ANYBODY, (), "(((epoch, digest, stamp_ns, note), ...),)", "Those that are kept."),
+        "map.history": Method(
+            ANYBODY,
+            (),
+            "(((epoch, digest, stamp_ns, note), ...),)",
+            "Lists the maps that this node still stores.",
+        ),
         "map.progress": Method(NODE, (), "fields of `dfs.cluster.joint.Progress`"),
         "map.waiting": Method(
             ANYBODY, (), "(epoch, (metadata_phase, chunk_phase), (reason, ...), drives)"
@@ -128,7 +152,8 @@ METHODS: dict[str, dict[str, Method]] = {
             (("number", COUNT), ("node_id", BYTES), ("boot", COUNT), ("nonce", BYTES),
              ("role", one_of("metadata", "chunk"))),
             "(boot, nonce)",
-            "The highest ever seen; durable. Errors: ConfigError (the id was removed).",
+            "Durably records a node's boot counter, and returns the highest one seen. Errors: ConfigError (the node "
+            "ID was removed).",
             needed=4,
         ),
         "node.lineage": Method(
@@ -136,72 +161,90 @@ METHODS: dict[str, dict[str, Method]] = {
             (_FROM, ("to_node", COUNT), ("point", POINT), ("checked", POINT), ("yours", POINT),
              ("forks", many("forks (volume, node, node)", FORK))),
             "(point, forks)",
-            "Reports the end of the sender's journal log, and answers the one that is stored. A stored point of another "
-            "run is replaced only if it is `checked`. `yours` is what the sender has stored about the receiver.",
+            "Reports the end of the sender's journal log, and returns the position stored for the sender. A stored "
+            "position from another run is replaced only if it equals `checked`. `yours` is the position that the "
+            "sender has stored for the receiver.",
         ),
-        "node.lsm": Method(ANYBODY, (), "({name: value},)", "Levels of the store, see `dfs kv lsm`."),
+        "node.lsm": Method(
+            ANYBODY,
+            (),
+            "({name: value},)",
+            "Describes the levels of the metadata store, for `dfs kv lsm`.",
+        ),
     },
     "Admission": {
         "auth.authority": Method(
             ANYBODY | STRANGER,
             (),
             "(certificate,)",
-            "Of the cluster's authority, PEM; b\"\": it has none. Who is new compares it with his invitation.",
+            'Returns the PEM certificate of the cluster\'s certificate authority (CA), or b"" if there is none. A '
+            "joining machine compares it with its invitation.",
         ),
         "auth.invite": Method(
             OPERATOR | NODE,
             (("node_id", ID), ("seconds", SECONDS)),
             "(token,)",
-            "With it somebody may join as that node: once, at this metadata node, within that time and before it starts again.",
+            "Returns a token for joining as that node. It is valid once, at this metadata node only, until `seconds` "
+            "have passed or the daemon restarts.",
         ),
         "auth.key": Method(
             OPERATOR,
             (),
             "(public_key,)",
-            "DER, of a new key of this daemon, which has no credential yet (AlreadyExists). Also at chunkservers.",
+            "Generates a key pair in a daemon without a credential, and returns the public key (DER). Chunkservers "
+            "serve it too. Errors: AlreadyExists.",
         ),
         "auth.adopt": Method(
             OPERATOR,
             (("certificates", BYTES),),
             "()",
-            "For that key. The daemon starts again with it, and takes plain connections as before. Also at chunkservers.",
+            "Installs the certificates for the key from `auth.key`. The daemon restarts with them, and still accepts "
+            "plain connections. Chunkservers serve it too.",
         ),
-        "auth.keep": Method(OPERATOR, (("authority", BYTES),), "()", "Its key and certificate, PEM."),
+        "auth.keep": Method(
+            OPERATOR,
+            (("authority", BYTES),),
+            "()",
+            "Stores the key and certificate of the CA (PEM).",
+        ),
         "auth.plain": Method(
             OPERATOR,
             (),
             "((peer, ...),)",
-            "Who of other machines is connected without a credential. Also at chunkservers.",
+            "Lists the peers on other machines that are connected without a credential. Chunkservers serve it too.",
         ),
         "auth.strict": Method(
             OPERATOR,
             (),
             "()",
-            "The daemon starts again and takes plain connections from its own machine only. Also at chunkservers.",
+            "The daemon restarts, and then accepts plain connections only from its own machine. Chunkservers serve it "
+            "too.",
         ),
         "auth.certify": Method(
             OPERATOR,
             (("name", text(256)), ("public_key", BYTES)),
             "(certificates,)",
-            "PEM, for the public key (DER) of a user; name: NAME/ID of the credential.",
+            "Issues PEM certificates for a user's public key (DER). `name` is the credential's NAME/ID.",
         ),
         "auth.operator": Method(
             OPERATOR,
             (("id", ID), ("public_key", BYTES)),
             "(certificates,)",
-            "PEM, for the public key (DER) of an operator. Good once a map says so of that id.",
+            "Issues PEM certificates for an operator's public key (DER). They become valid when the cluster map lists "
+            "that ID.",
         ),
         "auth.volumes": Method(
             ANYBODY,
             (),
             "(((name, volume, writes), ...) or None,)",
-            "What the user who asks was granted; None: everything.",
+            "Returns the grants of the calling user. None means unrestricted access.",
         ),
         "auth.join": Method(
             ANYBODY | STRANGER,
             (("token", BYTES), ("public_key", BYTES)),
             "(certificates, authority)",
-            "PEM, for the public key (DER); the authority's key if the node is to hold metadata, else b\"\". Errors: Forbidden.",
+            "Issues PEM certificates for the public key (DER) of an invited node. `authority` is the key of the CA "
+            'for a metadata node, and b"" otherwise. Errors: Forbidden.',
         ),
     },
     "Blobs": {
@@ -209,45 +252,57 @@ METHODS: dict[str, dict[str, Method]] = {
             ANYBODY,
             (("blobs", many("(hash, length)")),),
             "(durable_count,)",
-            "Verified, then synced by group commit. Errors: Corrupt, DiskFull, StaleEpoch.",
-            data="the blobs, one after the other",
+            "Verifies the blobs and syncs them in a group commit. Errors: Corrupt, DiskFull, StaleEpoch.",
+            data="the concatenated blobs",
         ),
         "blob.get": Method(
-            ANYBODY, (("hashes", many("hashes", HASH)),), "((length or -1, ...),) and those found, one after the other"
+            ANYBODY, (("hashes", many("hashes", HASH)),), "((length or -1, ...),) and the concatenated blobs that were found"
         ),
         "blob.has": Method(ANYBODY, (("hashes", many("hashes", HASH)),), "((bool, ...),)"),
         "blob.arrived": Method(
             NODE,
             (("cursor", BYTES), ("round", COUNT), ("limit", COUNT)),
             "(cursor, ((hash, 0), ...))",
-            "For the collector: blobs that were put here after the cursor, up to that round; none: that was all. Whoever "
-            'passes a cursor has judged what came before. b"", or a cursor of another run of the node: all that are here.',
+            "Lists, for the collector, the blobs stored after `cursor` and up to GC cycle `round`. An empty list "
+            'marks the end. Passing a cursor confirms that everything before it has been processed. With b"" or a '
+            "cursor from another run of the node, the list covers all stored blobs.",
         ),
         "blob.delete": Method(
             NODE,
             (("hashes", many("hashes", HASH)), ("before", COUNT)),
             "((hash, ...),)",
-            "Garbage, says the collector. Answers what stays: put again in round `before` or later.",
+            "Deletes blobs that the collector found unreferenced. Returns those that stay because they were written "
+            "again in GC cycle `before` or later.",
         ),
     },
     "Journals": {
         "jrnl": Method(
-            NODE, (_VOLUME, _FROM, ("message", many("fields"))), "", "One message of `metadata.journal.replica`."
+            NODE,
+            (_VOLUME, _FROM, ("message", many("fields"))),
+            "",
+            "Carries one message of `dfs.metadata.journal.replica`.",
         ),
         "jrnl.genesis": Method(
             ANYBODY,
             (_VOLUME, ("entry", BYTES)),
             "(seq,)",
-            "Idempotent; only while the registry says `creating`. Errors: AlreadyExists, VolumeDeleted.",
+            "Writes the first entry of a journal. Idempotent, and allowed only while the volume's state in the "
+            "registry is `creating`. Errors: AlreadyExists, VolumeDeleted.",
         ),
         "jrnl.status": Method(ANYBODY, (_VOLUME,), "({name: value},)", "Errors: NotFound, VolumeDeleted."),
-        "jrnl.volumes": Method(NODE, (), "((volume, ...),)", "Those that have a replica here, be it a blank one."),
+        "jrnl.volumes": Method(
+            NODE,
+            (),
+            "((volume, ...),)",
+            "Lists the volumes that have a replica on this node, including empty replicas.",
+        ),
         "jrnl.forget": Method(
             NODE,
             (_VOLUMES,),
             "()",
-            "These volumes have ended, says a journal or who forgot it, and have no name: nothing else is kept of them, "
-            "for ever. A cast, too: the answer to a `jrnl` about one that is forgotten.",
+            "Permanently discards all but the end marker of these volumes. The sender knows from a journal, or from a "
+            "node that already discarded it, that they have ended and have no name. It is also sent as a one-way "
+            "reply to a `jrnl` message about a discarded volume.",
         ),
     },
     "Registers": {
@@ -259,21 +314,21 @@ METHODS: dict[str, dict[str, Method]] = {
             (_SPACE, ("key", BYTES), ("value", or_none(BYTES)), ("context", or_none(BYTES)), _OPTIONS,
              ("forwarded", FLAG)),
             "(context, siblings, info)",
-            "value None: delete.",
+            "A value of None deletes the key.",
             needed=5,
         ),
         "kv.scan": Method(
             ANYBODY,
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
-            'cursor b"": the beginning, or the end.',
+            'The cursor b"" means the start in a request, and the end in a reply.',
         ),
         "reg.batch": Method(
             NODE,
             (_FROM, ("requests", many("requests"))),
             "(replies,)",
-            '("g", row), ("m", row, register), ("h", row, register, target, written); the reply to a refused one is '
-            '("!", code, text, details).',
+            'A request is ("g", row) to get, ("m", row, register) to merge, or ("h", row, register, target, written) '
+            'to store a hint. The reply to a refused request is ("!", code, text, details).',
         ),
         "reg.scan": Method(
             NODE,
@@ -287,17 +342,19 @@ METHODS: dict[str, dict[str, Method]] = {
             PROGRAM,
             (_VOLUME, ("mode", one_of("rw", "ro", "rwx")), ("nonce", ID), ("name", text(256)), _HOPS),
             '(sid, seq, checkpoint_seq, root or b"", ((seq, entry), ...), owner, params)',
-            'mode "rwx": the only one that writes. nonce: makes a resend idempotent. name: for people. params: of the '
-            "genesis entry. The entries are those after `checkpoint_seq`. Errors: VolumeNotFound, VolumeDeleted, InUse.",
+            'Opens a session. Mode "rwx" makes it the only writer. `nonce` makes a retry idempotent, and `name` is a '
+            "label for messages. `params` come from the genesis entry. The returned entries are those after "
+            "`checkpoint_seq`. Errors: VolumeNotFound, VolumeDeleted, InUse.",
             needed=4,
         ),
         "vol.succeed": Method(
             PROGRAM,
             (_VOLUME, ("mode", one_of("rw", "ro", "rwx")), ("nonce", ID), ("name", text(256)), ("before", NONCES), _HOPS),
             "as `vol.open`, and (outcome, ...)",
-            "As `vol.open`, in the place of sessions whose processes have died, named by their nonces: they end without having "
-            "been silent, and their delegation is the new session's. outcome: of the last commit of each that is in the journal, "
-            "(no, seq, verdicts); what it sent later never will be. (): it was over before, and nobody knows.",
+            "Opens a session that replaces the sessions of dead processes, which `before` lists by nonce. They end "
+            "without a timeout, and their write lease passes to the new session. Each outcome is (no, seq, verdicts) "
+            "of that session's last commit in the journal; its later commits will never be applied. An outcome of () "
+            "means that the session had already ended and the result is unknown.",
             needed=5,
         ),
         "vol.commit": Method(
@@ -305,191 +362,212 @@ METHODS: dict[str, dict[str, Method]] = {
             (_VOLUME, _SID, ("no", number(1)), ("base", COUNT), ("have", COUNT), ("txns", many("transactions")),
              ("oldest", INT), ("epoch", COUNT), _HOPS),
             "(no, seq, verdicts, ((seq, entry), ...), owner, delegation)",
-            "txns: ((keys, groups, effects), ...): keys and groups this transaction read, as bytes, and effects as in "
-            "`dfs.volume.effects`; one without effects is validated only. base: the seq its reads come from. have: the "
-            "last seq applied to the caller's view. oldest: of the chunk puts and touches the effects rely on, 0 if none: "
-            "below 0 the age (ns) of the oldest, as -age, by a clock that cannot be wrong, only slow; above 0 its stamp by "
-            "the wall clock. epoch: of the delegation the caller holds: what it read is not judged; 0: an ordinary "
-            "commit.\n"
-            "verdicts: one bool per transaction, True = committed (or valid), False = Conflict. seq: of the entry that "
-            "holds the committed ones (or of the last chosen entry, for none). The entries are all in (have, seq], so that "
-            "the answer never overtakes the view. delegation: as of `vol.watch`; confirmed if a verdict is True or the "
-            "caller holds it.\n"
-            "Final and equal at every home. Anything else (Unreachable, DeadlineExceeded, Busy, NoQuorum) means: send the "
-            "identical request again, to any home. Errors: Fenced (session unknown or over, or `epoch` is not the "
-            "delegation's any more), InvalidArgument (effects on forbidden keys, bad encoding).",
+            "Commits transactions. `txns` is ((keys, groups, effects), ...): the keys and groups that a transaction "
+            "read, as bytes, and its effects (`dfs.volume.effects`). A transaction without effects is only validated. "
+            "`base` is the seq that the reads came from, and `have` is the last seq applied to the caller's view.\n"
+            "`oldest` describes the oldest chunk put or touch that the effects rely on. 0 means none. A negative "
+            "value is its negated age in nanoseconds, by a clock that can run slow but cannot jump. A positive value "
+            "is its wall-clock time. `epoch` is that of the caller's write lease, under which reads are not "
+            "validated; 0 means an ordinary commit.\n"
+            "`verdicts` has one bool per transaction: True for committed or valid, False for a conflict. `seq` is the "
+            "entry that holds the committed transactions, or the last chosen entry if there are none. The reply "
+            "carries all entries in (have, seq], so it is never ahead of the caller's view. `delegation` is as in "
+            "`vol.watch`; it is confirmed if a verdict is True or the caller holds the lease.\n"
+            "A result is final and the same at every replica. After Unreachable, DeadlineExceeded, Busy or NoQuorum, "
+            "the client sends the identical request again, to any replica. Errors: Fenced (the session is unknown or "
+            "has ended, or `epoch` is outdated), InvalidArgument (effects on forbidden keys, or a bad encoding).",
             needed=7,
         ),
         "vol.watch": Method(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), _HOPS),
             "(seq, ((seq, entry), ...), reset or None, owner, delegation)",
-            "Long poll: answers at once when entries after `have` exist, else after `wait` seconds (at most 3), and then "
-            "only after a `Confirm` at a majority, so that the answer is a heartbeat: everything committed before the "
-            "answer is in it. It is also the session's beat.\n"
-            "reset = (checkpoint_seq, root): `have` is below the last checkpoint's tail that is still held; entries then "
-            "start after checkpoint_seq and the caller diffs trees.\n"
-            "delegation = (epoch, holder or 0, wanted), as of this answer; wanted: the holder shall commit what it has and "
-            "`vol.return` it, any other session shall tell its locks (`vol.lock`). A watch that waits is answered at once when "
-            "that becomes so. The holder's own commits do not wake it, and what it said in a commit that it has is not in the "
-            "answer.",
+            "A long poll, which is also the session's heartbeat. The leader replies at once if there are entries "
+            "after `have`. Otherwise it replies after `wait` seconds (at most 3) and after a majority has "
+            "acknowledged a `Confirm`. The reply therefore includes everything that was committed before it.\n"
+            "`reset` is (checkpoint_seq, root) if `have` is older than the entries that the leader still holds. The "
+            "entries then start after checkpoint_seq, and the caller compares the two trees.\n"
+            "`delegation` is (epoch, holder or 0, wanted) at the time of the reply. If `wanted` is set, the lease "
+            "holder must commit its changes and call `vol.return`, and any other session must report its locks with "
+            "`vol.lock`. A waiting poll returns as soon as `wanted` is set. The holder's own commits do not wake its "
+            "poll, and the reply omits entries that the holder has acknowledged in a commit.",
             needed=4,
         ),
         "vol.follow": Method(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)), _HOPS),
             "as `vol.watch`",
-            "As `vol.watch`, and tells which files without a name the session has open that it knows of by `have`; inode 0 "
-            "stands for any. Who tells is known by its nonce. From homes that do not know it: UnknownMethod.",
+            "Like `vol.watch`, and also reports the unlinked files that the session has open, as of entry `have`. "
+            "Inode 0 stands for any file. The session's nonce shows whether it makes these reports. Older nodes reply "
+            "with UnknownMethod.",
             needed=5,
         ),
         "vol.held": Method(
             PROGRAM,
             (_VOLUME, _SID, ("seq", COUNT), _HOPS),
             "(read, told, (ino, ...), owner)",
-            "Of files that lost their names up to entry `seq`: who may purge them. read: every session has read so far, as "
-            "it told the present owner, or was silent for 9 minutes; else ask again. The inodes are those that somebody has "
-            "open, 0: any. told: False while a session that writes does not tell; then those that it removed itself may be "
-            "among the others.",
+            "Asks which of the files unlinked up to entry `seq` must not be purged. `read` is true if every session "
+            "has reported to the current leader that it has read that far, or has been unresponsive for 9 minutes; "
+            "otherwise the caller asks again. The inodes are those that a session has open, and 0 stands for any. "
+            "`told` is false while a writing session does not report its open files; files that this session unlinked "
+            "may then be open without being listed.",
             needed=3,
         ),
         "vol.delegate": Method(
             PROGRAM,
             (_VOLUME, _SID, _HOPS),
             "(epoch, seq, wait, owner)",
-            "The volume is delegated to its only active session: it may then answer and acknowledge from its view, once "
-            "that is at `seq`, until 12 s after it *sent* its last `vol.watch`, `vol.commit` or `vol.delegate` whose answer "
-            "names it with this epoch. epoch 0: not now; ask again in `wait` seconds. Asking again while holding answers "
-            "the present epoch. A session that is named as the holder without having learned it asks again or returns it. "
-            "Errors: Fenced, InvalidArgument (the session is read-only).",
+            "Grants the write lease to the only active session. Once its view has reached `seq`, the holder may "
+            "answer reads and acknowledge changes locally. The lease lasts until 12 s after the holder *sent* the "
+            "last `vol.watch`, `vol.commit` or `vol.delegate` whose reply named it with this epoch. Epoch 0 is a "
+            "refusal: ask again in `wait` seconds. A repeated request of the holder returns the current epoch. A "
+            "session that is unexpectedly named as the holder asks again or returns the lease. Errors: Fenced, "
+            "InvalidArgument (the session is read-only).",
             needed=2,
         ),
         "vol.return": Method(
             PROGRAM,
             (_VOLUME, _SID, ("epoch", COUNT), _HOPS),
             "(seq, owner)",
-            "Fine if it was returned before. What the holder has not committed by then is lost to it. No heartbeat. Errors: "
-            "Fenced (the session is over, as after a revocation).",
+            "Returns the write lease. Idempotent. The holder loses the changes that it has not committed. The request "
+            "does not count as a heartbeat. Errors: Fenced (the session has ended, for example by a revocation).",
             needed=3,
         ),
         "vol.lead": Method(
             PROGRAM,
             (_VOLUME,),
             "(owner,)",
-            "From the holder of the delegation, to a home that is nearer than the owner: it becomes the owner. For what the "
-            "old one has under way it is a take-over as any other. Errors: NotHome, Busy, DiskFull; the owner stays then.",
+            "The lease holder asks a replica that is closer than the leader to become the leader. For requests in "
+            "progress, this is an ordinary failover. Errors: NotHome, Busy, DiskFull; the leader then stays the same.",
         ),
         "vol.permit": Method(
             NODE,
             (_VOLUME, ("epoch", COUNT), _HOPS),
             "(generation, (member, ...), round)",
-            "From a witness: whether it may take intents of the holder of that epoch. Errors: Busy, not now.",
+            "A witness asks whether it may accept intents from the lease holder of `epoch`. Errors: Busy (not at "
+            "present).",
             needed=2,
         ),
         "vol.replay": Method(
             NODE,
             (_VOLUME, ("epoch", COUNT), ("upto", COUNT), _HOPS),
             "()",
-            "From a witness that holds intents up to that one: on return the journal has those that were acknowledged, "
-            "or ever will be.",
+            "Sent by a witness that holds intents up to `upto`. On return, the journal contains every intent that was "
+            "or will be acknowledged.",
             needed=3,
         ),
         "vol.lock": Method(
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("have", COUNT), ("whole", COUNT), ("asks", many("asks")), _HOPS),
             "(outcomes or None, epoch, seq, ((seq, entry), ...), owner)",
-            "Locks files, unlocks them, or tells what is in the way: asks and outcomes as of `dfs.volume.lockasks`. A session "
-            "numbers these requests, has one under way, and sends it again until it is answered. None: the home does not know "
-            "its locks, and did nothing; send all that it has, with the number that stands in place of the epoch as `whole`, "
-            "which is 0 otherwise. `vol.watch` asks for the same, see there: begin with 1.\n"
-            "epoch above 0: of the delegation that the session holds. Nobody else has a lock: from now on it answers its "
-            "programs by itself, until it returns the delegation.\n"
-            "The entries are those after `have`, up to seq; if some are missing, look by a watch before the lock is used.",
+            "Takes, releases or tests file locks; `dfs.volume.lockasks` defines asks and outcomes. A session numbers "
+            "these requests, has one in flight, and repeats it until it gets a reply.\n"
+            "Outcomes of None mean that the leader does not know the session's locks and did nothing. The session "
+            "then sends all its locks, and sets `whole` to the number returned in place of the epoch. `whole` is 0 in "
+            "other requests. When `vol.watch` asks for the locks, the session starts with `whole` = 1.\n"
+            "An epoch above 0 is that of the session's write lease. No other session has a lock then, and the session "
+            "handles locks locally until it returns the lease.\n"
+            "The entries are those after `have`, up to `seq`. If some are missing, the session catches up with a "
+            "watch before it uses the lock.",
             needed=6,
         ),
         "vol.granted": Method(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("tickets", many("tickets", COUNT)), ("wait", SECONDS), _HOPS),
             "(((ticket, granted), ...) or None, seq, ((seq, entry), ...), owner)",
-            "Long poll for locks that are QUEUED: answers when one of the tickets is decided, else after `wait` seconds (at "
-            "most 0.5). Not granted: it would wait for itself. None and entries: as of `vol.lock`.",
+            "A long poll for QUEUED locks. It returns when one of the tickets is decided, or after `wait` seconds (at "
+            "most 0.5). A ticket is refused if waiting would deadlock. None and the entries have the same meaning as "
+            "in `vol.lock`.",
             needed=5,
         ),
-        "vol.sync": Method(PROGRAM, (_VOLUME, _HOPS), "(seq, owner)", "Confirmed.", needed=1),
+        "vol.sync": Method(
+            PROGRAM,
+            (_VOLUME, _HOPS),
+            "(seq, owner)",
+            "Returns the last seq, confirmed by a majority.",
+            needed=1,
+        ),
         "vol.close": Method(PROGRAM, (_VOLUME, _SID, _HOPS), "()", needed=2),
         "vol.withdraw": Method(
             PROGRAM,
             (_VOLUME, ("nonce", ID), _HOPS),
             "()",
-            "The client has given up the open with this nonce: closes its session, if there is one. Copies of that open which "
-            "arrive later, or after `vol.close`, fail with Fenced.",
+            "Cancels the open request with this nonce, and closes its session if there is one. Duplicates of that "
+            "request that arrive later, or after `vol.close`, fail with Fenced.",
             needed=2,
         ),
         "vol.usage": Method(
             PROGRAM,
             (_VOLUME, _HOPS),
             "(USAGE, QUOTA, COPIES, quota_bytes, quota_inodes)",
-            "Confirmed; opens no session and recalls no delegation. The values of three items, None where one is absent, and "
-            "the quota that the volume was made with.",
+            "Returns the values of three items (None for an absent one) and the quota that the volume was created "
+            "with. A majority confirms the reply. The request opens no session and recalls no write lease.",
             needed=1,
         ),
         "vol.usages": Method(
             PROGRAM,
             (_VOLUMES,),
             "(((answer or None, error or None), ...),)",
-            "`vol.usage` for each volume, in the same order. error = (code, message, details).",
+            "Runs `vol.usage` for each volume, in order. An error is (code, message, details).",
         ),
         "vol.delete": Method(
             OPERATOR,
             (_VOLUME, ("force", FLAG), ("name", text(256)), _HOPS),
             "()",
-            "Fine if it is deleted. The volume ends: its sessions are over, and nobody opens it any more (VolumeDeleted). "
-            "name: who does it, for people. Errors: InUse while a session that lives has it open; not with force.",
+            "Ends the volume and its sessions; later opens fail with VolumeDeleted. Idempotent. `name` identifies the "
+            "caller in messages. Errors: InUse if a live session has the volume open and `force` is not set.",
             needed=3,
         ),
         "vol.mark": Method(
             ANYBODY,
             (_VOLUME, ("round", INT), _HOPS),
             "(round, marked, covered, root, stamp, ((name, tells_rounds), ...), owner)",
-            "The state of now becomes a tree of its own. round above 0: that round of the collector begins here, and every "
-            "later commit is judged by it; -1: the one after the last; 0: none; -2: none, but there is an entry in any case. The tree is `root` once `covered`, the last "
-            "entry in it, is at or above `marked`: ask again until then. stamp (ns): of the newest entry. The names are of "
-            "sessions open for writing. Where nothing has changed since the last tree, there is no entry.",
+            "Checkpoints the current state as a tree. A `round` above 0 starts that GC cycle, and later commits are "
+            "validated against it. -1 starts the next cycle, 0 starts none, and -2 starts none but always writes an "
+            "entry. Otherwise no entry is written if nothing has changed since the last tree.\n"
+            "`covered` is the last entry in the tree `root`. The caller repeats the request until `covered` reaches "
+            "`marked`. `stamp` is the time of the newest entry in nanoseconds. The names are those of the sessions "
+            "open for writing.",
             needed=2,
         ),
         "vol.wrote": Method(
             ANYBODY,
             (_VOLUME, _HOPS),
             "((name, ...), (name, ...), owner)",
-            "Names of sessions that changed the volume, for people: before the MARK of the present round, back to the one "
-            "before it, and since. Some are missing if another home has taken over meanwhile.",
+            "Returns the names of the sessions that changed the volume: first between the last two GC cycles' MARK "
+            "entries, then since the last one. The lists can be incomplete after a failover.",
             needed=1,
         ),
         "vol.flush": Method(
             OPERATOR,
             (_VOLUME, ("call", COUNT), _HOPS),
             "(call, ((sid, name), ...), owner)",
-            "All sessions are asked to commit what programs wrote. call 0: now; else that one is waited for, a moment. The "
-            "sessions are those open for writing that have not answered it: ask again.",
+            "Asks all sessions to commit what programs have written. `call` = 0 starts a flush, and another value "
+            "waits briefly for that flush. The reply lists the writing sessions that have not confirmed yet, and the "
+            "caller asks again.",
             needed=2,
         ),
         "vol.flushed": Method(
-            PROGRAM, (_VOLUME, _SID, ("call", COUNT), _HOPS), "()", "The answer of a session.", needed=3
+            PROGRAM,
+            (_VOLUME, _SID, ("call", COUNT), _HOPS),
+            "()",
+            "A session confirms a flush.",
+            needed=3,
         ),
         "vol.take": Method(
             OPERATOR,
             (_VOLUME, ("nonce", ID), ("name", text(256)), _HOPS),
             "as `vol.open`",
-            'As `vol.open` of mode "rwx", but the sessions that are in the way end, whoever lives.',
+            'Like `vol.open` in mode "rwx", but ends all conflicting sessions, even live ones.',
             needed=3,
         ),
         "vol.rollback": Method(
             OPERATOR,
             (_VOLUME, _SID, ("root", HASH), ("force", FLAG), _HOPS),
             "(seq, owner)",
-            "The volume holds what the tree `root` holds, which is listed in the system volume; to repeat it changes nothing. "
-            "sid: an exclusive session without the delegation. Errors: Fenced, and InUse while another session that lives "
-            "has the volume open; force ends those.",
+            "Resets the volume to the tree `root`, which must be listed in the system volume. Idempotent. `sid` is an "
+            "exclusive session without the write lease. Errors: Fenced; InUse if another live session has the volume "
+            "open, unless `force` ends it.",
             needed=4,
         ),
     },
@@ -498,23 +576,23 @@ METHODS: dict[str, dict[str, Method]] = {
             PROGRAM,
             (_VOLUME, ("epoch", COUNT)),
             "(generation, (member, ...), round)",
-            "From the holder of the delegation: the node takes its intents of that generation from now on. round: of the "
-            "collector, for as long as the generation lasts. Errors: Busy, NotHome, DiskFull; ask again later.",
+            "The lease holder asks the node to accept its intents for the returned generation. `round` is the GC "
+            "cycle that applies throughout the generation. Errors: Busy, NotHome, DiskFull; the holder retries later.",
         ),
         "intent.log": Method(
             PROGRAM,
             (_VOLUME, ("node", COUNT), ("generation", COUNT), ("after", COUNT), ("upto", COUNT), ("journaled", COUNT),
              ("effects", BYTES)),
             "()",
-            "Answered when it is durable at `node`. journaled: the holder's last operation that it knows to be in the "
-            "journal. effects: encoded, of the holder's operations after `after`, up to `upto`. Errors: Busy, DiskFull; "
-            "`intent.open` then.",
+            "Returns when the intent is durable at `node`. `effects` encodes the holder's operations in (after, "
+            "upto]. `journaled` is the last operation that the holder knows to be in the journal. Errors: Busy, "
+            "DiskFull; the holder then calls `intent.open` again.",
         ),
         "intent.seal": Method(
             NODE,
             (_VOLUME, ("generation", COUNT)),
             "(node, ((epoch, generation, after, upto, effects), ...))",
-            "The node takes no more intents of generations up to that one, and hands over those that it holds.",
+            "The node stops accepting intents of this and earlier generations, and returns the intents that it holds.",
         ),
     },
     "Collection": {
@@ -522,46 +600,49 @@ METHODS: dict[str, dict[str, Method]] = {
             NODE,
             (_VOLUMES,),
             "((volume, ...),)",
-            "Those that have ended and have no session left, as far as this metadata node knows.",
+            "Returns those of the volumes that, to this node's knowledge, have ended and have no session left.",
         ),
         "vol.closed": Method(
             NODE,
             (("volumes", many("(volume, why)", PAIR)),),
             "()",
-            "Volumes into which users write past their quota: they may only delete there. All others are open to them again.",
+            "Lists the volumes in which users have exceeded the quota. Users may only delete in these volumes. The "
+            "restriction is lifted for all other volumes.",
         ),
         "gc.status": Method(
             ANYBODY,
             (),
             "(collects, {name: value}, {name: value})",
-            "Whether this metadata node collects now; its last round, as `metadata.collect.round.Report`; the worker.",
+            "Returns whether this node runs the collector, the report of its last GC cycle "
+            "(`dfs.metadata.collect.round.Report`), and the state of the worker.",
         ),
         "gc.run": Method(
             OPERATOR,
             (("dry", FLAG),),
             "()",
-            "Rounds follow at once until all garbage is gone; dry: one, which deletes nothing.",
+            "Runs GC cycles back to back until no garbage is left. With `dry`, runs one cycle that deletes nothing.",
             needed=0,
         ),
         "gc.wanted": Method(
             ANYBODY,
             (),
             "()",
-            "A program waits for room on full disks: the next round begins soon, if this metadata node collects.",
+            "Reports that a client is waiting for disk space. If this node runs the collector, the next GC cycle "
+            "starts soon.",
         ),
         "gc.why": Method(
             ANYBODY,
             (("prefix", BYTES),),
             "(({name: value}, ...) or None,)",
-            "What is known of chunks whose ids begin so, as `metadata.collect.counts.Counts.about`; None: this node does not "
-            "collect.",
+            "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.collect.counts.Counts.about`). None "
+            "means that this node does not run the collector.",
         ),
         "gc.round": Method(
             NODE,
             (("round", COUNT),),
             "(round, level)",
-            "At every daemon: from now on it stamps with that round, durably. Answers the one it knew before, and how full "
-            "its disk is: 0 ok to 3 full.",
+            "Served by every daemon. It durably records the GC cycle and stamps new data with it. Returns the "
+            "previous cycle and the disk's fill level, from 0 (ok) to 3 (full).",
         ),
     },
     "Synchronisation": {
@@ -569,50 +650,62 @@ METHODS: dict[str, dict[str, Method]] = {
             NODE,
             (_FROM, _TABLE, ("packed", BYTES), ("partitions", or_none(many("partitions", COUNT)))),
             "((partition, ...),)",
-            "Those that differ. packed: partition u16 and total, for every total that is not zero; None: all that both "
-            "share.",
+            "Returns the partitions whose totals differ. `packed` holds (partition u16, total) for each non-zero "
+            "total. `partitions` = None compares all partitions that the two nodes share.",
         ),
         "sync.buckets": Method(
             NODE,
             (_FROM, _TABLE, ("partitions", many("partitions", COUNT))),
             "((packed, ...), (waiting, ...))",
-            "packed: bucket u8 and sum, for every sum that is not zero; waiting: it is being pulled there.",
+            "`packed` holds (bucket u8, sum) for each non-zero sum. `waiting` means that the receiver is still "
+            "pulling that partition.",
         ),
         "sync.keys": Method(
             NODE,
             (_FROM, _TABLE, ("wants", many("(partition, bucket_mask)")), ("after", BYTES), ("until", BYTES),
              ("forced", FLAG)),
             '(((row, value_digest or b""), ...), cursor)',
-            'In (after, until], ascending; b"": too fresh to compare; cursor b"": complete.',
+            'Lists the rows in (after, until] in ascending order. A digest of b"" marks a row that is too recent to '
+            'compare. The cursor b"" marks the end.',
         ),
         "sync.items": Method(
             NODE,
             (_FROM, _TABLE, ("rows", many("rows", BYTES))),
             "(((row, value), ...), answered)",
-            "answered: how many of the rows this is the answer for; absent ones have no item.",
+            "`answered` is the number of requested rows that the reply covers. Absent rows have no item.",
         ),
         "sync.push": Method(
             NODE,
             (_FROM, _TABLE, ("items", many("(row, value)")), ("sent", COUNT)),
             "(taken,)",
-            "Durable; no items: a barrier. sent: wall time (us); refused when it is over 3 h ago.",
+            "Stores the items durably. A request without items is a barrier. `sent` is the wall-clock time in "
+            "microseconds; a request older than 3 hours is refused.",
         ),
         "hints.deliver": Method(
-            NODE, (_FROM, ("items", many("(row, register, written)"))), "(taken, refused)", "refused: too old."
+            NODE,
+            (_FROM, ("items", many("(row, register, written)"))),
+            "(taken, refused)",
+            "`refused` counts the hints that were too old.",
         ),
-        "hints.list": Method(ANYBODY, (), "(({name: value}, ...),)", "See `metadata.sync.hints.Hints.status`."),
-        "hints.drop": Method(OPERATOR, (("target", COUNT),), "(dropped,)", "Anti-entropy does it instead."),
+        "hints.list": Method(ANYBODY, (), "(({name: value}, ...),)", "See `dfs.metadata.sync.hints.Hints.status`."),
+        "hints.drop": Method(
+            OPERATOR,
+            (("target", COUNT),),
+            "(dropped,)",
+            "Drops the hints for a node. Anti-entropy then repairs that node instead.",
+        ),
         "tomb.prepare": Method(
             NODE,
             (_FROM, ("partition", COUNT), ("items", many("(row, register)"))),
             '((value_digest or b"", ...),)',
-            "As `tomb.purge`.",
+            "The conditions of `tomb.purge` apply.",
         ),
         "tomb.purge": Method(
             NODE,
             (_FROM, ("partition", COUNT), ("items", many("(row, value_digest)"))),
             "((gone, ...),)",
-            "Only in the one stable epoch that both nodes have (StaleEpoch), from the first home.",
+            "Accepted only from the partition's first replica, and only if both nodes have the same stable map epoch. "
+            "Errors: StaleEpoch.",
         ),
     },
     "Chunks": {
@@ -620,10 +713,11 @@ METHODS: dict[str, dict[str, Method]] = {
             ANYBODY,
             (_CHUNK, ("durable", FLAG), ("stamp", INT), ("copy", FLAG)),
             "(stored_new, run, round)",
-            "Verified completely before it is acknowledged; durable: fdatasync first. stamp: of a copy; a writer's put has "
-            "the server's own time, whatever it says. copy: from another server, not from a writer; ignored if the "
-            "collector condemned the chunk at or after `stamp`. round: of the collector, with which a writer's put is "
-            "stamped (`dfs/rounds.py`); 0: none has begun. Errors: Corrupt, DiskFull, StaleEpoch.",
+            "Stores a chunk after verifying all of it. With `durable`, the server calls fdatasync before it replies. "
+            "`copy` marks a put from another server, which keeps its `stamp`, and which is ignored if the collector "
+            "deleted the chunk at or after `stamp`. A client's put gets the server's own time instead. `round` is the "
+            "GC cycle that a client's put is stamped with (`dfs/rounds.py`), or 0 before the first cycle. Errors: "
+            "Corrupt, DiskFull, StaleEpoch.",
             needed=3,
             data="the encoded chunk",
         ),
@@ -631,39 +725,43 @@ METHODS: dict[str, dict[str, Method]] = {
             ANYBODY,
             (_CHUNKS, ("stamp", INT), ("stamps", many("stamps", INT))),
             "((bool, ...), round)",
-            "A put without bytes: True = held, durable, stamp renewed. stamps: one for each chunk, of copies; no round is "
-            "answered then. Without: the server's own time, whatever `stamp` says.",
+            "A put without data. True means that the server has the chunk durably and has renewed its stamp. Servers "
+            "pass `stamps`, one per chunk, and get no GC cycle in the reply. Without `stamps` the server uses its own "
+            "time and ignores `stamp`.",
             needed=2,
         ),
         "chunk.sync": Method(
             ANYBODY,
             (),
             "(run,)",
-            "All puts acknowledged before are durable after. run: random number of this run of the server. A sync whose "
-            "run differs from a put's proves nothing about that put (the server restarted in between): the client puts it "
-            "again.",
+            "Makes all previously acknowledged puts durable. `run` is a random number that changes when the server "
+            "restarts. If it differs from the `run` of a put, the client must repeat that put.",
         ),
         "chunk.get": Method(
             ANYBODY,
             (_CHUNK, ("first_block", COUNT), ("blocks", INT)),
             "(plain_length, stamp) and the header with those stored blocks",
-            "blocks -1: to the end. Errors: NotFound, Corrupt.",
+            "`blocks` = -1 reads to the end of the chunk. Errors: NotFound, Corrupt.",
         ),
         "chunk.door": Method(
             PROGRAM,
             (),
             "(run, machine, socket, token)",
-            'Where readers of one host get files. machine: see `dfs.rpc.descriptors.machine`; b"": there is no such door. '
-            "socket: its abstract name. token: what to say there.",
+            "Describes the socket that passes file descriptors to readers on the same host. `machine` identifies the "
+            'host (`dfs.rpc.descriptors.machine`), and is b"" if there is no such socket. `socket` is its abstract '
+            "name, and `token` is the value that a reader must present.",
         ),
         "chunk.locate": Method(
             PROGRAM,
             (_CHUNKS,),
             "(run, ((segment, offset, stored_length, plain_length) or None, ...))",
-            "For readers with a descriptor of the segment: where the encoded chunk lies now.",
+            "Returns the current positions of encoded chunks, for readers that have a descriptor of the segment.",
         ),
         "chunk.report": Method(
-            ANYBODY, (_CHUNK,), "(action,)", 'A reader saw a bad copy: "ok", "quarantined" or "absent".'
+            ANYBODY,
+            (_CHUNK,),
+            "(action,)",
+            'A reader reports a corrupt replica. The action is "ok", "quarantined" or "absent".',
         ),
         "chunk.list": Method(
             ANYBODY,
@@ -675,37 +773,39 @@ METHODS: dict[str, dict[str, Method]] = {
             ANYBODY,
             (("copies", COUNT),),
             "(4096, (copies, ...)) and (count u32, sum of id[:16] mod 2**128) for each partition",
-            "Of the chunks that ask for so many copies, 0: for what the cluster keeps. Answers also which numbers "
-            "there are.",
+            "Summarizes the chunks with replication factor `copies`; 0 means the cluster's default. The reply also "
+            "lists the replication factors that occur.",
             needed=0,
         ),
         "chunk.delete": Method(
             OPERATOR | NODE,
             (_CHUNKS, ("before", COUNT)),
             "((chunk_id, ...),)",
-            "Tombstones; for the collector only. before: stamp; chunks put or touched at or after it stay, and are "
-            "answered. 0: all go.",
+            "Writes tombstones for the collector. Chunks that were put or touched at or after the stamp `before` "
+            "stay, and are returned. `before` = 0 deletes all the listed chunks.",
             needed=1,
         ),
         "chunk.arrived": Method(
             NODE,
             (("cursor", BYTES), ("round", COUNT), ("limit", COUNT)),
             "(cursor, ((chunk_id, stored_length), ...))",
-            "As `blob.arrived`.",
+            "Like `blob.arrived`, for chunks.",
         ),
         "chunk.accounts": Method(
             NODE,
             (("at", COUNT), ("limit", COUNT), ("named", many("chunk ids", HASH))),
             "(at, ((chunk_id, hurry), ...))",
-            "For the collector: what users have put here that nothing names, as far as it has said. at: where to go on, 0 "
-            "at first; the same again: that was all. named: what something names. hurry: its user has nearly too much.",
+            "Lists, for the collector, the chunks that users have stored and that are not known to be referenced. "
+            "`at` is the position to continue from, starting with 0; an unchanged position marks the end. `named` "
+            "reports chunks that are referenced. `hurry` marks a chunk whose user is close to the limit.",
         ),
         "chunk.fence": Method(
             NODE,
             (("epoch", COUNT),),
             "(fenced, (partition, ...))",
-            "Gets the map of `epoch`; no write judged by a map older than `fenced` is under way any more. partitions: those "
-            "of which a chunk here awaits repair, and somebody may have it.",
+            "The server fetches the map of `epoch`. On return, no write that was validated against a map older than "
+            "`fenced` is in progress. The partitions are those with a chunk that awaits repair here and that another "
+            "server may have.",
         ),
         "chunk.progress": Method(NODE, (), "fields of `dfs.cluster.joint.ChunkProgress`"),
     },
@@ -721,33 +821,49 @@ SENDERS = {
 
 
 def page() -> str:
-    """The catalogue for people, in Markdown."""
+    """The catalogue as a Markdown page."""
     lines = [
-        "# Requests",
+        "# RPC methods",
         "",
-        "Written by `python -m dfs.wire.catalogue` from the table that servers check requests by. Arguments in brackets may",
-        "be left out. `swim` is a cast of its own, see `dfs/cluster/GOSSIP.md`.",
+        "`python -m dfs.wire.catalogue` generates this page from the table that servers use to validate requests.",
+        "",
+        "Arguments and results are tuples of `dfs.codec` values, and arguments in brackets are optional. A method may only be",
+        "extended by appending optional arguments; a change of meaning needs a new name. A node is identified by its number in",
+        "the cluster map, and a volume by a 16-byte ID. Hashes are 32-byte BLAKE3 digests.",
+        "",
+        "Each entry names the permitted senders: clients (mounts, commands and programs), operators or nodes. The one-way",
+        "message `swim` is described in [the gossip design note](../cluster/GOSSIP.md).",
     ]
     for title, methods in METHODS.items():
         lines += ["", f"## {title}", ""]
         if ROOMS[title]:
-            lines += [*textwrap.wrap(ROOMS[title], 120), ""]
+            lines += [*_wrap(ROOMS[title], ""), ""]
         for name, method in methods.items():
             needed = len(method.takes) if method.needed < 0 else method.needed
             fields = [f"[{f}]" if i >= needed else f for i, (f, _) in enumerate(method.takes)]
-            gives = f" -> {method.gives}" if method.gives else ", a cast"
-            senders = "anybody" if ANYBODY in method.senders else _senders(method.senders)
-            senders += ", strangers too" if STRANGER in method.senders else ""
+            gives = f" -> {method.gives}" if method.gives else ", one-way"
+            senders = (
+                "clients, operators and nodes"
+                if ANYBODY in method.senders
+                else _senders(method.senders)
+            )
+            senders += ", even without a credential" if STRANGER in method.senders else ""
             lines.append(f"- `{name}({', '.join(fields)})`{gives}; from {senders}")
             if method.data:
-                lines.append(f"  - behind the arguments: {method.data}")
+                lines.append(f"  - Payload: {method.data}")
             for part in filter(None, method.about.split("\n")):
-                lines += textwrap.wrap(part, 118, initial_indent="  ", subsequent_indent="  ")
+                lines += _wrap(part, "  ")
     return "\n".join(lines) + "\n"
 
 
+def _wrap(paragraph: str, indent: str) -> list[str]:
+    return textwrap.wrap(
+        paragraph, 120, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False
+    )
+
+
 def _senders(senders: Sender) -> str:
-    words = {PROGRAM: "programs", OPERATOR: "operators", NODE: "nodes"}
+    words = {PROGRAM: "clients", OPERATOR: "operators", NODE: "nodes"}
     return " and ".join(word for sender, word in words.items() if sender in senders)
 
 
