@@ -1,4 +1,4 @@
-# Shared by deploy/quickstart.sh and tests/run.sh: installs what is missing, and says so.
+# Shared by deploy/quickstart.sh and tests/run.sh: installs missing dependencies and reports each step.
 # Source it after setting ROOT to the checkout. Everything goes to ROOT/.venv, except Debian packages.
 
 VENV="$ROOT/.venv"
@@ -9,22 +9,22 @@ die() {
     exit 1
 }
 
-# What a Python is to us: "optimised" (profile-guided, as most distributions build it; others cost dfs
-# 6 to 20 % more processor time), "plain", or nothing if it is too old.  Debian's does not say how it was
-# built, but is known by its installation schemes.
+# Classifies an interpreter. Prints "optimised" for a profile-guided build, which most distributions ship,
+# "plain" for other builds, on which dfs needs 6 to 20 % more CPU time, and nothing if it is too old.
+# Debian's Python does not report its build options, so it is recognized by its installation schemes.
 JUDGE_PYTHON='import sys, sysconfig
 if sys.version_info >= (3, 11):
     built = sysconfig.get_config_var("CONFIG_ARGS") or ""
     quick = "--enable-optimizations" in built or "deb_system" in sysconfig.get_scheme_names()
     print("optimised" if quick else "plain")'
 
-# The interpreter to build the environment with: DFS_PYTHON, else the first optimised one that is complete
-# or can be made so, else the first.
+# Prints the interpreter for the virtual environment: DFS_PYTHON if set, otherwise the first optimised
+# interpreter whose required packages are present or can be installed, otherwise the first usable one.
 find_python() {
     local candidate first=""
     if [ -n "${DFS_PYTHON:-}" ]; then
         [ -n "$("$DFS_PYTHON" -c "$JUDGE_PYTHON" 2>/dev/null)" ] ||
-            die "DFS_PYTHON=$DFS_PYTHON is no Python 3.11 or newer"
+            die "DFS_PYTHON=$DFS_PYTHON is not Python 3.11 or newer"
         command -v "$DFS_PYTHON"
         return
     fi
@@ -45,7 +45,7 @@ find_python() {
     command -v "$first"
 }
 
-# Whether Debian packages can be installed here.
+# Succeeds if Debian packages can be installed on this machine.
 can_install() {
     command -v apt-get >/dev/null && { [ "$(id -u)" -eq 0 ] || command -v sudo >/dev/null; }
 }
@@ -59,15 +59,15 @@ install_packages() {
         command -v sudo >/dev/null || die "as root, run: apt-get install $*"
         as_root=(sudo)
     fi
-    command -v apt-get >/dev/null || die "this is no Debian; install by hand: $*"
+    command -v apt-get >/dev/null || die "apt-get is not available; install these packages manually: $*"
     "${as_root[@]}" apt-get update -qq </dev/null || say "apt-get update failed, trying anyway"
     "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
         apt-get install -y -qq --no-install-recommends "$@" </dev/null >/dev/null ||
         die "could not install: $*"
 }
 
-# Packages that a Python needs for us and that are not there, one a line. What counts is whether the
-# thing works, not which package it came from.
+# Prints the Debian packages that an interpreter still needs, one per line. It tests whether each
+# feature works, not whether a particular package is installed.
 missing_for_python() {
     local python=$1
     "$python" -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv
@@ -75,7 +75,7 @@ missing_for_python() {
 sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || echo python3-dev
 }
 
-# Likewise all that building and running dfs needs.
+# Prints all missing Debian packages that are needed to build and run dfs.
 missing_for_dfs() {
     missing_for_python "$1"
     command -v gcc >/dev/null || echo gcc
@@ -85,8 +85,8 @@ missing_for_dfs() {
     command -v fusermount3 >/dev/null || echo fuse3
 }
 
-# setup EXTRA [COMMAND...]: make ROOT/.venv with dfs (and the extra, if not empty), and see that the
-# commands exist (each is also the name of its Debian package). Quick when all is there.
+# setup EXTRA [COMMAND[:PACKAGE]...]: create ROOT/.venv with dfs (and the extra, if not empty), and install
+# each missing command from its Debian package (by default of the same name). Fast if nothing is missing.
 setup() {
     local extra=$1 python packages command stamp want version='import sys; print(sys.version)'
     shift
@@ -99,21 +99,21 @@ setup() {
     install_packages $packages
 
     mkdir -p "$VENV"
-    exec 9>"$VENV/.lock" # two of us at once would tear the environment apart
+    exec 9>"$VENV/.lock" # concurrent installations would corrupt the environment
     if ! flock -n 9; then
-        say "waiting for somebody else who installs into $VENV"
-        flock -w 900 9 || die "$VENV is still being installed into after 15 minutes: \`fuser $VENV/.lock\` shows by whom"
+        say "waiting for another installation into $VENV"
+        flock -w 900 9 || die "another installation into $VENV is still running after 15 minutes: \`fuser $VENV/.lock\` shows its process"
     fi
     stamp="$VENV/.installed-${extra:-run}"
     want=$(cat "$ROOT/pyproject.toml" "$ROOT/requirements.lock" | sha256sum)
     want="$want $ROOT $("$python" -c "$version")"
     if [ ! -x "$VENV/bin/dfs" ] || [ "$(cat "$stamp" 2>/dev/null)" != "$want" ]; then
-        say "installing dfs${extra:+ and what its tests need} into $VENV"
+        say "installing dfs${extra:+ and its test dependencies} into $VENV"
         rm -f "$stamp"
         if [ "$("$VENV/bin/python" -c "$version" 2>&1)" != "$("$python" -c "$version")" ]; then
-            rm -rf "$VENV"/{bin,lib,lib64,include,share,pyvenv.cfg} # of another Python
+            rm -rf "$VENV"/{bin,lib,lib64,include,share,pyvenv.cfg} # created by another Python
         fi
-        "$python" -m venv "$VENV" || die "could not make $VENV"
+        "$python" -m venv "$VENV" || die "could not create $VENV"
         "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
             --constraint "$ROOT/requirements.lock" --editable "$ROOT[${extra:-mount}]" </dev/null ||
             die "pip could not install dfs, see above"
@@ -130,8 +130,8 @@ require_fuse() {
         die "there is no /dev/fuse: load the module (modprobe fuse), or give the container --device /dev/fuse --cap-add SYS_ADMIN"
 }
 
-# same_trees ORIGINAL COPY [DIFF_OPTION...]: links are compared by what they say.  One that leads out of
-# the tree, as libpython's does, leads elsewhere in a copy.
+# same_trees ORIGINAL COPY [DIFF_OPTION...]: compares symbolic links by their target text, because a link
+# that points outside the tree, such as libpython's, resolves differently in a copy.
 same_trees() {
     diff -r --no-dereference "$@"
 }

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# A cluster of three nodes on this machine, a mounted volume, and real files copied in and out.
+# Starts a three-node cluster on this machine, mounts a volume, and copies real files in and out.
 #
-#   deploy/quickstart.sh [up]    install what is missing, start, copy, compare; twice is harmless
-#   deploy/quickstart.sh down    unmount, stop every process, remove all its data; logs stay if something failed
+#   deploy/quickstart.sh [up]    install missing dependencies, start, copy and compare; safe to repeat
+#   deploy/quickstart.sh down    unmount, stop the cluster and remove its data; keeps the logs after a failure
 #
-# DFS_DEMO_DIR     where everything lives (default: .demo in the checkout)
-# DFS_DEMO_SMALL   1 = copy a few MB only
+# DFS_DEMO_DIR     directory for all data and logs (default: .demo in the checkout)
+# DFS_DEMO_SMALL   set to 1 to copy only a few MB
 set -euo pipefail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=deploy/lib.sh
@@ -18,7 +18,7 @@ VOLUME=demo
 SMALL=${DFS_DEMO_SMALL:-}
 export DFS_CLUSTER="$DEMO/cluster.json"
 
-# A base port with 6 free loopback ports from it on.
+# Prints the first of 6 consecutive free loopback ports.
 free_base_port() {
     "$VENV/bin/python" - <<'PY'
 import random, socket
@@ -32,7 +32,7 @@ def free(port):
             return False
         return True
 
-# below 32768: the kernel hands out the ports above to outgoing connections
+# Stay below 32768: the kernel uses higher ports for outgoing connections.
 for base in [7400, *random.sample(range(10000, 32000, 10), 200)]:
     if all(free(base + i) for i in range(6)):
         print(base)
@@ -45,15 +45,15 @@ start_cluster() {
         mkdir -p "$DEMO"
         local port
         port=$(free_base_port)
-        [ -n "$port" ] || die "found no 6 free ports in a row"
+        [ -n "$port" ] || die "cannot find 6 consecutive free ports"
         echo "$port" >"$DEMO/port"
         "$DFS" cluster init --dir "$DEMO" --nodes 3 --base-port "$port" | sed -n 1p
     fi
     "$DFS" cluster up --dir "$DEMO"
 }
 
-# Whether the mount is there, by the kernel's list: `mountpoint` asks the mount itself, which waits
-# for nodes that are down.
+# Checks the kernel's mount table, because `mountpoint` queries the mount itself and would block
+# while nodes are down.
 mounted() {
     grep -qF " ${MNT// /\\040} fuse.dfs " /proc/self/mounts
 }
@@ -63,13 +63,13 @@ mount_volume() {
         "$DFS" volume create "$VOLUME"
     fi
     if ! mounted || ! kill -0 "$(cat "$DEMO/run/mount.pid")" 2>/dev/null; then
-        ! mounted || umount -c -l "$MNT" # of a mount whose process was killed
+        ! mounted || umount -c -l "$MNT" # clears a dead mount whose process was killed
         mkdir -p "$MNT"
         "$DFS" mount "$VOLUME" "$MNT" --pid-file "$DEMO/run/mount.pid"
     fi
 }
 
-# Copies a tree of real source files to the mount and compares it back.
+# Copies a tree of real source files to the mount and compares the copy with the original.
 copy_library() {
     local library parts=(.) excluded
     library=$("$VENV/bin/python" -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
@@ -83,16 +83,16 @@ copy_library() {
         tar -C "$library" "${excluded[@]}" -cf - "${parts[@]}" | tar -C "$MNT/python" -xf -
         parts_to_compare=("${parts[@]}")
     else
-        parts_to_compare=(json) # copied and compared before
+        parts_to_compare=(json) # an earlier run copied and compared everything
     fi
     for part in "${parts_to_compare[@]}"; do
         same_trees "$library/$part" "$MNT/python/$part" "${excluded[@]}" ||
             die "the copy in $MNT/python differs, see above"
     done
-    say "$(find "$MNT/python" -type f | wc -l) files are there, and equal to the originals"
+    say "$(find "$MNT/python" -type f | wc -l) files are on the mount and match the originals"
 }
 
-# Puts a file, gets it back and compares, without the mount.
+# Uploads a file, downloads it and compares the two, without using the mount.
 put_and_get() {
     [ ! -e "$DEMO/copied" ] || return 0
     local size=1024 name=one-gib
@@ -102,8 +102,8 @@ put_and_get() {
     say "dfs put and dfs get of $size MiB"
     "$DFS" put "$DEMO/tmp/$name" "$VOLUME:/$name"
     "$DFS" get "$VOLUME:/$name" "$DEMO/tmp/$name.back"
-    cmp "$DEMO/tmp/$name" "$DEMO/tmp/$name.back" || die "$name came back different"
-    say "$name came back byte for byte"
+    cmp "$DEMO/tmp/$name" "$DEMO/tmp/$name.back" || die "the downloaded $name differs from the original"
+    say "the downloaded $name matches the original"
     rm -r "$DEMO/tmp"
 }
 
@@ -113,7 +113,7 @@ up() {
     if [ -z "$SMALL" ] && [ ! -e "$DEMO/copied" ]; then
         mkdir -p "$DEMO"
         [ "$(df --output=avail -k "$DEMO" | tail -n 1)" -gt $((6 << 20)) ] ||
-            die "$DEMO needs 6 GiB of free space; DFS_DEMO_SMALL=1 needs next to nothing"
+            die "$DEMO needs 6 GiB of free space; set DFS_DEMO_SMALL=1 to copy only a few MB"
     fi
     start_cluster
     mount_volume
@@ -122,19 +122,19 @@ up() {
     touch "$DEMO/copied"
     cat <<TEXT
 
-The cluster runs. A volume of it, "$VOLUME", is mounted on $MNT.
+The cluster is running, and the volume "$VOLUME" is mounted on $MNT. Try:
 
     export PATH=$VENV/bin:\$PATH DFS_CLUSTER=$DFS_CLUSTER
     dfs cluster status
     ls -l $MNT
-    kill -9 \$(cat $DEMO/run/node2-*.pid)     # a node dies; the mount goes on
-    dfs cluster up node2                     # it comes back and catches up
+    kill -9 \$(cat $DEMO/run/node2-*.pid)     # kill a node; the mount keeps working
+    dfs cluster up node2                     # restart the node; it catches up
 
-Stop it and remove everything it made: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %q "$DEMO") }deploy/quickstart.sh down
+To stop the cluster and remove its data: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %q "$DEMO") }deploy/quickstart.sh down
 TEXT
 }
 
-# Whether the logs are worth keeping: `up` did not get to its end, or a program failed.
+# Succeeds if the logs should be kept: `up` did not finish, or a program failed.
 went_wrong() {
     [ -d "$DEMO/log" ] || return 1
     [ ! -e "$DEMO/copied" ] || grep -qE '^(Traceback|error: |dfs [a-z]+: )|^[0-9T:., Z-]+ (ERROR|CRITICAL) ' "$DEMO"/log/*
@@ -146,19 +146,19 @@ down() {
         [ -x "$DFS" ] || setup ""
         if ! "$DFS" cluster down --dir "$DEMO"; then
             logs=keep
-            ! pgrep -f -- "--data $DEMO/" >/dev/null || die "processes still run, see above: nothing was removed"
+            ! pgrep -f -- "--data $DEMO/" >/dev/null || die "some processes are still running, see above: nothing was removed"
         fi
     fi
-    while mounted; do # a mount that nobody knows any more
+    while mounted; do # a leftover mount that `cluster down` did not remove
         umount -c -l "$MNT" || die "$MNT cannot be unmounted, see above: its data was not removed"
     done
     if [ ! -d "$DEMO" ]; then
-        say "nothing to stop: there is no $DEMO (DFS_DEMO_DIR names another)"
+        say "nothing to stop: there is no $DEMO (set DFS_DEMO_DIR to use another directory)"
         return
     fi
     ! went_wrong || logs=keep
-    # only what a demonstration makes: the directory was named by whoever called us
-    for marker in "$DEMO"/*/{metadata,chunks}/MARKER; do # of added nodes, too
+    # Remove only what the demo created: the caller chose the directory, which may hold other files.
+    for marker in "$DEMO"/*/{metadata,chunks}/MARKER; do # includes nodes that were added later
         [ ! -e "$marker" ] || rm -rf --one-file-system "${marker%/*/*}"
     done
     rm -rf --one-file-system "$DEMO"/{node1,node2,node3,run,tmp,map,cluster.json,credential.pem,copied,port}

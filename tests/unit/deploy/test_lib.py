@@ -49,7 +49,7 @@ def test_an_optimised_python_is_preferred(pythons):
 def test_a_python_that_was_asked_for_and_cannot_be_used_is_named(pythons):
     pythons("python3", "optimised")
     old = pythons("old", "")
-    assert find(DFS_PYTHON=old).endswith(f"DFS_PYTHON={old} is no Python 3.11 or newer")
+    assert find(DFS_PYTHON=old).endswith(f"DFS_PYTHON={old} is not Python 3.11 or newer")
 
 
 def test_a_copy_is_compared_by_what_its_links_say(tmp_path):
