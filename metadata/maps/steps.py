@@ -23,7 +23,7 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
     if new == old.with_operators(new.operators):
         return  # at any time, since it may be urgent
     if old.transition is not None:
-        _require(_onward(old, new), "a transition is under way and the map is not its next step")
+        _require(_onward(old, new), "a transition is in progress and the map is not its next step")
         return
     _require(new.params == old.params, "the replication parameters cannot change")
     differ = set(new.voters) ^ set(old.voters)

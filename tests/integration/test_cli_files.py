@@ -299,7 +299,7 @@ def test_where_things_are_restored(dfs, past):
         assert text in dfs("restore", "--at", "then", *args, status=status)
 
     dfs("put", "/etc/hostname", "past:/docs")
-    no_more = "past:/docs/old/name: its parent docs is no longer a directory"
+    no_more = "past:/docs/old/name: its ancestor docs is no longer a directory"
     refused(no_more, "past:/docs/old/name")
     refused("past:/new: Not a directory", "past:/docs/old/name", "--to", "past:/new/")
     refused("dfs snapshot rollback", "past:/", "--to", "past:/", status=2)

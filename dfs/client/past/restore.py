@@ -154,7 +154,7 @@ class Restore:
             there = await self._fs.find(now, name)
             if there is not None and not there.is_dir:
                 raise FsError(
-                    f"its parent {printable(os.fsdecode(name))} is no longer a directory: restore"
+                    f"its ancestor {printable(os.fsdecode(name))} is no longer a directory: restore"
                     " to another path",
                     errno.ENOTDIR,
                 )

@@ -121,9 +121,7 @@ class Intents:
         try:
             validate(effects, system=self._standing.volume == SYSTEM_VOLUME)
         except InvalidArgument as e:
-            log.debug(
-                "volume %s: an intent was not made durable: %s", self._standing.volume.hex(), e
-            )
+            log.debug("volume %s: an intent is not valid: %s", self._standing.volume.hex(), e)
             return False
         return True
 
