@@ -19,7 +19,7 @@ from dfs.client import encryption
 from dfs.configfile import FILE
 from dfs.errors import ConfigError
 
-PAGE = Path(__file__).resolve().parents[3] / "deploy" / "CONFIGURATION.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/reference/configuration.md"
 
 
 @pytest.fixture
@@ -47,8 +47,7 @@ def test_the_example_and_the_page_have_every_option(write, tmp_path, monkeypatch
     assert check(tmp_path).output == f"{tmp_path / FILE} is good\n"
     mounts = {*configured.options_of(mount), *configured.ENVIRONMENT}
     assert {*re.findall(r"^([a-z-]+) = ", text, re.MULTILINE)} == {*OPTIONS, *mounts}
-    page = {name for row in re.findall(r"^\| (`.*?) \|", PAGE.read_text(), re.MULTILINE)
-            for name in re.findall(r"`(.*?)`", row)}  # fmt: skip
+    page = {*re.findall(r"^\| `([a-z-]+)` \|", PAGE.read_text(), re.MULTILINE)}
     assert page == {*OPTIONS, *mounts}
     write(template(FILE))
     assert check(tmp_path).exit_code == 0

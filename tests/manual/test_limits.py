@@ -1,0 +1,52 @@
+"""The table of limits agrees with the constants in the code."""
+
+from pkgutil import resolve_name
+
+from manual.pages import ROOT
+
+UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "min": 60, "days": 86400}
+CONSTANTS = {
+    ("Files", "File name"): "dfs.volume.items:MAX_NAME",
+    ("Files", "Symbolic link target"): "dfs.volume.items:MAX_TARGET",
+    ("Files", "Hard links to a file"): "dfs.client.posix.namespace:MAX_LINKS",
+    ("Files", "Directory depth"): "dfs.client.posix.namespace:MAX_DEPTH",
+    ("Files", "Extended attribute value"): "dfs.client.posix.attributes:MAX_XATTR",
+    ("Files", "Locks and waiters on one file"): "dfs.volume.locks:MOST",
+    ("Files", "Chunk size"): "dfs.chunks.format:MAX_CHUNK",
+    ("Files", "File data stored as metadata"): "dfs.client.data.contents:INLINE",
+    ("Volumes", "Snapshots of a volume"): "dfs.client.snapshots:MAX_SNAPSHOTS",
+    ("Volumes", "Sessions (mounts and programs) on a volume"): "dfs.metadata.home.control:MAX_SESSIONS",
+    ("Volumes", "Replication factor of a volume"): "dfs.ids:MAX_COPIES",
+    ("Volumes", "Size of one commit"): "dfs.volume.commitsize:MAX_REQUEST",
+    ("Volumes", "Changes in one transaction"): "dfs.volume.validation:MAX_EFFECTS",
+    ("Mounts", "Uncommitted data"): "dfs.client.data.dirty:MAX_DIRTY",
+    ("Mounts", "Age of cached metadata"): "dfs.client.session.freshness:FRESH",
+    ("Mounts", "Write lease"): "dfs.client.session.delegation:LEASE",
+    ("Mounts", "Wait for a dead lease holder"): "dfs.metadata.home.delegation:SILENCE",
+    ("Mounts", "Wait for a quorum"): "dfs.client.session.session:DEADLINE",
+    ("Commands", "Wait for a quorum"): "dfs.cli.context:PATIENCE",
+    ("Key-value store", "Key"): "dfs.client.kv:MAX_KEY",
+    ("Key-value store", "Value"): "dfs.metadata.registers.versions:MAX_VALUE",
+    ("Key-value store", "Siblings of a key"): "dfs.metadata.registers.versions:MAX_SIBLINGS",
+    ("Cluster", "Partitions"): "dfs.hashing:PARTITIONS",
+    ("Cluster", "Voters"): "dfs.cluster.mapformat:MAX_VOTERS",
+    ("Cluster", "Downtime before a node is marked out"): "dfs.cluster.absence:OUT_AFTER",
+    ("Cluster", "Validity of an invitation"): "dfs.metadata.admission:LONGEST",
+    ("Cluster", "Open invitations"): "dfs.metadata.admission:MOST",
+    ("Disks", "Warning level"): "dfs.metadata.store.maintenance:LIMITS.near",
+    ("Disks", "No data from other nodes"): "dfs.metadata.store.maintenance:LIMITS.backfill",
+    ("Disks", "No new data"): "dfs.metadata.store.maintenance:LIMITS.full",
+}  # fmt: skip
+
+
+def amount(text):
+    number, _, unit = text.replace(",", "").removesuffix("%").partition(" ")
+    return float(number) * UNITS.get(unit, 1)
+
+
+def test_the_limits_are_those_of_the_code():
+    lines = (ROOT / "docs/reference/limits.md").read_text().splitlines()
+    rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in lines if line[:1] == "|"]
+    stated = {(area, limit): value for area, limit, value in rows}
+    in_code = {row: resolve_name(name) for row, name in CONSTANTS.items()}
+    assert {row: amount(stated[row]) for row in CONSTANTS} == in_code
