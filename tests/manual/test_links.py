@@ -1,0 +1,70 @@
+"""Links between pages, and references to pages from other files, lead somewhere."""
+
+import re
+import subprocess
+from collections import Counter
+from urllib.parse import unquote
+
+from manual.pages import BLOCK, ROOT, all_pages
+
+LINK = re.compile(r"\]\(([^)\s]+)(?: \"[^\"]*\")?\)|\b(?:src|href)=\"([^\"]+)\"")
+CODE_SPAN = re.compile(r"`[^`\n]*`")
+PAGE_PATH = re.compile(r"(?<![\w/:.*{}$-])(?:[\w.-]+/)*[\w-]+\.md\b(?:#[\w-]+)?")
+
+
+def anchors(text):
+    """The anchors that GitHub gives to the headings of a page."""
+    seen = Counter()
+    for heading in re.findall(r"^#+ +(.*)$", BLOCK.sub("", text), re.MULTILINE):
+        words = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", heading).strip().lower()
+        slug = re.sub(r"[^\w -]", "", words).replace(" ", "-")
+        yield f"{slug}-{seen[slug]}" if seen[slug] else slug
+        seen[slug] += 1
+
+
+def exists(target, directory, page=None):
+    path, _, anchor = unquote(target).partition("#")
+    file = directory / path if path else page
+    if not file.exists():
+        return False
+    return not anchor or file.suffix != ".md" or anchor in anchors(file.read_text())
+
+
+def dead_links(page):
+    prose = CODE_SPAN.sub("", BLOCK.sub("", page.read_text()))
+    targets = (link or source for link, source in LINK.findall(prose))
+    relative = (target for target in targets if not re.match(r"[a-z]+:", target))
+    return [target for target in relative if not exists(target, page.parent, page)]
+
+
+def dead_mentions(file):
+    """Paths of pages that exist neither relative to the file nor to a directory above it."""
+    text = file.read_text()
+    if file.suffix == ".md":  # links are checked more strictly, and transcripts name users' files
+        text = LINK.sub("", BLOCK.sub("", text))
+    places = [place for place in file.parents if place.is_relative_to(ROOT)]
+    paths = PAGE_PATH.findall(text)
+    return [path for path in paths if not any(exists(path, place) for place in places)]
+
+
+def test_no_link_is_dead():
+    dead = [f"{page}: {link}" for page in all_pages() for link in dead_links(ROOT / page)]
+    assert not dead, "\n".join(dead)
+
+
+def test_every_page_that_a_file_mentions_exists():
+    command = ["git", "grep", "-lIF", ".md", "--", ":!tests/data", ":!tests/manual/test_links.py"]
+    names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    dead = [f"{name}: {path}" for name in names for path in dead_mentions(ROOT / name)]
+    assert not dead, "\n".join(dead)
+
+
+def test_the_checks_find_dead_targets(tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# The `dfs` command\n```sh\n# Comment\n```\n"
+        "[a](#the-dfs-command) [b](page.md#comment) [`c`](gone.md) [d](https://example.com/x.md)\n"
+        "See docs/gone.md.\n"
+    )
+    assert dead_links(page) == ["page.md#comment", "gone.md"]
+    assert dead_mentions(page) == ["docs/gone.md"]
