@@ -38,11 +38,10 @@ def dead_links(page):
 
 
 def dead_mentions(file):
-    """Paths of pages that exist neither relative to the file nor to a directory above it."""
-    text = file.read_text()
-    if file.suffix == ".md":  # links are checked more strictly, and transcripts name users' files
-        text = LINK.sub("", BLOCK.sub("", text))
-    places = [place for place in file.parents if place.is_relative_to(ROOT)]
+    """Paths of pages that exist neither in docs/, nor next to the file, nor above it."""
+    # Links are checked in the pages that contain them, and transcripts name the reader's files.
+    text = LINK.sub("", BLOCK.sub("", file.read_text()))
+    places = [ROOT / "docs", *(place for place in file.parents if place.is_relative_to(ROOT))]
     paths = PAGE_PATH.findall(text)
     return [path for path in paths if not any(exists(path, place) for place in places)]
 
