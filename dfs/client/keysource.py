@@ -126,6 +126,6 @@ def canonical(secret: bytes) -> bytes:
 def spellings(secret: bytes) -> list[bytes]:
     """The forms in which a secret may have been used to wrap a key, the most likely first.
 
-    Release 7bc1a43 only stripped ASCII white space, and its library took the bytes as they were.
+    Release 0.2 only stripped ASCII white space, and its library took the bytes as they were.
     """
     return [*dict.fromkeys((canonical(secret), secret.strip(), secret))]

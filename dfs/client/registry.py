@@ -268,7 +268,7 @@ class Registry:
         """
         cluster_map = self.cluster.get_map()
         homes = tuple(cluster_map.volume_homes(info.volume_id))
-        # Of `eacc23f`, `dfs volume create` takes what is "creating" for an attempt of its own, and
+        # In 0.1, `dfs volume create` takes what is "creating" for an attempt of its own, and
         # would finish it.  It sends all parameters: the homes find that this is another genesis.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}
         entry = entries.encode(entries.GENESIS, info.params["created"], params, 1, homes)

@@ -130,7 +130,7 @@ def _decoded(
 
 
 async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Usage | DfsError:
-    """The way of daemons up to release 7bc1a43, which know no `vol.usages`."""
+    """The way of daemons up to release 0.2, which know no `vol.usages`."""
     try:
         async with open_session(
             cluster, volume, mode="ro", name="dfs usage", deadline=timeout

@@ -132,7 +132,7 @@ def described(info: VolumeInfo) -> dict[str, Any]:
 def is_shared(info: VolumeInfo) -> bool:
     """Whether the driver created this very volume for one node and for many."""
     record = info.params.get(RECORD, {})
-    # Clones that `7bc1a43` makes inherit the record of their source.
+    # Clones that 0.2 makes inherit the record of their source.
     return bool(record.get(SHARED)) and own_name(record["name"]) == info.name
 
 

@@ -53,7 +53,7 @@ class Volumes(dict[str, Known]):
     """The volumes, by name, as they are in a file.
 
     `receipts` has the names that own their volume in the cluster (`dockervolume.create`).  The file
-    keeps them apart from the volumes, because `7bc1a43` refuses unknown fields in a volume.
+    keeps them apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
     def __init__(self, path: Path, boot: str | None = None) -> None:

@@ -280,7 +280,7 @@ class Connection:
             )
         if peer.cluster_id != me.cluster_id:
             client, server = (peer, me) if self.role is Role.SERVER else (me, peer)
-            # COMPAT(7bc1a43): its clients parse "belongs to cluster ID, 'NAME' to ID".
+            # COMPAT(0.2): its clients parse "belongs to cluster ID, 'NAME' to ID".
             raise WrongCluster(
                 f"{peer.name!r} belongs to cluster {peer.cluster_id.hex() or '(none)'}, "
                 f"{me.name!r} to {me.cluster_id.hex() or '(none)'}; check the addresses in the "

@@ -730,7 +730,7 @@ class Homes:
                 f"node {self._number} is not a replica of volume {volume.hex()}: nodes {homes} are",
                 *homes,
             )
-        # COMPAT(7bc1a43): its clients recognize the system volume by the id in this text.
+        # COMPAT(0.2): its clients recognize the system volume by the id in this text.
         absent = VolumeNotFound(f"no replica holds a journal of volume {volume.hex()}")
         if hops:
             raise absent

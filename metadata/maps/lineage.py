@@ -165,7 +165,7 @@ class Lineage:
                     priority=Priority.HIGH,
                     epoch=self._first_epoch,
                 )
-            except UnknownMethod:  # release 7bc1a43 and older store no positions
+            except UnknownMethod:  # release 0.2 and older store no positions
                 return True
             self._journals.forks.add(Fork(*fork) for fork in forks)
             seen = Point(*stored)

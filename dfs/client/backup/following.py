@@ -17,7 +17,7 @@ from dfs.client.registry import RECEIVED
 from dfs.client.settings import Present, Settings
 from dfs.errors import DfsError, InvalidArgument
 
-OFFER = "settings"  # the key in `Head.params`; receivers of 7bc1a43 ignore it
+OFFER = "settings"  # the key in `Head.params`; receivers of 0.2 ignore it
 
 
 class Offer(NamedTuple):
@@ -70,7 +70,7 @@ class Record(NamedTuple):
 
     @classmethod
     def of(cls, params: Mapping[str, Any]) -> "Record":
-        """The record of a volume; empty if it has received nothing, or only from 7bc1a43."""
+        """The record of a volume; empty if it has received nothing, or only from 0.2."""
         found = params.get(RECEIVED, {})
         record = cls(**{name: found[name] for name in cls._fields if name in found})
         return record._replace(sent=tuple(map(Settings().changed, found.get("sent", ()))))

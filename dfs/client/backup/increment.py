@@ -121,7 +121,7 @@ async def _is_due(
     record = Record.of(info.params)
     if (record.snapshot, record.root) == (state.name, state.root) or record.is_ahead_of(head):
         return False
-    # A receiver of 7bc1a43 has left no note.  Moving on from the base loses nothing, provided that
+    # A receiver of 0.2 has left no note.  Moving on from the base loses nothing, provided that
     # no later snapshot shows that the volume has been further already.
     if any(other.seq > state.seq and until(other.name) is None for other in there.snapshots):
         return False

@@ -120,6 +120,7 @@ _STATED_DEFAULT = re.compile(r"\s*\[default: (.*?)\]")
 
 def row(name, text, *, is_flag, choices, metavar, default=None, multiple=False):
     """One option.  A default that the help text states moves to its own column."""
+    text = re.sub(r"\s*\[env: \w+\]", "", text)
     if stated := _STATED_DEFAULT.search(text):
         text, default = text.replace(stated[0], ""), stated[1]
     if is_flag:
