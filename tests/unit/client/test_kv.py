@@ -185,7 +185,7 @@ async def test_scan_follows_the_cursor() -> None:
         (lambda kv: kv.get(b""), "1 to 1024 bytes"),
         (lambda kv: kv.get(b"k" * 1025), "1 to 1024 bytes"),
         (lambda kv: kv.put(b"k", bytes(MAX_VALUE + 1)), "store large data in a volume"),
-        (lambda kv: kv.get(b"k", level="most"), "no level 'most'"),
+        (lambda kv: kv.get(b"k", level="most"), "unknown consistency level 'most'"),
     ],
 )
 async def test_wrong_arguments_never_leave(call: Callable[[KV], Any], text: str) -> None:

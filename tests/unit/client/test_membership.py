@@ -139,7 +139,9 @@ async def test_what_another_version_staged_is_refused_until_it_is_reset(cluster,
         with pytest.raises(Corrupt) as told:
             await refused(*args)
         assert why in str(told.value)
-        assert str(told.value).endswith("upgrade dfs, or `dfs cluster node reset` drops them")
+        assert str(told.value).endswith(
+            "upgrade dfs, or discard them with `dfs cluster node reset`"
+        )
     assert cluster.registers[REGISTER] == (written(Drain("node2")), value)
     assert await members.reset() == 2
     assert (await members.staged()).edits == ()

@@ -165,7 +165,7 @@ def apart(count, zones):
 @pytest.mark.parametrize(
     ("m", "away", "words"),
     [
-        (cluster_map(3), {2: 1e4}, "3 copies need 3 nodes, and without n2 there are 2"),
+        (cluster_map(3), {2: 1e4}, "3 replicas need 3 nodes, but without n2 there are 2"),
         (FIVE, {2: 1e4, 3: 1e4}, "2 of 5 nodes are down at once"),
         (apart(12, 4), {1: 1e4, 5: 1e4, 9: 1e4}, "all nodes of zone z1 are down at once"),
         (apart(4, 3), {2: 1e4}, "without n2 there are nodes in 2 zones only"),

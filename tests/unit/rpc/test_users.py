@@ -50,7 +50,7 @@ async def test_a_node_that_hangs_holds_up_nobody_who_comes(knowing, seed):
 async def test_when_nobody_can_tell_nobody_is_let_in(knowing):
     users = knowing("abc", "ab", "c")
     before = trio.current_time()
-    with pytest.raises(Unreachable, match="what user alice may do"):
+    with pytest.raises(Unreachable, match="the grants of user alice"):
         await users.find("alice")
     assert trio.current_time() - before < CONNECT_TIMEOUT  # who connects is still there
     with pytest.raises(Forbidden):

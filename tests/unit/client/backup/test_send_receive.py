@@ -306,7 +306,7 @@ async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypa
         changes = {"at": "snapshot:tuesday", "since": "snapshot:monday"}
         tuesday = (await send(world, "photos", **changes)).all()
         assert len(tuesday) < len(monday) // 3
-        with pytest.raises(VolumeNotFound, match="only what has changed since snapshot monday"):
+        with pytest.raises(VolumeNotFound, match="only the changes since snapshot monday"):
             await take(other, "copy", tuesday)
         await take(other, "copy", monday)
         with pytest.raises(Cut):

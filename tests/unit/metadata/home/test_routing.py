@@ -310,7 +310,7 @@ async def test_only_homes_can_be_asked_to_lead():
     async with cluster(nodes=4) as c:
         a = await opened(c)
         stranger = next(n for n in c.nodes if n not in homes(c))
-        with pytest.raises(NotHome, match=f"node {stranger} is no home"):
+        with pytest.raises(NotHome, match=f"node {stranger} is not a replica"):
             await a.client.call(stranger, "vol.lead", VOLUME)
 
 

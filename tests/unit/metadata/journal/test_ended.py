@@ -142,12 +142,12 @@ async def test_who_missed_the_end_is_told_when_it_asks():
     async with cluster() as c:
         journal = c.journal(2)
         c.hosts[0].forget(V)
-        with pytest.raises(NotHome, match="has ended"):
+        with pytest.raises(NotHome, match="was deleted, and its journal"):
             await journal.acquire(5)
         for verb in journal.acquire, journal.confirm, lambda t: journal.propose(b"x", t):
-            with pytest.raises(NotHome, match="has ended"):
+            with pytest.raises(NotHome, match="was deleted, and its journal"):
                 await verb(5)
-        with pytest.raises(NotHome, match="has ended"):
+        with pytest.raises(NotHome, match="was deleted, and its journal"):
             journal.entries(0)
         await journal.trim(1)
         journal.hand_over()
@@ -163,7 +163,7 @@ async def test_nobody_votes_as_a_stranger_for_what_has_ended():
         await c.journal(2).acquire(5)
         c.hosts[0].forget(V)
         c.hosts[1].forget(V)
-        with pytest.raises(NotHome, match="has ended"):
+        with pytest.raises(NotHome, match="was deleted, and its journal"):
             await c.journal(2).propose(b"x", 5)
 
 

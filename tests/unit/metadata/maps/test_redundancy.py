@@ -98,7 +98,7 @@ async def test_no_takeover_is_announced_that_cannot_happen():
     await trio.sleep(5)
     assert await cluster.worker.run_once() == 0
     assert cluster.worker.told()["waits"] == (
-        "3 copies need 3 nodes, and without n3 there are 2: bring it back or add a node",
+        "3 replicas need 3 nodes, but without n3 there are 2: bring it back or add a node",
     )
 
 

@@ -492,7 +492,7 @@ def test_local_quorum_and_each_zone():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"level": "most"}, "no level"),
+        ({"level": "most"}, "unknown consistency level"),
         ({"r": 1, "w": 1}, "can miss the latest write"),
         ({"n": 4}, "n is 1 to 3"),
         ({"w": 4, "r": 3}, "w is 1 to"),
