@@ -30,9 +30,9 @@ services:
       - node3:/node3
       - ./cluster.yaml:/etc/dfs/cluster.yaml:ro
     # Harmless to repeat: what exists stays as it is. Volumes that a version before credentials made have no
-    # authority and go on without, until they are given one (README.md), which metadata nodes then have: only for
-    # them do the daemons have --insecure-listen-any, which switches off no credentials. The authority of /cluster
-    # stays root's, since only this container needs it.
+    # authority and go on without, until they are given one (docs/upgrading.md), which metadata nodes then have:
+    # only for them do the daemons have --insecure-listen-any, which switches off no credentials. The authority of
+    # /cluster stays root's, since only this container needs it.
     command:
       - sh
       - -ec

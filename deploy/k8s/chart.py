@@ -24,7 +24,7 @@ IMAGE = "dfs:0.3"
 ROLES = ("metadata", "chunkserver")
 HEAD = "# Made by ../../chart.py from the manifests in ../../base: change those.\n"
 ABOUT = """\
-# replicas: pods of a role. More join by themselves; before there are fewer, see ../README.md
+# replicas: pods of a role. New pods join automatically; to scale down, see docs/kubernetes.md
 # storageClass: null is the default one of the cluster
 # monitoringNamespace: whence Prometheus may read the numbers
 # snapshots: the cluster has VolumeSnapshots, see ../snapshots

@@ -1,4 +1,4 @@
-# kubectl apply -k deploy/k8s, after `dfs cluster init --secure` has made base/generated/ (README.md):
+# kubectl apply -k deploy/k8s, after `dfs cluster init --secure` has made base/generated/ (docs/kubernetes.md):
 # the pods of base/, which let in nobody without a credential.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

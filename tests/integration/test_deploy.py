@@ -23,6 +23,7 @@ from dfs.datadir import read_map
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
 
 DEPLOY = REPO / "deploy"
+MANUAL = DEPLOY.parent / "docs" / "kubernetes.md"
 TEXT = b"one copy is no copy\n" * 10_000
 
 
@@ -265,7 +266,7 @@ class Kubernetes:
 
 
 def generate(tmp_path, *options):
-    """The folder deploy/k8s after the first steps of its README."""
+    """The folder deploy/k8s after the first steps of docs/kubernetes.md."""
     if not shutil.which("kubectl"):
         pytest.skip("kubectl is not installed")
     copy = tmp_path / "k8s"
@@ -285,7 +286,7 @@ def render(folder):
 
 
 def test_kubernetes_is_given_credentials(tmp_path):
-    """As the README says."""
+    """As docs/kubernetes.md says."""
     folder = generate(tmp_path)
     generated = folder / "base/generated"
     with Machine(tmp_path / "machine", spec_hosts(folder / "base/cluster.yaml")) as machine:
@@ -308,8 +309,8 @@ def test_kubernetes_is_given_credentials(tmp_path):
         dfs = ("dfs", "--cluster", "/etc/dfs/cluster.json")
         exec_(*dfs, "cluster", "bootstrap")
         exec_(*dfs, "volume", "create", "default")
-        readme = (DEPLOY / "k8s/README.md").read_text()
-        steps = re.findall(r"kubectl -n dfs exec metadata-0 -- (.*secure.*|cat .*)", readme)
+        manual = MANUAL.read_text()
+        steps = re.findall(r"kubectl -n dfs exec metadata-0 -- (.*secure.*|cat .*)", manual)
         assert len(steps) == 4
         exec_(*shlex.split(steps[0]))
         for step in steps[1:3]:
@@ -446,9 +447,9 @@ def test_kubernetes(tmp_path, objects):
         machine.until(refilled, "the new disk gets its chunks")
 
         # fewer replicas: the pod that goes gives away what it has first, and ends
-        readme = (DEPLOY / "k8s/README.md").read_text()
+        manual = MANUAL.read_text()
         remove, plan, apply = re.findall(
-            r"exec metadata-0 -- dfs --cluster \S+ (cluster (?:node remove|plan|apply) ?.*)", readme
+            r"exec metadata-0 -- dfs --cluster \S+ (cluster (?:node remove|plan|apply) ?.*)", manual
         )
         exec_(*remove.split())
         epoch = re.search(r"--epoch \d+", exec_(*plan.split()).stdout)[0]

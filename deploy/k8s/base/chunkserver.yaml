@@ -83,7 +83,7 @@ spec:
           image: dfs:0.3
           # args, not command: the image's entry point (tini) forwards signals and reaps.
           # Idempotent: a data directory that has this node's marker is left alone, another's is refused.
-          # A pod that `kubectl scale` has added joins the cluster (../README.md).
+          # A pod that `kubectl scale` has added joins the cluster (docs/kubernetes.md).
           args:
             - dfs
             - node

@@ -1,6 +1,6 @@
 # What ../kustomization.yaml adds credentials to. Without them, for clusters that have none:
 # kubectl apply -k deploy/k8s/base
-# `dfs cluster init --spec` has made `generated/` (README.md): the map is made once, by a person, and every
+# `dfs cluster init --spec` has made `generated/` (docs/kubernetes.md): the map is made once, by a person, and every
 # pod starts from it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -25,7 +25,7 @@ images:
   - name: dfs
     newName: dfs  # your registry's name of the image
     newTag: "0.3"
-replicas:  # fewer: see "More pods, or fewer" in ../README.md first
+replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}
 labels:

@@ -1,5 +1,5 @@
 # Made by ../chart.py from the manifests in ../base: change those.
-# replicas: pods of a role. More join by themselves; before there are fewer, see ../README.md
+# replicas: pods of a role. New pods join automatically; to scale down, see docs/kubernetes.md
 # storageClass: null is the default one of the cluster
 # monitoringNamespace: whence Prometheus may read the numbers
 # snapshots: the cluster has VolumeSnapshots, see ../snapshots

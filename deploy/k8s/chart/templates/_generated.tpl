@@ -4,6 +4,6 @@
 {{- with (index . 0).Files.Get (printf "generated/%s" $file) -}}
 {{- b64enc . -}}
 {{- else -}}
-{{- fail (printf "there is no generated/%s in the chart: make the cluster first, see deploy/k8s/README.md" $file) -}}
+{{- fail (printf "there is no generated/%s in the chart: make the cluster first, see docs/kubernetes.md" $file) -}}
 {{- end -}}
 {{- end -}}
