@@ -35,7 +35,7 @@ def file(cluster):
     return cluster.dir / "cluster.json"
 
 
-@pytest.mark.parametrize("page", ["README.md", "dfs/client/README.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
 def test_examples_run_as_they_are(cluster, page):
     examples = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert examples
