@@ -1,12 +1,12 @@
-# Three nodes on one Docker host, from the folder of the checkout:
+# Three nodes on one Docker host. Run these commands from the root of the checkout:
 #   docker compose -f deploy/docker/compose.yaml up -d --build
 #   docker compose -f deploy/docker/compose.yaml run --rm cli dfs cluster status
-# What should survive a dead machine needs the Kubernetes or systemd way: here all is on one.
+# All nodes share one machine. To survive the failure of a machine, deploy with Kubernetes or systemd.
 name: dfs
 
 x-daemon: &daemon
   image: dfs:0.3
-  restart: unless-stopped  # `docker compose ps` shows whether a daemon can do its work: the image asks /healthz
+  restart: unless-stopped  # `docker compose ps` shows each daemon's health: the image checks /healthz
   stop_grace_period: 30s
   networks: [storage]
   environment: {DFS_CLUSTER: /cluster/cluster.json}
@@ -21,7 +21,7 @@ services:
   init:
     image: dfs:0.3
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile}
-    user: "0:0"  # gives the fresh volumes to user dfs
+    user: "0:0"  # root is needed to chown the new volumes to user dfs
     network_mode: none
     volumes:
       - cluster:/cluster
@@ -29,10 +29,10 @@ services:
       - node2:/node2
       - node3:/node3
       - ./cluster.yaml:/etc/dfs/cluster.yaml:ro
-    # Harmless to repeat: what exists stays as it is. Volumes that a version before credentials made have no
-    # authority and go on without, until they are given one (docs/upgrading.md), which metadata nodes then have:
-    # only for them do the daemons have --insecure-listen-any, which switches off no credentials. The authority of
-    # /cluster stays root's, since only this container needs it.
+    # Safe to repeat: existing files are not changed. A cluster created by a release without credentials has no
+    # certificate authority (CA) and runs without authentication until you add one (docs/upgrading.md), which the
+    # metadata nodes then store. The daemons have --insecure-listen-any only for such clusters; the flag does not
+    # disable existing credentials. The CA in /cluster stays owned by root, because only this container needs it.
     command:
       - sh
       - -ec
@@ -68,7 +68,7 @@ services:
     <<: *daemon
     profiles: [tools]
     restart: "no"
-    volumes: ["cluster:/cluster"]  # where the operator's credential is replaced
+    volumes: ["cluster:/cluster"]  # writable, so that the operator's credential can be rotated
     command: [dfs, cluster, status]
 
   # Mounts the volume `default` at ${DFS_MOUNTS:-/mnt/dfs}/fs of the host:
@@ -84,9 +84,9 @@ services:
     security_opt: ["apparmor:unconfined"]
     volumes:
       - cluster:/cluster:ro
-      - sessions:/run/dfs  # a mount after a crash takes the place of the one before at once
+      - sessions:/run/dfs  # lets a mount take over the previous session immediately after a crash
       - {type: bind, source: "${DFS_MOUNTS:-/mnt/dfs}", target: /dfs, bind: {propagation: rshared, create_host_path: true}}
-    healthcheck:  # the image's asks daemons
+    healthcheck:  # the image's own health check works only for daemons
       test: [CMD, timeout, "20", sh, -c, "mountpoint -q /dfs/fs && stat /dfs/fs"]
       timeout: 25s
       start_period: 60s

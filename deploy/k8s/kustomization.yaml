@@ -1,5 +1,5 @@
-# kubectl apply -k deploy/k8s, after `dfs cluster init --secure` has made base/generated/ (docs/kubernetes.md):
-# the pods of base/, which let in nobody without a credential.
+# The pods of base/, with authentication required. Create base/generated/ with `dfs cluster init --secure`
+# (docs/kubernetes.md), then run: kubectl apply -k deploy/k8s
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: dfs
@@ -7,14 +7,14 @@ resources:
   - base
 # components: [snapshots]  # if the cluster has VolumeSnapshots; see snapshots/kustomization.yaml
 secretGenerator:
-  - name: dfs-credential  # the operator's
+  - name: dfs-credential  # the operator's credential
     files: [base/generated/credential.pem]
   - name: dfs-authority
     files: [base/generated/authority.pem]
 generatorOptions:
   disableNameSuffixHash: true
 patches:
-  # The credential lies beside cluster.json, where commands and mounts look for it.
+  # The credential is placed beside cluster.json, where commands and mounts look for it.
   - target: {kind: StatefulSet|Job|DaemonSet|Deployment}
     patch: |
       kind: any
@@ -33,7 +33,7 @@ patches:
                         items: [{key: credential.pem, path: credential.pem, mode: 0400}]
   - target: {kind: Job}
     patch: |
-      - {op: add, path: /spec/template/spec/securityContext/fsGroup, value: 7400}  # may read it
+      - {op: add, path: /spec/template/spec/securityContext/fsGroup, value: 7400}  # can read the credential
   # Each node gets its own credential when its pod starts.
   - target: {kind: StatefulSet}
     patch: |

@@ -5,7 +5,7 @@ metadata:
   name: bootstrap
 spec:
   backoffLimit: 20
-  ttlSecondsAfterFinished: 600  # a Job cannot be changed: gone, it does not stand in an upgrade's way
+  ttlSecondsAfterFinished: 600  # a Job is immutable, so remove it before it can block an upgrade
   template:
     spec:
       restartPolicy: OnFailure

@@ -1,5 +1,5 @@
-# Input of `dfs cluster init --spec`: one entry per pod of the StatefulSets. Zones and hosts are what
-# placement keeps copies apart by: write the real ones of your cluster here.
+# Input of `dfs cluster init --spec`: one entry per pod of the StatefulSets. Replicas are placed in
+# different zones and on different hosts, so enter the real zones and hosts of your cluster.
 nodes:
   - {name: metadata-0, host: host-a, rack: r1, zone: zone-a, metadata_addr: "tcp://metadata-0.metadata.dfs.svc:7401"}
   - {name: metadata-1, host: host-b, rack: r2, zone: zone-b, metadata_addr: "tcp://metadata-1.metadata.dfs.svc:7401"}

@@ -1,4 +1,4 @@
-# Makes, grows and deletes volumes as claims come and go. Of two pods one works, and the other takes over.
+# Creates, expands and deletes volumes for claims. One of the two pods is the leader, and the other is a standby.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -63,11 +63,11 @@ spec:
       labels: {app.kubernetes.io/name: csi-controller}
     spec:
       serviceAccountName: csi-controller
-      automountServiceAccountToken: false  # the driver needs none; the others have it below
+      automountServiceAccountToken: false  # the driver needs no token; the sidecars mount one below
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
-        runAsUser: 7400  # all of them: the driver's socket is for its own user
+        runAsUser: 7400  # for all containers, because only the driver's user can open its socket
         runAsGroup: 7400
         fsGroup: 7400
         seccompProfile: {type: RuntimeDefault}
@@ -98,7 +98,7 @@ spec:
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
           livenessProbe:
-            httpGet: {path: /healthz, port: 9808}  # the container `probe` asks the driver
+            httpGet: {path: /healthz, port: 9808}  # served by the container `probe`, which queries the driver
             initialDelaySeconds: 10
             periodSeconds: 20
             timeoutSeconds: 10

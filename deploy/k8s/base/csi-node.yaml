@@ -1,5 +1,5 @@
-# On each machine: `mounts` owns the mounts, `csi-node` gives them to pods and keeps nothing. So a new version
-# of the driver is rolled out under running pods; `mounts` is exchanged when the operator deletes its pod.
+# On each machine, `mounts` owns the mounts, and the stateless `csi-node` publishes them to pods. The driver can
+# therefore be upgraded while pods run. `mounts` is upgraded only when the operator deletes its pod.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -8,12 +8,12 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: mounts}
-  updateStrategy: {type: OnDelete}  # its end interrupts open files: drain the machine first
+  updateStrategy: {type: OnDelete}  # a restart interrupts open files: drain the machine first
   template:
     metadata:
       labels: {app.kubernetes.io/name: mounts}
     spec:
-      hostPID: true  # a mount that died is replaced in the containers that have it
+      hostPID: true  # needed to replace a dead mount inside the containers that use it
       terminationGracePeriodSeconds: 130  # dirty data gets up to two minutes to reach the cluster
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
@@ -23,8 +23,8 @@ spec:
       containers:
         - name: mounts
           image: dfs:0.3
-          # Mounts outlive the service, but not the container: so another service is started in it. When the
-          # pod ends, each mount is told to, and commits what was written before the container is gone.
+          # Mounts outlive the service but not the container, so this loop restarts the service. When the pod
+          # terminates, each mount gets SIGTERM and commits its data before the container exits.
           args:
             - sh
             - -c
@@ -48,8 +48,8 @@ spec:
                 sleep 1
               done
           env:
-            - {name: TINI_SUBREAPER, value: "1"}  # it is not the first process here
-            - name: NODE_NAME  # who is refused a volume is told on which machine it is in use
+            - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
+            - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true, runAsUser: 0}
           readinessProbe:
@@ -58,7 +58,7 @@ spec:
             timeoutSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            limits: {memory: 4Gi}  # of all mounts on the machine
+            limits: {memory: 4Gi}  # shared by all mounts on the machine
           volumeMounts:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/dfs-mounts}
@@ -101,7 +101,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          securityContext: {privileged: true, runAsUser: 0}  # it makes bind mounts that pods see
+          securityContext: {privileged: true, runAsUser: 0}  # creates the bind mounts that pods see
           resources: &small
             requests: {cpu: 20m, memory: 64Mi}
             limits: {memory: 512Mi}
@@ -111,7 +111,7 @@ spec:
             - {name: run, mountPath: /run/dfs}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
           livenessProbe:
-            httpGet: {path: /healthz, port: 9808}  # the container `probe` asks the driver
+            httpGet: {path: /healthz, port: 9808}  # served by the container `probe`, which queries the driver
             initialDelaySeconds: 10
             periodSeconds: 20
             timeoutSeconds: 10
@@ -121,7 +121,7 @@ spec:
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.dfs/csi.sock]
           resources: *small
           securityContext: &locked
-            runAsUser: 0  # the sockets are root's
+            runAsUser: 0  # the sockets belong to root
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}

@@ -1,16 +1,16 @@
-# What claims may ask for: volumes of dfs, made by the driver in csi-controller.yaml and csi-node.yaml.
+# The CSI driver and its storage classes. The driver runs in csi-controller.yaml and csi-node.yaml.
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: csi.dfs
 spec:
-  attachRequired: false  # every machine reaches every volume; who was cut off is fenced by the cluster
+  attachRequired: false  # every machine reaches every volume; the cluster fences a partitioned client
   podInfoOnMount: false
-  fsGroupPolicy: File  # shown as the group of all files: none is changed
-  requiresRepublish: true  # so that pods are shown the mount that has replaced one that died
+  fsGroupPolicy: File  # fsGroup is shown as the group of all files; no file is changed
+  requiresRepublish: true  # lets the driver publish a new mount in place of a dead one
   volumeLifecycleModes: [Persistent]
 ---
-# Files for any number of pods on any machines.
+# Shared volumes, for any number of pods on any machines.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -20,8 +20,8 @@ allowVolumeExpansion: true
 reclaimPolicy: Delete
 volumeBindingMode: Immediate
 ---
-# For databases. Claims ask for ReadWriteOnce or ReadWriteOncePod, which mounts exclusively: one machine writes,
-# and its kernel keeps writes back until they are synced. What a claim held is kept when that is deleted.
+# For databases. A ReadWriteOnce or ReadWriteOncePod claim is mounted exclusively: one machine writes, and its
+# kernel caches writes until they are synced. The volume is retained when its claim is deleted.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:

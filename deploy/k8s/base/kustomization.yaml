@@ -1,7 +1,7 @@
-# What ../kustomization.yaml adds credentials to. Without them, for clusters that have none:
+# The base to which ../kustomization.yaml adds credentials. For a cluster without credentials, apply it directly:
 # kubectl apply -k deploy/k8s/base
-# `dfs cluster init --spec` has made `generated/` (docs/kubernetes.md): the map is made once, by a person, and every
-# pod starts from it.
+# First create `generated/` with `dfs cluster init --spec` (docs/kubernetes.md). An operator creates the cluster map
+# once, and every pod starts from that map.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: dfs
@@ -23,7 +23,7 @@ generatorOptions:
   disableNameSuffixHash: true
 images:
   - name: dfs
-    newName: dfs  # your registry's name of the image
+    newName: dfs  # the image's name in your registry
     newTag: "0.3"
 replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}

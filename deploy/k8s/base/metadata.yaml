@@ -15,7 +15,7 @@ kind: PodDisruptionBudget
 metadata:
   name: metadata
 spec:
-  maxUnavailable: 1  # two of three copies stay up through every voluntary eviction
+  maxUnavailable: 1  # two of three replicas stay up through every voluntary eviction
   selector:
     matchLabels: {app.kubernetes.io/name: metadata}
 ---
@@ -24,7 +24,7 @@ kind: NetworkPolicy
 metadata:
   name: metadata
 spec:
-  # Only this namespace may connect. Prometheus may read the numbers.
+  # Only this namespace may connect. Prometheus may scrape the metrics.
   podSelector:
     matchLabels: {app.kubernetes.io/name: metadata}
   policyTypes: [Ingress]
@@ -81,8 +81,8 @@ spec:
       initContainers:
         - name: format
           image: dfs:0.3
-          # args, not command: the image's entry point (tini) forwards signals and reaps.
-          # Idempotent: a data directory that has this node's marker is left alone, another's is refused.
+          # args, not command: the image's entry point (tini) forwards signals and reaps child processes.
+          # Idempotent: a data directory with this node's marker is not changed, and another node's is refused.
           # A pod that `kubectl scale` has added joins the cluster (docs/kubernetes.md).
           args:
             - dfs
@@ -100,7 +100,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: MACHINE
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - name: ZONE  # of the machine; empty before Kubernetes 1.35
+            - name: ZONE  # the machine's zone; empty before Kubernetes 1.35
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
           securityContext: &locked
             allowPrivilegeEscalation: false
@@ -121,12 +121,12 @@ spec:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2
             failureThreshold: 300  # the port opens once the node has recovered from its log
-          # Whether it can do its work. A rolling update and evictions wait for it; clients and nodes do not ask.
+          # Checks that the daemon is healthy. Rolling updates and evictions wait for this; dfs itself ignores it.
           readinessProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Whether it answers at all. A restart mends no full disk, and a node that still reads is worth keeping.
+          # Checks only that the daemon responds: a restart does not fix a full disk, and the node still serves reads.
           livenessProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 10

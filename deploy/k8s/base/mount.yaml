@@ -1,8 +1,8 @@
-# Mounts the volume `default` on every machine, once there is one, at /var/lib/dfs/mnt/default/fs, where pods reach
-# it through a hostPath PersistentVolume (../example/pv.yaml). For another volume copy this file and replace `default`.
+# Mounts the volume `default`, once it exists, at /var/lib/dfs/mnt/default/fs on every machine. Pods reach it through
+# a hostPath PersistentVolume (../example/pv.yaml). For another volume, copy this file and replace `default`.
 #
-# Pods mount the folder around the mount point, with HostToContainer: when this pod restarts, its new mount
-# shows up in them. A pod that bound the mount point itself would keep the dead mount until it restarts.
+# Pods mount the parent directory of the mount point with HostToContainer, so they see the new mount when this pod
+# restarts. A pod that bound the mount point itself would keep the dead mount until that pod restarts.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -25,10 +25,10 @@ spec:
       containers:
         - name: mount
           image: dfs:0.3
-          # With --survive pods go on when the process that serves is killed, their files open. A container that is
-          # killed as a whole, as for want of memory, leaves a dead mount behind, and a restarted container runs no init container:
-          # so it is cleared here. Mode 0 keeps pods from writing to the bare folder.
-          # SIGTERM writes back what is dirty and unmounts; no preStop hook is needed.
+          # With --survive, pods keep their open files when the mount process is killed. If the whole container is
+          # killed, for example by the OOM killer, it leaves a dead mount. Init containers do not run again on a
+          # restart, so this script clears it. Mode 0 keeps pods from writing to the unmounted directory.
+          # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
           args:
             - sh
             - -ec
@@ -39,7 +39,7 @@ spec:
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
               exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive default /dfs/fs
           env:
-            - name: NODE_NAME  # who is refused a volume is told on which machine it is in use
+            - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true, runAsUser: 0}
           # No liveness probe: a mount without a quorum must wait for it, not be killed with its open files.

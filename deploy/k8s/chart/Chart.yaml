@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dfs
-description: Volumes that outlive pods, follow them to any node and survive dead machines
+description: Replicated persistent volumes that pods can mount on any node and that survive machine failures
 type: application
 version: 0.3.0
 appVersion: "0.3"

@@ -1,4 +1,4 @@
-# Claims that become volumes of dfs, and pods that use them.
+# Claims that are provisioned as dfs volumes, and pods that use them.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,4 @@
-# PostgreSQL on a volume that only one machine writes to: wherever the pod is started again, its data is there.
+# PostgreSQL on a volume that only one machine writes to: the pod finds its data on whichever node it restarts.
 # Its password: kubectl create secret generic postgres --from-literal=password=...
 apiVersion: v1
 kind: Service
@@ -27,22 +27,22 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 120  # for its last checkpoint
-      # fsGroup gives the group all that the volume's owner may, without a change to any file
+      # fsGroup gives the group the owner's permissions, without changing any file
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: postgres
           image: postgres:15
           args: [-c, wal_init_zero=off, -c, wal_recycle=off]  # on dfs nothing is overwritten in place
           env:
-            - {name: PGDATA, value: /data/postgres}  # a folder of its own, as it insists on its mode
+            - {name: PGDATA, value: /data/postgres}  # a subdirectory, because PostgreSQL checks its mode
             - name: POSTGRES_PASSWORD
               valueFrom: {secretKeyRef: {name: postgres, key: password}}
           ports:
             - {name: postgres, containerPort: 5432}
           readinessProbe:
             exec: {command: [pg_isready, -U, postgres]}
-            periodSeconds: 2  # so long may a server that has recovered wait for its clients
-            timeoutSeconds: 5  # on a busy machine a program takes more than a second to start
+            periodSeconds: 2  # the longest delay between recovery and receiving clients
+            timeoutSeconds: 5  # under load, the probe command can take more than a second to start
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: data, mountPath: /data}

@@ -8,7 +8,7 @@ spec:
   accessModes: [ReadWriteMany]
   persistentVolumeReclaimPolicy: Retain
   storageClassName: dfs-static
-  # The folder around the mount point `fs`. Pods wait on machines where the mount pod has not made it.
+  # The parent directory of the mount point `fs`. Pods wait until the mount pod has created it on their machine.
   hostPath: {path: /var/lib/dfs/mnt/default, type: Directory}
 ---
 apiVersion: v1
@@ -30,12 +30,12 @@ metadata:
   namespace: default
 spec:
   automountServiceAccountToken: false
-  # Not root: root could write to the bare folder while nothing is mounted there.
+  # Do not run as root: root could write to the underlying directory while nothing is mounted there.
   securityContext: {runAsNonRoot: true, runAsUser: 1000, runAsGroup: 1000, seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: writer
       image: busybox:1.36
-      # The volume is /data/fs, and its root belongs to root: make a folder for uid 1000 first, by
+      # The volume is /data/fs, and its root belongs to root: first create a directory for uid 1000 with
       #   kubectl -n dfs exec ds/mount-default -- sh -c "mkdir -p /dfs/fs/example && chown 1000:1000 /dfs/fs/example"
       command: [sh, -c, "while true; do date >> /data/fs/example/log; sync; sleep 5; done"]
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

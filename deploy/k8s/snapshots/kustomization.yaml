@@ -1,6 +1,6 @@
-# VolumeSnapshots of volumes. Their kinds and their controller are the cluster's own, once for all drivers
-# (github.com/kubernetes-csi/external-snapshotter); without them a cluster refuses this.
-# Part of `kubectl apply -k deploy/k8s` once ../kustomization.yaml says so.
+# VolumeSnapshot support. The Kubernetes cluster must already have the snapshot CRDs and controller, which all
+# drivers share (github.com/kubernetes-csi/external-snapshotter); otherwise it rejects these objects.
+# To include this in `kubectl apply -k deploy/k8s`, enable the component in ../kustomization.yaml.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -10,5 +10,5 @@ configMapGenerator:
       - setup.sql
 images:
   - name: postgres-pglogical
-    newName: postgres-pglogical  # your registry's name of the image
+    newName: postgres-pglogical  # the image's name in your registry
     newTag: "15"

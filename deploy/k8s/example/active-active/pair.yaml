@@ -1,4 +1,4 @@
-# Two PostgreSQL servers that both take writes, each with a volume that only one machine writes to.
+# Two PostgreSQL servers that both accept writes, each with a volume that only one machine writes to.
 apiVersion: v1
 kind: Service
 metadata:
@@ -42,14 +42,14 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - labelSelector: {matchLabels: {app: pair}}
               topologyKey: kubernetes.io/hostname
-      # fsGroup gives the group all that the volume's owner may, without a change to any file
+      # fsGroup gives the group the owner's permissions, without changing any file
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: postgres
           image: postgres-pglogical:15
           args: [-c, config_file=/etc/pair/postgresql.conf, -c, listen_addresses=*]
           env:
-            - {name: PGDATA, value: /data/postgres}  # a folder of its own, as it insists on its mode
+            - {name: PGDATA, value: /data/postgres}  # a subdirectory, because PostgreSQL checks its mode
             - name: POSTGRES_PASSWORD
               valueFrom: {secretKeyRef: {name: pair, key: password}}
           ports:

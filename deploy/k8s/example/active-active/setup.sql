@@ -60,7 +60,7 @@ SELECT pglogical.create_subscription('from_one', :'one', synchronize_data := fal
 SELECT pglogical.create_subscription('from_two', :'two', synchronize_data := false, forward_origins := '{}');
 :wait_for_subscription;
 
--- New tables are replicated; pglogical itself would wait to be told of each, on both servers
+-- Replicate new tables automatically; pglogical alone requires adding each table on both servers
 SELECT pglogical.replicate_ddl_command($ddl$
     CREATE FUNCTION public.replicate_new_tables() RETURNS event_trigger LANGUAGE plpgsql AS $$
     BEGIN
