@@ -277,7 +277,10 @@ def test_snapshots_that_keep_a_file_from_being_purged_are_named(dfs):
     dfs("snapshot", "create", "files", "kept")
     dfs("rm", "files:/secret")
     told = dfs("history", "purge", "files:/secret", status=1)
-    assert "files:/secret is still in snapshots: `dfs snapshot delete files kept`" in told
+    assert (
+        "files:/secret is still in snapshots: delete them with `dfs snapshot delete files kept`"
+        in told
+    )
     dfs("snapshot", "delete", "files", "kept")
 
 
@@ -335,7 +338,7 @@ def test_the_past_of_what_links_lead_to(dfs, past, tmp_path):
         ["created"]
     ]
     told = dfs("history", "purge", "past:/links/link/secret", status=1)
-    assert "still in snapshots: `dfs snapshot delete past then`" in told
+    assert "still in snapshots: delete them with `dfs snapshot delete past then`" in told
 
 
 def test_a_restore_names_what_is_lost_and_has_the_rest_back(dfs, past, monkeypatch):

@@ -102,7 +102,7 @@ def test_compose(tmp_path):
         assert "made cluster" in first
         again = machine.run(compose.container("init")).stdout
         assert "made" not in again
-        assert again.count("is ready for node") == 6
+        assert again.count("is already formatted for node") == 6
 
         daemons = compose.start_daemons()
         assert "made the system volume" in machine.run(compose.container("bootstrap")).stdout

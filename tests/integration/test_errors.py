@@ -128,7 +128,7 @@ def test_streams_that_are_closed_full_or_gone(volume):
         (("put", "/proc/self/mem", "v:/"), "/proc/self/mem: Input/output error"),
         (("put", "/no\npe", "v:/"), "/no\\npe: No such file or directory"),
         (("get", "v:/nope", "/tmp/x"), "v:/nope: No such file or directory"),
-        (("get", "v:/", "-"), "cannot go to standard output"),
+        (("get", "v:/", "-"), "cannot be written to standard output"),
         (("get", "v:/nope", "/no/such"), "/no is not a directory"),
         (("rm", "-r", "v:/"), "v:/ is the root of the volume"),
         (("mkdir", "v:/"), "v:/ is the root of the volume"),

@@ -110,7 +110,9 @@ def test_what_others_have_mounted_is_named_and_left_alone(monkeypatch):
         ConfigError, match=r"not a dfs volume, but proc \(proc\): unmount it with `umount /proc`"
     ):
         unmount.unmount(Path("/proc"))
-    with pytest.raises(ConfigError, match=r"proc \(proc\) mounted on it already: `umount /proc`"):
+    with pytest.raises(
+        ConfigError, match=r"proc \(proc\) mounted on it already: run `umount /proc`"
+    ):
         mounts.check_mount_point(Path("/proc"))
 
 

@@ -129,8 +129,8 @@ def test_a_code_page_is_not_guessed(tmp_path):
     ("name", "text", "message"),
     [
         ("c.json", '{"nodes": [{"name": "a", "zone": false}]}', "node 1: zone must be text, not f"),
-        ("c.json", '{"nodes": [], "nodes": []}', "'nodes' is there twice"),
-        ("c.yaml", "nodes: []\nnodes: []", "line 2: 'nodes' is there twice"),
+        ("c.json", '{"nodes": [], "nodes": []}', "the key 'nodes' occurs twice"),
+        ("c.yaml", "nodes: []\nnodes: []", "line 2: the key 'nodes' occurs twice"),
         ("c.yaml", "nodes:\n\t- a", "not valid YAML: line 2"),
         ("c.yaml", "[" * 5000, "nested too deeply"),
         ("c.yaml", f"nodes: [{{name: a, zone: [b], {ADDRESS}}}]", r"zone must be text, not \['b'"),

@@ -108,8 +108,11 @@ def test_errors_are_one_line_and_a_status(monkeypatch, capsys, error, status, te
 @pytest.mark.parametrize(
     ("typed", "text"),
     [
-        (["du"], "Error: Missing argument 'PLACES...'."),
-        (["ls", "photos"], "Error: Invalid value for 'PLACE': 'photos' is no place"),
+        (["du"], "Error: Missing argument 'VOLUME:/PATH...'."),
+        (
+            ["ls", "photos"],
+            "Error: Invalid value for 'VOLUME:/PATH': 'photos' is not a path in a volume",
+        ),
         (["du", "--jso", "v:/"], "Did you mean"),
     ],
 )
@@ -285,7 +288,7 @@ def test_status_tells_what_becomes_of_missing_copies():
     away = ((4, METADATA, 300.0), (4, CHUNK, 290.0))
     assert lines(four) == []
     assert lines(four, out_after=900.0, away=away, waits=()) == [
-        "others take over from node4 in 600 s"
+        "re-replication of the data on node4 starts in 600 s"
     ]
     assert "--out-after" in lines(four, out_after=0.0, away=away, waits=())[0]
     assert lines(four, out_after=9.0, away=away, waits=("no room",)) == [

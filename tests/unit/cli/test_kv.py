@@ -189,7 +189,10 @@ def test_lsm_shows_every_node_or_one(cluster):
     assert "node2" not in run("kv", "lsm", "node1").stdout
     assert json.loads(run("kv", "lsm", "--json").stdout)["node1"]["flushes"] == 1
     error = run("kv", "lsm", "nobody", fails=ConfigError)
-    assert str(error.exception) == "there is no metadata node nobody; there are node1, node2, node3"
+    assert (
+        str(error.exception)
+        == "there is no metadata node nobody; the metadata nodes are node1, node2, node3"
+    )
 
 
 def test_lsm_tells_damage_full_disks_and_silence(cluster):
@@ -266,7 +269,7 @@ def test_hints_drop(cluster):
     assert run("hints", "drop", "node3", "--at", "node2").stdout.startswith("dropped 3 hints")
     assert dropped[-1] == (cluster.address("node2"), 3)
     error = run("hints", "drop", "nobody", fails=InvalidArgument)
-    assert "there is no node nobody; there are node1, node2, node3" in str(error.exception)
+    assert "there is no node nobody; the nodes are node1, node2, node3" in str(error.exception)
     cluster.down.add(cluster.address("node1"))
     error = run("hints", "drop", "17", fails=NotFound)
     assert "no node that answers keeps hints for 17 (node1: " in str(error.exception)

@@ -118,7 +118,10 @@ def test_edits_that_cannot_be_staged_are_refused_in_words(cluster):
             ("add", "a", "b", "--metadata", "tcp://10.0.0.9:1"),
             "add one node at a time when you give addresses",
         ),
-        (("add", "a"), "where will a listen? give --metadata ADDRESS, --chunk ADDRESS, or both"),
+        (
+            ("add", "a"),
+            "a needs an address to listen at: give --metadata ADDRESS, --chunk ADDRESS, or both",
+        ),
         (
             ("replace", "node1", "node1", *FAR),
             "give the new node a different name: directories of the old node may still exist",
@@ -567,7 +570,9 @@ def test_members_are_asked_of_the_first_that_answers(cluster):
     told = run("node", "members", "node2", fails=Unreachable)
     assert told == "no node returned its list of live members: node2: connection refused"
     told = run("node", "members", "node9", fails=ConfigError)
-    assert told == ("there is no metadata node node9; there are node1, node2, node3, node4")
+    assert told == (
+        "there is no metadata node node9; the metadata nodes are node1, node2, node3, node4"
+    )
     cluster.answers["node.members"] = Unreachable("gone")
     told = run("node", "members", fails=Unreachable)
     assert told == (

@@ -56,7 +56,7 @@ def test_read_only_and_the_usual_cluster(called, monkeypatch):
     ("argv", "said"),
     [
         (["v", "/m", "-o", "exclusiv"], "no option exclusiv"),
-        (["v", "/m", "-o", "exclusive=1"], "has no value"),
+        (["v", "/m", "-o", "exclusive=1"], "takes no value"),
         (["v", "/m", "-o", "anon"], "needs a value"),
         (["v", "/m", "-o", "foreground"], "no option foreground"),
         (["v", "/m", "-x"], "no option -x"),

@@ -130,7 +130,9 @@ async def test_a_full_disk_names_the_file(tmp_path, monkeypatch, name):
 async def test_a_part_that_is_missing_is_named(tmp_path):
     await write(f"{tmp_path}/", 1)
     part_path(tmp_path, 2).rename(part_path(tmp_path, 3))
-    with pytest.raises(Cut, match=r"000002.dfs is missing, and 000003.dfs is there"):
+    with pytest.raises(
+        Cut, match=r"000002.dfs is missing, although the later part 000003.dfs exists"
+    ):
         await kinds(tmp_path)
     part_path(tmp_path, 3).unlink()
     with pytest.raises(Cut, match="part 2 is missing"):

@@ -111,7 +111,7 @@ async def test_a_pipe_is_read_when_named_and_skipped_when_found(tmp_path, capsys
         assert await upload(fs, fifo, recursive=True) == (0, 1)
         assert "fifo is a device, pipe or socket" in capsys.readouterr().err
         assert await upload(fs, tmp_path, recursive=True) == (1, 0)
-        assert "fifo is no file or directory, skipped" in capsys.readouterr().err
+        assert "fifo is not a file or directory, skipped" in capsys.readouterr().err
 
 
 async def test_a_link_is_followed_when_named_and_copied_when_found(tmp_path):
