@@ -6,7 +6,7 @@ Those old values must never take effect again: a rollback, a clone, a read of th
 take the files from a state and the settings from the present, and all of them use this module.
 
 The other settings are not in the tree: the history policy is in the registry, and compression is a
-genesis parameter.  `docs/volume-settings.md` has the table of what each operation does.
+genesis parameter.  `docs/snapshots.md` has the table of what each operation does.
 """
 
 import logging
