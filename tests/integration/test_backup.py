@@ -77,7 +77,7 @@ def test_a_second_stream_is_not_left_out_in_silence(shared_cluster, photos, tmp_
     two = stream.read_bytes() * 2
     done = cluster.dfs("receive", "first", input=two, text=False, check=False)
     assert done.returncode == 1
-    assert b"dfs: something follows the stream of volume first: " in done.stderr
+    assert b"dfs: the input has more data after the stream of volume first: " in done.stderr
     assert b"source" in cluster.dfs("ls", "first:/", text=False).stdout
 
 
