@@ -135,8 +135,6 @@ KV = (
         "Hints dropped because of their age or for lack of space",
     ),
     Row("merkle_drift", COUNTER, "merkle_drift", "Merkle digests that did not match their rows"),
-    Row("sync_items", COUNTER, "sync_items", "Rows exchanged by anti-entropy"),
-    Row("tombstones", GAUGE, "tombstones", "Deleted keys whose tombstones are still stored"),
     Row("inflight_bytes", GAUGE, "inflight_bytes", "Bytes of replica writes in progress"),
 )
 
