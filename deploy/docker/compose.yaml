@@ -30,7 +30,7 @@ services:
       - node3:/node3
       - ./cluster.yaml:/etc/dfs/cluster.yaml:ro
     # Safe to repeat: existing files are not changed. A cluster created by a release without credentials has no
-    # certificate authority (CA) and runs without authentication until you add one (docs/upgrading.md), which the
+    # certificate authority (CA) and runs without authentication until you add one (docs/docker.md), which the
     # metadata nodes then store. The daemons have --insecure-listen-any only for such clusters; the flag does not
     # disable existing credentials. The CA in /cluster stays owned by root, because only this container needs it.
     command:

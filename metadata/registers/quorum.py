@@ -182,7 +182,7 @@ def _check_overlap(copies: int, r: int, w: int) -> None:
     if r + w <= copies:
         raise InvalidArgument(
             f"with n = {copies}, r = {r}, w = {w} a read can miss the latest write: r + w must be"
-            " more than n; use the level `eventual` if that is intended"
+            " more than n; set the option `eventual` if that is intended"
         )
 
 
