@@ -483,7 +483,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
         await trio.sleep(300)
         assert cluster.lacking()
         texts = [text for text, _ in cluster.nodes[others[0]].status()["errors"]]
-        assert "chunks without a good copy, unless n2 has one: bring that back" in texts
+        assert "chunks with no good replica, unless n2 has one: bring n2 back" in texts
         await cluster.start(2)
         await trio.sleep(400)
         assert not cluster.lacking()

@@ -228,7 +228,7 @@ def test_what_another_version_staged_can_be_dropped(cluster):
                     ("apply", "--epoch", "2")):  # fmt: skip
         told = run("cluster", *command, fails=Corrupt)
         assert told == (
-            "staged changes have format 2: upgrade dfs, or `dfs cluster node reset` drops them"
+            "staged changes have format 2: upgrade dfs, or discard them with `dfs cluster node reset`"
         )
     assert node("reset") == "discarded the staged changes\n"
     assert node("staged") == "no changes are staged\n"

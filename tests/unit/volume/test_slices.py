@@ -110,7 +110,7 @@ def test_of_many_effects_a_part_is_held_at_a_time():
     assert all(500 < len(part) < 1500 for part, _ in found)
     assert all(part[-1][1] < beyond for part, beyond in found[:-1])
     assert found[-1][1] == b""
-    with pytest.raises(ValueError, match="not there any more"):
+    with pytest.raises(ValueError, match="were missing"):
         list(slices(Counted(wanted, 3), 100, 1000))
 
 

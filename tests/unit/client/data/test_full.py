@@ -57,7 +57,7 @@ async def test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(size
             told = await outcome(fs.fsync, fh)
             assert told.code == errno.ENOSPC
             assert told.seconds < SOON
-        assert "nothing, their disks have no room: node1 /disk1" in fs.session.full
+        assert "write because their disks are full: node1 /disk1" in fs.session.full
         handle = await fs.opendir(ROOT_INO)
         assert (await outcome(fs.fsyncdir, handle)).code == errno.ENOSPC
         await fs.rename(ROOT_INO, b"f", ROOT_INO, b"g")  # acknowledged: it must not be lost
@@ -309,6 +309,6 @@ async def test_an_end_that_has_failed_is_not_tried_again():
             began.append(trio.current_time())
             await fs.shut_down()
 
-    with pytest.raises(FsError, match="no quorum took"):
+    with pytest.raises(FsError, match="did not reach a quorum"):
         await session()
     assert trio.current_time() - began[0] < 1.5 * DEADLINE
