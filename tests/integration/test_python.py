@@ -77,7 +77,7 @@ async def test_a_volume(file):
             async with photos.open("log", "xb"):
                 pass
         assert caught.value.errno == errno.EEXIST
-        with pytest.raises(InvalidArgument, match="no mode 'q'"):
+        with pytest.raises(InvalidArgument, match="unknown mode 'q'"):
             async with photos.open("log", "q"):
                 pass
         await photos.symlink("newest", "2026/12/a.jpg")

@@ -242,8 +242,8 @@ def test_a_users_file_that_was_cut_off_or_changed(tmp_path):
     for content, why in (
         (b"", "is empty"),
         (pem, "lacks its first line"),
-        (line + pem[:100], "cut off"),
-        (line + pem[:-100], "cut off"),
+        (line + pem[:100], "truncated"),
+        (line + pem[:-100], "truncated"),
         (line + pem.replace(pem[60:64], b"AAAA", 1), "alice.dfs is damaged"),
     ):
         path.write_bytes(content)

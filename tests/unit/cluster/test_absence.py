@@ -168,7 +168,7 @@ def apart(count, zones):
         (cluster_map(3), {2: 1e4}, "3 replicas need 3 nodes, but without n2 there are 2"),
         (FIVE, {2: 1e4, 3: 1e4}, "2 of 5 nodes are down at once"),
         (apart(12, 4), {1: 1e4, 5: 1e4, 9: 1e4}, "all nodes of zone z1 are down at once"),
-        (apart(4, 3), {2: 1e4}, "without n2 there are nodes in 2 zones only"),
+        (apart(4, 3), {2: 1e4}, "without n2 there are nodes in only 2 zones"),
         (cluster_map(8), {2: 1e4, 3: 9.0}, "n3 may only be restarting"),
         (cluster_map(8), {2: 1e4, 3: 1e4}, "have no quorum without n2, n3, and cannot move"),
     ],

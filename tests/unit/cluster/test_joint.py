@@ -111,7 +111,7 @@ def test_journals_must_have_moved():
         return missing_for_phase_2(ONE, reports)
 
     assert found() == [
-        f"the journal of volume {VOLUME.hex()} (partition {PARTITION}) has 0 of 2 new homes: "
+        f"the journal of volume {VOLUME.hex()} (partition {PARTITION}) is on 0 of 2 new replicas: "
         f"waiting for {', '.join(f'node{x}' for x in new)}"
     ]
     moved = Progress(2, {}, journal((4, 5, 6), 2))

@@ -88,19 +88,19 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(write, tmp_path
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("[daemon]\nmetrcs = 1", r"line 2: \[daemon\] metrcs: there is no such option; perhaps metrics"),
+        ("[daemon]\nmetrcs = 1", r"line 2: \[daemon\] metrcs: there is no such option; did you mean metrics"),
         ("[daemon]\n\nmetrics = 'x'", r"line 3: \[daemon\] metrics: .* write PORT or HOST:PORT"),
         ("[daemon]\nmetrics = true", "must be text, not true"),
         ("[metadata]\naudit-opens = 'yes'", "must be true or false, not 'yes'"),
         ("[metadata]\naudit = 'x'", "must be an absolute path"),
         ("[metadata]\nlisten = '1.2.3.4'", "must be tcp://HOST:PORT"),
         ("[metadata]\nlog-level = 'inf'", "'inf' is not a valid value; did you mean info"),
-        ("[metadta]\n", r"line 1: \[metadta\]: unknown table; perhaps metadata"),
+        ("[metadta]\n", r"line 1: \[metadta\]: unknown table; did you mean metadata"),
         ("metrics = 1", "line 1: metrics: unknown option outside of a table"),
         ("mount = 1", "mount is a table"),
         ("[volume]\nphotos = 1", r"write \[volume.NAME\] above"),
-        ("[mount]\nreltime = true", r"line 2: \[mount\] reltime: there is no such .*; perhaps relatime"),
-        ("[mount]\nmap_uid = ''", "perhaps map-uid"),
+        ("[mount]\nreltime = true", r"line 2: \[mount\] reltime: there is no such .*; did you mean relatime"),
+        ("[mount]\nmap_uid = ''", "did you mean map-uid"),
         ("[mount]\nmap-uid = ['a:1']", "'a:1' is not a mapping"),
         ("[mount]\ntransport = 'libfuse'", "is not one of 'kernel', 'pyfuse3'"),
         ("[volume.'a b']\nacls = 1", r"line 2: \[volume.a b\] acls: must be true or false, not 1"),
@@ -171,5 +171,5 @@ def test_a_unit_may_have_mounts_survive_if_nobody_says_otherwise(write, mounted,
 
 def test_a_mount_is_refused_as_long_as_the_file_is_wrong(write, mounted):
     write("[mount]\nrootsquash = true\n")
-    with pytest.raises(ConfigError, match="perhaps root-squash"):
+    with pytest.raises(ConfigError, match="did you mean root-squash"):
         mounted()

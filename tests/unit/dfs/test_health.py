@@ -107,7 +107,7 @@ async def test_why_a_process_ended_is_known_to_the_next_one():
     clock, disk = SimClock(), SimDisk(Random(1))
     assert last_end(disk, clock) == ""
     note_end(disk, clock, "sync x: Input/output error")
-    assert "ended 1 min ago" in last_end(disk, clock)
+    assert "exited 1 min ago" in last_end(disk, clock)
     await trio.sleep(7200)
     assert "2.0 h ago" in last_end(disk, clock)
     assert "Input/output error" in last_end(disk, clock)

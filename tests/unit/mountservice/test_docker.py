@@ -219,7 +219,7 @@ def test_options():
     [
         ("../etc", {}, "not a valid volume name"),
         ("photos", {"size": "much"}, "not a size: write a size such as"),
-        ("photos", {"mode": "fast"}, "but shared, exclusive, read-only"),
+        ("photos", {"mode": "fast"}, "the modes are shared, exclusive, read-only"),
         (
             "photos",
             {"colour": "red"},

@@ -39,7 +39,7 @@ def test_a_credential_is_in_no_log():
         ({"volume": "photos", "target": "/mnt", "group": True}, "must be a int"),
         ({"volume": "photos", "target": "/mnt", "group": -1}, "not a valid group ID"),
         ({"volume": "photos", "target": "/mnt", "options": [1]}, "each of the options"),
-        ({"volume": "photos", "target": "/mnt", "colour": "red"}, "no 'colour'"),
+        ({"volume": "photos", "target": "/mnt", "colour": "red"}, "no field 'colour'"),
         ({"volume": "photos", "target": "/mnt", "exclusive": True, "read_only": True}, "cannot be"),
         ([], "JSON object"),
     ],

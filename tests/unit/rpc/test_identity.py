@@ -128,9 +128,9 @@ async def test_users_and_groups_are_named():
     assert Trust.of("").users == {0, os.geteuid()}
     assert Trust.of("12345, daemon").users == {0, os.geteuid(), 12345, 1}
     assert Trust.of("any").everybody
-    with pytest.raises(ConfigError, match="no 'nosuchuser'"):
+    with pytest.raises(ConfigError, match="no user or group 'nosuchuser'"):
         Trust.of("daemon,nosuchuser")
-    with pytest.raises(ConfigError, match="no '@nosuchgroup'"):
+    with pytest.raises(ConfigError, match="no user or group '@nosuchgroup'"):
         Trust.of("@nosuchgroup")
     ours, theirs = socket.socketpair()
     with ours, theirs:

@@ -102,7 +102,7 @@ async def test_frames_that_are_left_out_or_exchanged_are_found():
     ("data", "told"),
     [
         (b"", "it is empty"),
-        (b"PK\3\4" + bytes(100), "no stream of `dfs send`"),
+        (b"PK\3\4" + bytes(100), "not a `dfs send` stream"),
         (two_parts().replace(b"\n", b"\r\n"), "ssh -T"),
     ],
 )

@@ -245,7 +245,7 @@ async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
             await cluster.rpc.call(node.chunk_addr, "chunk.delete", (lost, 0), timeout=10)
         with pytest.raises(NotFound) as refused:
             await send(world, "photos")
-        assert f"since /{path.decode()} cannot be read: " in str(refused.value)
+        assert f"because /{path.decode()} cannot be read: " in str(refused.value)
         assert "delete the file or restore an older version" in str(refused.value)
 
 
@@ -398,7 +398,7 @@ async def test_who_sends_all_again_is_told_what_to_do():
             await create_snapshot(volumes, "photos", "monday")
         stream = (await send(world, "photos", at="snapshot:monday")).all()
         await take(world, "copy", stream)
-        with pytest.raises(AlreadyExists, match=r"--from SNAPSHOT.* it has monday;"):
+        with pytest.raises(AlreadyExists, match=r"--from SNAPSHOT.* \(it has monday\),"):
             await take(world, "copy", stream)
         with pytest.raises(AlreadyExists, match="under another name"):
             await take(world, "other", stream)

@@ -59,7 +59,7 @@ def test_a_reference_leads_back():
         ("snapshot:none", NotFound, "no snapshot 'none': .*; snapshots: monday, release$"),
         ("snapshot:now", NotFound, "no snapshot 'now'"),
         ("2023-11-15 22:13", InvalidArgument, "is in the future"),
-        ("monday", InvalidArgument, "say 'time:monday' or 'snapshot:monday'"),
+        ("monday", InvalidArgument, "write 'time:monday' or 'snapshot:monday'"),
     ],
 )  # fmt: skip
 def test_what_is_not_found_says_what_there_is(when, error, told):

@@ -492,7 +492,7 @@ async def test_what_is_refused():
         ):
             with pytest.raises(InvalidArgument):
                 await a.client.ask(bad[0], VOLUME, *bad[1])
-        with pytest.raises(InvalidArgument, match="volume is 16 bytes"):
+        with pytest.raises(InvalidArgument, match="volume must be 16 bytes"):
             await a.client.call(1, "vol.sync", b"v")
 
 

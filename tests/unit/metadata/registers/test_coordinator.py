@@ -494,12 +494,12 @@ def test_local_quorum_and_each_zone():
     [
         ({"level": "most"}, "unknown consistency level"),
         ({"r": 1, "w": 1}, "can miss the latest write"),
-        ({"n": 4}, "n is 1 to 3"),
-        ({"w": 4, "r": 3}, "w is 1 to"),
-        ({"pw": 3, "w": 2}, "pw is 0 to"),
-        ({"r": "2"}, "number of copies"),
+        ({"n": 4}, "n must be 1 to 3"),
+        ({"w": 4, "r": 3}, "w must be 1 to"),
+        ({"pw": 3, "w": 2}, "pw must be 0 to"),
+        ({"r": "2"}, "number of replicas"),
         ({"request": b"short"}, "16 bytes"),
-        ({"quorum": 2}, "no option"),
+        ({"quorum": 2}, "unknown option"),
     ],
 )
 def test_impossible_options_are_refused(options, message):

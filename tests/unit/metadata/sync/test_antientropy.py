@@ -385,7 +385,7 @@ def test_who_waits_for_a_partition_does_not_vouch_for_it():
     calls = []
     outcome = run(nodes, 1, sync.push_partitions((p,), 4, NOW), NOW, calls=calls)
     assert (outcome.failed, outcome.pushed, calls) == ([p], 0, [])
-    assert "waits" in outcome.errors[0]
+    assert "is waiting" in outcome.errors[0]
     outcome = run(nodes, 1, sync.push_partitions((other, p), 4, NOW, tables=(BLOBS,)), NOW)
     assert outcome.failed == []  # blobs never wait
     sync.pull_first.finish([p])
@@ -411,7 +411,7 @@ def test_who_began_to_wait_during_a_push_does_not_vouch_for_it():
 
     outcome = run(nodes, 1, push(), NOW)
     assert outcome.failed == [p]
-    assert "waits" in outcome.errors[0]
+    assert "is waiting" in outcome.errors[0]
 
 
 def test_push_partition_needs_complete_digests():

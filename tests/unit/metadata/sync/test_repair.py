@@ -1,5 +1,6 @@
 """Repair after damage: at once, over restarts, around errors and mute nodes; with mutants."""
 
+import re
 from random import Random
 
 import pytest
@@ -330,8 +331,11 @@ def test_a_mute_node_is_asked_once_for_all_partitions():
         steps = pull_partition(nodes[1].sync, partition, NOW, told, away)
         assert not run(nodes, 1, steps, NOW, down=[2])
     assert away == {2}
-    assert sum("is down" in text for text in told) == 1
-    assert sum("is down" in text for text in told) == len(partitions) - 1
+    assert sum(", n2: " in text and "is down" in text for text in told) == 1
+    assert (
+        sum(bool(re.fullmatch(r"partition \d+: n2 is down", t)) for t in told)
+        == len(partitions) - 1
+    )
 
 
 @pytest.mark.parametrize("changes", [False, True])

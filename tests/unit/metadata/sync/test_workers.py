@@ -92,7 +92,7 @@ async def test_hints_are_delivered_and_survive_a_restart():
         address = cluster.map.address(METADATA, 2)
         with pytest.raises(InvalidArgument, match="no hints for node 9"):
             await one.endpoint.call(address, "hints.drop", (9,), timeout=5)
-        with pytest.raises(InvalidArgument, match="misses table"):
+        with pytest.raises(InvalidArgument, match="is missing table"):
             await one.endpoint.call(address, "sync.buckets", (1,), timeout=5)
         nursery.cancel_scope.cancel()
 
