@@ -61,7 +61,7 @@ def expect_violation(trial, seed, violation):
     if FIND in os.environ:
         pytest.fail(f"{problem}\n{search(trial, violation, int(os.environ[FIND]))}", pytrace=False)
     test = shlex.quote(os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)"))
-    command = f"{FIND}=1000 .venv/bin/pytest --slow {test}"
+    command = f"{FIND}=1000 .venv/bin/pytest {test}"
     pytest.fail(f"{problem}\nFind a new seed with:\n    {command}", pytrace=False)
 
 

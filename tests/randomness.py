@@ -33,12 +33,11 @@ class Randomness:
             **source,
         )
         settings.load_profile("dfs")
-        if not self.fresh:
-            # Hypothesis mixes the literals of all imported project modules into its examples.  The
-            # examples would then depend on which other tests were collected.  No setting stops that.
-            patch, none = pytest.MonkeyPatch(), providers.Constants()
-            patch.setattr(providers, "_get_local_constants", lambda: none)
-            config.add_cleanup(patch.undo)
+        # Hypothesis mixes the literals of all imported project modules into its examples.  What a
+        # seed gives would then depend on which other tests were collected.  No setting stops that.
+        patch, none = pytest.MonkeyPatch(), providers.Constants()
+        patch.setattr(providers, "_get_local_constants", lambda: none)
+        config.add_cleanup(patch.undo)
 
     def pytest_collection_modifyitems(self, items):
         if not self.quick:

@@ -8,6 +8,7 @@ what it is meant to.
 from collections.abc import Callable
 
 from dfs.testing import trusting
+from dfs.testing.kv_oracle import ViolationError
 from dfs.testing.kv_stage import stage
 
 Schedule = Callable[[str | None], None]
@@ -43,6 +44,20 @@ def late_writer(mutant: str | None) -> None:
         s.tell((5, 3, 4))
         s.network.cut((2, n) for n in (5, 3, 4))
         s.ask(2, b"late", b"")
+        s.check_quorums(s.row)
+
+
+def stale_coordinator(mutant: str | None) -> None:
+    """A coordinator that is refused for its old map completes the write by the new map.
+
+    The fences keep a write by the old map from being acknowledged.  An operation that is not
+    planned again therefore loses no data, but it fails although every node is up.
+    """
+    with stage(SWAP, mutant) as s:
+        assert s.advance()
+        s.tell((0, 1, 5, 3, 4))
+        if not s.ask(2, b"value", b""):
+            raise ViolationError("liveness: a write fails although only the map has changed")
         s.check_quorums(s.row)
 
 
@@ -333,6 +348,7 @@ def seen_in_the_cache(mutant: str | None) -> None:
 SCHEDULES: dict[str, Schedule] = {
     "readfence-1": stale_reader, "anyreport": stale_reader,
     "nofence": late_writer, "nowritefence": late_writer, "m3": late_writer,
+    "nomap": stale_coordinator,
     "pushwaiting": pushed_by_some_that_wait,
     "push-1": too_few_pushed, "fence-1": too_few_fenced,
     "readb": early_reader,

@@ -15,7 +15,7 @@ import trio
 
 from dfs.codec import unpack
 from dfs.env import Context, Env, Reply
-from dfs.errors import DfsError, NotFound
+from dfs.errors import DfsError, NotFound, StoreFailed, leaves
 from dfs.metadata.journal.host import Journal, JournalHost
 from dfs.metadata.journal.messages import Message
 from dfs.metadata.journal.state import config_of
@@ -59,6 +59,7 @@ class _Map:
     """As much of a cluster map as journals ask for; homes move when the operator says so."""
 
     epoch = 1
+    removed = ()
 
     def __init__(self) -> None:
         self.nodes = tuple(_Here(i) for i in range(NODES))
@@ -66,6 +67,9 @@ class _Map:
 
     def volume_homes(self, volume: bytes) -> tuple[int, ...]:
         return self.homes[volume]
+
+    def name_of(self, number: int) -> str:
+        return f"n{number}"
 
 
 class _Hasty(Journal):
@@ -470,7 +474,11 @@ def play(seed: int, *, mutant: str | None = None) -> World:
     """The schedule of whole hosts."""
     world = World(seed, mutant)
     with trusting.trusting_cache(mutant):
-        run_seeded(world.main, seed=seed)
+        try:
+            run_seeded(world.main, seed=seed)
+        except* StoreFailed as failures:  # `World.start` has already retried on a healed disk
+            for failure in leaves(failures):
+                world.fail(f"durability: a node cannot start on a working disk: {failure}")
     return world
 
 
@@ -482,8 +490,5 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     except ViolationError as e:
         found.append(f"replicas: {e}")
     if not found:
-        try:
-            found += [f"hosts: {text}" for text in play(seed, mutant=mutant).violations]
-        except BaseExceptionGroup as e:
-            found.append(f"hosts: {e.exceptions[0]!r}")
+        found += [f"hosts: {text}" for text in play(seed, mutant=mutant).violations]
     return found

@@ -6,7 +6,6 @@ changes of the map in their phases, old disk states that come back, days that pa
 takes more luck than that is also played its schedule of `dfs.testing.kv_directed`, with seed 49.
 """
 
-from dfs.errors import DfsError
 from dfs.testing.kv_cores import ViolationError, run_cores
 from dfs.testing.kv_directed import SCHEDULES
 from dfs.testing.kv_mutants import MUTANTS
@@ -26,8 +25,4 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
         run_cores(seed, mutant)
     except ViolationError as e:
         return [f"directed: {directed.__name__}: {e}" if directed else str(e)]
-    except (AssertionError, DfsError, KeyError, ValueError) as e:
-        if mutant is None:
-            raise
-        return [f"a broken rule broke the program: {e!r}"]
     return []

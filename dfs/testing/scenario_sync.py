@@ -345,16 +345,6 @@ def play(seed: int, mutant: str = "", steps: int = 60) -> None:
     scenario.finish()
 
 
-def find(mutant: str, seeds: range) -> int | None:
-    """The first seed that finds a mutant."""
-    for seed in seeds:
-        try:
-            play(seed, mutant)
-        except ViolationError:
-            return seed
-    return None
-
-
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Violations of the trace of a seed; empty is good."""
     try:

@@ -41,6 +41,7 @@ from dfs.testing.seeded import run_seeded
 from dfs.testing.volume_history import Arena, Diary
 from dfs.testing.volume_rivals import ARENA, Rival, judge
 from dfs.testing.wholecluster import World, make_world
+from dfs.volume import effects, items
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -503,11 +504,9 @@ def _forgetful(folder: "Folder") -> "Folder":
 def _break_rmdir(fs: FileSystem) -> None:
     original = fs.namespace.rmdir
 
-    def rmdir(txn: Any, *args: Any) -> Any:
-        result = original(txn, *args)
-        txn.effects[:] = [
-            e for e in txn.effects if not (e[0] == 1 and any(c[1] == 1 for c in e[2]))
-        ]
+    def rmdir(txn: Any, parent: int, *args: Any) -> Any:
+        result = original(txn, parent, *args)
+        txn.patch(items.inode_key(parent), [(items.F_NLINK, effects.ADD, 1)])
         return result
 
     fs.namespace.rmdir = rmdir  # type: ignore[method-assign, assignment]  # for one instance

@@ -22,12 +22,14 @@ from dfs.client.data.openfile import File
 from dfs.client.data.orphans import REST
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
-from dfs.errors import DiskFull, FsError, NoQuorum, leaves
+from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.ids import ROOT_INO
 from dfs.testing.fakechunks import FakeChunks
 from dfs.volume import extents, items
 from tests.conftest import run_seeded
+from tests.pinned import expect_violation
 from tests.property.fileoracle import Disk, Model
+from tests.tiers import tiered
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
 
 WINDOW = 64 << 10
@@ -525,9 +527,10 @@ def run_noted(seed, mode):
         raise
 
 
+@pytest.mark.parametrize("first", tiered(range(0, 15, 5)))
 @pytest.mark.parametrize("mode", MODES)
-def test_what_is_read_and_what_is_kept_is_what_was_written(mode):
-    for seed in range(15):
+def test_what_is_read_and_what_is_kept_is_what_was_written(mode, first):
+    for seed in range(first, first + 5):
         run_noted(seed, mode)
 
 
@@ -667,33 +670,27 @@ def sets_times_back(patch):
     patch(Files, "commit", commit)
 
 
-# Each mutant with a mode in which it shows, and the first program to try.
+# Each mutant with the mode and the seed that expose it, and the violation.
 MUTANTS = {
-    forgets_later_writes: ("shared", 0),
-    commits_what_is_left: ("shared", 3),
-    cuts_beside_commits: ("failing", 6),
-    cuts_what_is_dirty_only: ("shared", 0),
-    does_not_wait_for_cuts: ("shared", 91),
-    commits_what_was_dropped: ("lost_delegated", 6),
-    loses_what_it_cut: ("lost", 251),
-    spends_errors: ("lost", 30),
-    counts_twice: ("limited", 58),
-    does_not_reserve: ("limited", 131),
-    leaves_orphans: ("shared", 38),
-    syncs_nothing: ("failing", 0),
-    sets_times_back: ("shared", 3),
+    forgets_later_writes: ("shared", 0, "check_read: assert bytes(got) in seen"),
+    commits_what_is_left: ("shared", 3, "check_disk: assert content in possible"),
+    cuts_beside_commits: ("failing", 8, "check_size: assert size in seen"),
+    cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
+    does_not_wait_for_cuts: ("shared", 164, "check_disk: assert content in possible"),
+    commits_what_was_dropped: ("lost_delegated", 7, "quiet: assert content in"),
+    loses_what_it_cut: ("lost", 508, "check_disk: assert content in possible"),
+    spends_errors: ("lost", 50, "assert not model.owed"),
+    counts_twice: ("limited", 207, "there is room"),
+    does_not_reserve: ("limited", 136, "more than the limit"),
+    leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),
+    syncs_nothing: ("failing", 0, "is committed is not durable"),
+    sets_times_back: ("shared", 9, "the time that was set is not kept"),
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda m: m.__name__)
 def test_a_broken_client_is_found(monkeypatch, mutant):
     mutant(monkeypatch.setattr)
-    mode, first = MUTANTS[mutant]
-    for seed in range(first, first + 400):  # what draws a number more or less shifts them all
-        try:
-            run_seeded(run, seed, mode, seed=seed)
-        except BaseException as e:
-            found = set(map(type, leaves(e)))
-            assert found <= {AssertionError, FsError, trio.TooSlowError, trio.Cancelled}, found
-            return
-    raise AssertionError("no program shows it")
+    mode, seed, violation = MUTANTS[mutant]
+    expect_violation(lambda s: run_seeded(run, s, mode, seed=s), seed, violation)

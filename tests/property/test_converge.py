@@ -3,7 +3,6 @@
 import errno
 import random
 
-import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -14,6 +13,7 @@ from dfs.ids import ROOT_INO
 from dfs.volume import tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
+from tests.pinned import expect_violation
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_home, read_file
 
 NAMES = (b"a", b"b", b"c")
@@ -125,14 +125,8 @@ def test_it_sees_clients_that_ignore_each_other(monkeypatch):
     """A client that sends no reads, so that nobody notices conflicts."""
     real = Committer._request
 
-    def request(self, txns, *rest):
-        return real(self, tuple(((), (), effects) for _, _, effects in txns), *rest)
+    def request(self, number, txns, *rest):
+        return real(self, number, tuple(((), (), effects) for _, _, effects in txns), *rest)
 
     monkeypatch.setattr(Committer, "_request", request)
-
-    def several():
-        for seed in range(20):
-            run_seeded(run, seed, 0, seed=seed)
-
-    with pytest.raises((BaseExceptionGroup, AssertionError, RecursionError)):
-        several()
+    expect_violation(lambda seed: run_seeded(run, seed, 0, seed=seed), 0, "assert not check(stored")

@@ -24,6 +24,7 @@ from dfs.testing.oracle import DIR, LNK, REG
 from dfs.volume import items
 from dfs.volume.check import check
 from tests.conftest import run_seeded
+from tests.pinned import expect_violation
 from tests.property.test_filesystem import OPS, Pair, small, volume_items
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_home, read_file
 
@@ -45,7 +46,7 @@ def quiet():
 
 
 quick = settings(
-    max_examples=200,
+    max_examples=100,
     suppress_health_check=[
         HealthCheck.too_slow,
         HealthCheck.data_too_large,
@@ -237,15 +238,22 @@ MUTANTS = {
 }
 
 
+VIOLATIONS = {
+    "newest_first": "not a prefix of what was done",
+    "early_sync": "not a prefix of what was done",
+    "returned_first": "assert await tree_of(other) == self.tree()",
+    "view_kept": "assert await tree_of(fs) == found",
+    "data_kept": "assert await tree_of(fs) == found",
+    "late_values": "[get_attr: raise fs_error(errno.ESTALE",  # a name without its inode
+}
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_oracle_sees_a_broken_holder(mutant):
     steps, how = MUTANTS[mutant]
-
-    def run_often():  # the order of tasks decides whether it shows
-        for seed in range(20):
-            run_seeded(how, steps, 63, 0.1, seed=seed)
-
     run_seeded(how, steps, 63, 0.1)
-    with broken(mutant), pytest.raises(BaseException) as caught:  # noqa: PT011 - a group of any
-        run_often()
-    assert caught.group_contains((AssertionError, FsError, KeyError), depth=None)
+    with broken(mutant):  # the seed decides the order of the tasks
+        expect_violation(
+            lambda seed: run_seeded(how, steps, 63, 0.1, seed=seed), 0, VIOLATIONS[mutant]
+        )

@@ -16,6 +16,7 @@ from dfs.testing.oracle import DIR, FIFO, LNK, REG, Oracle
 from dfs.volume import items, tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
+from tests.pinned import violates
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_home, read_file
 
 NAMES = (b"a", b"b", b"c", b"d", b"x" * 255, b"x" * 256)
@@ -357,10 +358,19 @@ MUTANTS = [
 ]
 
 
+VIOLATIONS = {
+    break_promotion: "check_backlinks: assert not check(",
+    break_loops: "instead of EINVAL",
+    break_usage: "assert stats.inodes == len(files)",
+    break_cut: "attr.nlink, attr.size) == want",
+    break_privileges: "assert oct(attr.mode) == oct(node.mode)",
+    break_orphans: "[get_attr: raise fs_error(errno.ESTALE",
+}
+
+
 @pytest.mark.parametrize(("mutant", "steps"), MUTANTS, ids=lambda m: getattr(m, "__name__", ""))
 def test_the_oracle_sees_a_broken_file_system(monkeypatch, mutant, steps):
     run_seeded(run, steps, 63)
     mutant(monkeypatch)
-    with pytest.raises(BaseException) as caught:  # noqa: PT011 - a group of any of these
+    with violates(VIOLATIONS[mutant]):
         run_seeded(run, steps, 63)
-    assert caught.group_contains((AssertionError, FsError, KeyError), depth=None)

@@ -7,10 +7,20 @@ import pytest
 
 from dfs.testing.joint_cores import SHAPES, World
 from dfs.testing.joint_mutants import MUTANTS
+from tests.pinned import expect_violation
 
 TRACES = 300
 
 
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_few_traces(shape):
+    for seed in range(TRACES, TRACES + 10):
+        world = World(Random(seed), shape)
+        world.run()
+        assert not world.violations, f"seed {seed} of {shape}"
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("shape", SHAPES)
 def test_no_trace_violates_anything(shape):
     ends = Counter()
@@ -30,19 +40,48 @@ def test_no_trace_violates_anything(shape):
     assert ends["acked"] > TRACES / 2
 
 
+# The seed of each mutant in each of its shapes.  `MUTANTS` names the invariant that it violates.
+SEEDS = {
+    "fenced": {"disjoint": 462, "five": 746},
+    "pushed": {"disjoint": 7},
+    "readfenced": {"disjoint": 3, "write-all": 432},
+    "noreadfence": {"disjoint": 3, "five": 73},
+    "witnesses": {"disjoint": 59, "write-all": 59},
+    "majority": {"disjoint": 112, "four": 422},
+    "newest": {"disjoint": 172, "five": 175},
+    "holds": {"disjoint": 12, "overlapping": 66},
+    "since": {"disjoint": 3, "five": 73},
+    "nofence": {"disjoint": 0, "five": 73},
+    "nowritefence": {"disjoint": 0},
+    "noreaderfence": {"disjoint": 0},
+    "m3": {"overlapping": 0},
+    "begun": {"disjoint": 14, "overlapping": 6},
+    "notbegun": {"disjoint": 0},
+    "earlypush": {"disjoint": 462},
+    "lategenesis": {"disjoint": 396},
+    "onlyold": {"disjoint": 0},
+    "onlynew": {"disjoint": 0},
+    "earlyread": {"disjoint": 20},
+    "lateread": {"disjoint": 0},
+}
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "shape"), [(name, shape) for name, mutant in MUTANTS.items() for shape in mutant[3]]
 )
 def test_every_broken_rule_is_seen(name, shape):
     _, world_class, rules, _, invariant = MUTANTS[name]
-    for seed in range(3000):
+
+    def trial(seed):
         world = world_class(Random(seed), shape, rules)
         world.run()
-        if world.violations[invariant]:
-            return
-    pytest.fail(f"mutant {name} is not seen in {shape}")
+        return list(world.violations)
+
+    expect_violation(trial, SEEDS[name][shape], invariant)
 
 
+@pytest.mark.full
 def test_a_dead_member_of_a_blocks_nothing():
     died = 0
     for seed in range(TRACES):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from dfs.volume import locks
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, Circle, Full, Lock, LockTable, Place
+from tests.pinned import expect_violation
 
 BYTES = 8  # of a file; the last one stands for all that follow
 KINDS = (SHARED, EXCLUSIVE)
@@ -200,9 +201,17 @@ class Hasty(LockTable):
                 self.decided[ticket] = True
 
 
-@pytest.mark.parametrize("mutant", [Deaf, Greedy, Patient, Hasty])
+VIOLATIONS = {
+    Deaf: "== sorted(model.queue)",
+    Greedy: "assert seen(table) == model.kinds",
+    Patient: "assert not circular",
+    Hasty: "== sorted(model.queue)",
+}
+
+
+@pytest.mark.parametrize("mutant", VIOLATIONS)
 def test_the_model_sees_a_broken_table(mutant):
-    def fails(seed):
+    def trial(seed):
         random = Random(seed)
         many = [
             (
@@ -215,13 +224,9 @@ def test_the_model_sees_a_broken_table(mutant):
             )
             for _ in range(60)
         ]
-        try:
-            compare(mutant(), many)
-        except AssertionError:
-            return True
-        return False
+        compare(mutant(), many)
 
-    assert any(fails(seed) for seed in range(300))
+    expect_violation(trial, 0, VIOLATIONS[mutant])
 
 
 def test_what_a_session_has_is_replaced_in_one_step():

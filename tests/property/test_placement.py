@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from dfs.cluster import placement
 from dfs.cluster.placement import TOLERANCE, Candidate, Placer, achievable, balance, calibrate
 from dfs.hashing import PARTITIONS, digest
+from tests.pinned import violates
 
 PROBES = range(0, PARTITIONS, 61)  # enough partitions for laws that hold for each of them
 
@@ -132,7 +133,7 @@ def test_the_law_of_movement_catches_a_hash_without_stable_draws(monkeypatch):
     before = Placer(nodes).table(3)
     draws = placement.draws
     monkeypatch.setattr(placement, "draws", lambda node_id, *part: draws(node_id + b"13", *part))
-    with pytest.raises(AssertionError):
+    with violates("assert max(moved) == 1"):
         assert_moves(nodes, before, [*nodes, node(99, "z0")], 1 / 15)
 
 

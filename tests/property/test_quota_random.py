@@ -8,6 +8,9 @@ import trio
 
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 from tests.unit.client.support import filesystem, new_home, read_file
 
 LIMIT = 200_000
@@ -89,7 +92,7 @@ async def run(seed, delegates):
 
 
 @pytest.mark.parametrize("delegates", [False, True])
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", tiered(range(30), default=5))
 async def test_a_quota_is_kept_exactly_and_no_commit_fails_for_it(seed, delegates):
     await run(seed, delegates)
 
@@ -124,12 +127,9 @@ class OneMore(Quota):
         return size + 1, inodes
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [HoldsNothing, HoldsForEver, ForgetsCuts, OneMore])
-async def test_a_quota_that_counts_wrongly_is_found(monkeypatch, mutant):
+def test_a_quota_that_counts_wrongly_is_found(monkeypatch, mutant):
     monkeypatch.setattr("dfs.client.filesystem.Quota", mutant)
-    for seed in range(30):
-        try:
-            await run(seed, delegates=False)
-        except (BaseExceptionGroup, AssertionError):
-            return
-    raise AssertionError("no seed shows it")
+    violation = ".free == LIMIT - model.used()"
+    expect_violation(lambda seed: run_seeded(run, seed, False, seed=seed), 0, violation)

@@ -15,9 +15,11 @@ from dfs.chunkserver.compaction import Compaction
 from dfs.chunkserver.records import TOMBSTONE
 from dfs.chunkserver.segments import Segments, StoreOptions, room_for
 from dfs.env import Env
-from dfs.errors import Corrupt, StoreFailed
+from dfs.errors import StoreFailed
 from dfs.testing.chunkcluster import SALT, SimClock
 from dfs.testing.disk import SimDisk
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
 
 OPS = ("put", "put", "put", "put", "sync", "touch", "delete", "delete", "drop")
 RARE = ("compact", "crash", "reopen", "unhinted")
@@ -167,7 +169,7 @@ class Model:
 
 def play(seed, steps, store_class=Segments):
     model = Model(seed, store_class)
-    trio.run(model.run, steps, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_seeded(model.run, steps, seed=seed)
     return model
 
 
@@ -186,6 +188,7 @@ def walk(seed):
     return [(rng.choice(OPS * 2 + RARE), rng.randrange(10)) for _ in range(150)]
 
 
+@pytest.mark.full
 def test_it_is_one_for_long():
     assert sum(play(seed, walk(seed)).moved for seed in range(20))
 
@@ -218,14 +221,14 @@ MUTANTS = {
 }
 
 
-# For each a seed that catches it today; others are tried when the walks have changed.
-LIKELY = {
-    "unlinks what is not durable elsewhere": 2,
-    "frees what is not durable elsewhere": 99,
-    "forgets tombstones": 2,
+PINS = {
+    "unlinks what is not durable elsewhere": (5, "assert found[n] >= self.sure[n]"),
+    "frees what is not durable elsewhere": (99, "Corrupt: not a chunk header"),
+    "forgets tombstones": (2, "assert set(self.sure) <= set(found)"),
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mutants_are_caught(mutant, monkeypatch):
     sync = Segments.sync
@@ -237,12 +240,4 @@ def test_mutants_are_caught(mutant, monkeypatch):
     monkeypatch.setattr(Segments, "sync", sync_if_careful)
     where, name, change = MUTANTS[mutant]
     monkeypatch.setattr(where, name, change(getattr(where, name)))
-    caught = []
-    for seed in [LIKELY[mutant], *range(100)]:
-        try:
-            play(seed, walk(seed))
-        except* (AssertionError, Corrupt) as group:
-            caught += group.exceptions
-        if caught:
-            break
-    assert caught
+    expect_violation(lambda seed: play(seed, walk(seed)), *PINS[mutant])

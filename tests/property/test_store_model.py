@@ -24,6 +24,9 @@ from dfs.metadata.store.state import State
 from dfs.metadata.store.table import Table
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 
 KEYS = st.integers(0, 30).map(lambda i: b"k%02d" % i)
 VALUES = st.none() | st.binary(max_size=30) | st.integers(100, 900).map(lambda n: b"x" * n)
@@ -193,7 +196,7 @@ class Driver:
 @given(STEPS, st.integers(0, 10**6))
 def test_store_is_a_dict_that_survives(steps, seed):
     driver = Driver(seed)
-    trio.run(driver.run, steps, clock=trio.testing.MockClock(autojump_threshold=0))
+    run_seeded(driver.run, steps, seed=seed)
 
 
 # Mutants: each breaks one rule on purpose, and the driver above must notice.
@@ -278,31 +281,31 @@ MUTANTS = {
 }
 
 
+PINS = {
+    "a merge forgets what has expired": (2, "assert self.store.scan("),
+    "a merge trusts its clock": (2, "assert self.store.scan("),
+    "inputs of a merge are not cut": (2, "assert self.store.scan("),
+    "a snapshot shares the memtable": (0, "assert snapshot.get(key)"),
+    "snapshots share an old copy": (0, "assert list(self.store.iterate())"),
+    "a get looks at no expiry": (0, "assert self.store.get(key)"),
+    "a filter forgets its last key": (0, "assert self.store.get(key)"),
+    "a merge prefers the oldest": (0, "assert self.store.scan("),
+    "a scan prefers the oldest": (0, "assert self.store.scan("),
+}
+
+
+def play(seed):
+    run_seeded(Driver(seed).run, random_steps(Random(seed)), seed=seed)
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutants_are_caught(name, monkeypatch):
-    owner, attribute, mutant = MUTANTS[name]
-    monkeypatch.setattr(owner, attribute, mutant)
-    for seed in range(60):
-        try:
-            trio.run(
-                Driver(seed).run,
-                random_steps(Random(seed)),
-                clock=trio.testing.MockClock(autojump_threshold=0),
-            )
-        except AssertionError:
-            return
-        except ExceptionGroup as e:
-            if e.split(AssertionError)[0] is None:
-                raise
-            return
-    pytest.fail(f"nothing noticed that {name}")
+    monkeypatch.setattr(*MUTANTS[name])
+    expect_violation(play, *PINS[name])
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", tiered(range(20), default=3))
 def test_random_steps(seed):
     """What finds the mutants finds nothing in the code as it is."""
-    trio.run(
-        Driver(seed).run,
-        random_steps(Random(seed)),
-        clock=trio.testing.MockClock(autojump_threshold=0),
-    )
+    play(seed)

@@ -19,6 +19,9 @@ from dfs.fuse import held, unsaved
 from dfs.fuse.slate import Slate
 from dfs.fuse.unsaved import KeptChanges
 from dfs.ids import ROOT_INO
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 from tests.unit.client.support import filesystem, new_home
 
 LIVES, STEPS = 8, 60
@@ -125,7 +128,7 @@ async def live(seed):
     return None
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", tiered(range(4)))
 async def test_what_was_acknowledged_is_there(block):
     for seed in range(block * 4, block * 4 + 4):
         assert await live(seed) is None, seed
@@ -152,10 +155,21 @@ async def test_many_lives():
         assert await live(seed) is None, seed
 
 
+SEEDS = {
+    "a commit covers what was written meanwhile": 24,
+    "a commit covers what is not restored yet": 24,
+    "operations are not kept": 1,
+    "writes are not kept": 0,
+    "what was cut comes back": 0,
+}
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
-async def test_each_broken_rule_is_found(mutant, monkeypatch):
+def test_each_broken_rule_is_found(mutant, monkeypatch):
+    def trial(seed):
+        found = run_seeded(live, seed, seed=seed)
+        return [] if found is None else [found]
+
     monkeypatch.setattr(*MUTANTS[mutant])
-    for seed in range(200):
-        if await live(seed) is not None:
-            return
-    pytest.fail("not found")
+    expect_violation(trial, SEEDS[mutant], "] differ")  # files differ from what was acknowledged

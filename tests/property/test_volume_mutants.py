@@ -3,11 +3,12 @@
 import inspect
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import HealthCheck, Phase, given, seed, settings
 
 from dfs.volume import effects as fx
 from dfs.volume import extents, node, overlay, tree, treeedit, view, window
 from dfs.volume.localtxn import LocalTxn
+from tests.pinned import expect_violation
 from tests.property import test_extents, test_tree, test_view
 
 CHECKERS = {
@@ -19,8 +20,8 @@ CHECKERS = {
 }
 
 
-def run(name, examples):
-    """Run a checker's property again, without shrinking."""
+def run(name, examples, number):
+    """Run a checker's property on the examples of seed `number`, without shrinking."""
     test, strategies = CHECKERS[name]
     inner = test.hypothesis.inner_test
     names = inspect.signature(inner).parameters
@@ -28,14 +29,14 @@ def run(name, examples):
     def again(**drawn):
         inner(**drawn)
 
-    settings(
+    again = given(**dict(zip(names, strategies, strict=True)))(again)
+    again = settings(
         max_examples=examples,
-        database=None,
-        derandomize=True,
         phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
         report_multiple_bugs=False,
-    )(given(**dict(zip(names, strategies, strict=True)))(again))()
+    )(again)
+    seed(number)(again)()
 
 
 def boundary_by_position(salt, level, target=0):
@@ -124,42 +125,60 @@ def local_patch_of_the_view(self, key, changes):
         self.changes[key] = fx.patched(old, changes)
 
 
+FRESH = "assert root == fresh"
+STATE = "dict(view.scan())) == state"
+RESULT = "assert result == state.get(what)"
+
+# The checker, what is replaced and by what, and then the seed and the assertion that fails.
 MUTANTS = [
-    ("canonical", treeedit, "cutter", boundary_by_position),
-    ("canonical", treeedit, "_recut", whole_node_kept),
-    ("canonical", treeedit, "_shrink", lambda get_node, root, nodes: root),
-    ("journal", overlay.Overlay, "delete_range", range_forgets_the_base),
-    ("journal", overlay.Overlay, "delete_range", range_keeps_the_overlay),
-    ("journal", overlay.Overlay, "drop", drop_all),
-    ("journal", overlay.Overlay, "drop", drop_ranges),
-    ("journal", fx, "patched", last_as_add),
-    ("journal", fx, "apply", patch_creates),
-    ("transaction", overlay.Overlay, "merge", scan_base_only),
-    ("transaction", view.Txn, "_change", put_over_a_patch),
-    ("transaction", view.Txn, "_settle", lambda self, key, own: None),
-    ("transaction", LocalTxn, "get", local_ranges_hide_nothing),
-    ("transaction", LocalTxn, "patch", local_patch_of_the_view),
-    ("window", window.Window, "record", no_ranges),
-    ("window", window.Window, "changed_since", no_groups),
-    ("file", extents, "_cut_out", forgets_the_tail),
-    ("file", extents.Extent, "part", chunk_offset_stays),
-    ("file", extents, "plan_truncate", truncate_keeps_the_last),
-]  # fmt: skip
+    ("canonical", treeedit, "cutter", boundary_by_position, (1, FRESH)),
+    ("canonical", treeedit, "_recut", whole_node_kept, (0, FRESH)),
+    ("canonical", treeedit, "_shrink", lambda get_node, root, nodes: root, (0, FRESH)),
+    ("journal", overlay.Overlay, "delete_range", range_forgets_the_base, (0, STATE)),
+    ("journal", overlay.Overlay, "delete_range", range_keeps_the_overlay, (0, STATE)),
+    ("journal", overlay.Overlay, "drop", drop_all, (0, "assert f(view.get, key)")),
+    ("journal", overlay.Overlay, "drop", drop_ranges, (0, STATE)),
+    ("journal", fx, "patched", last_as_add, (0, STATE)),
+    ("journal", fx, "apply", patch_creates, (0, STATE)),
+    ("transaction", overlay.Overlay, "merge", scan_base_only, (0, "dict(f.view.scan())) == base")),
+    ("transaction", view.Txn, "_change", put_over_a_patch, (0, RESULT)),
+    (
+        "transaction",
+        view.Txn,
+        "_settle",
+        lambda self, key, own: None,
+        (1, "assert result == sorted("),
+    ),
+    ("transaction", LocalTxn, "get", local_ranges_hide_nothing, (1, RESULT)),
+    ("transaction", LocalTxn, "patch", local_patch_of_the_view, (2, "== reference(base, own)")),
+    ("window", window.Window, "record", no_ranges, (0, "changed_since(base, [key], [])")),
+    (
+        "window",
+        window.Window,
+        "changed_since",
+        no_groups,
+        (0, "changed_since(base, [], [key[:9]])"),
+    ),
+    ("file", extents, "_cut_out", forgets_the_tail, (0, "assert a.end <= b.offset")),
+    ("file", extents.Extent, "part", chunk_offset_stays, (0, "== bytes(self.oracle)")),
+    ("file", extents, "plan_truncate", truncate_keeps_the_last, (1, "assert e.end <= self.size")),
+]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("checker", "where", "name", "mutant"),
+    ("checker", "where", "name", "mutant", "pin"),
     MUTANTS,
     ids=lambda v: getattr(v, "__name__", v) if callable(v) or isinstance(v, str) else "",
 )
-def test_mutant_is_caught(monkeypatch, checker, where, name, mutant):
+def test_mutant_is_caught(monkeypatch, checker, where, name, mutant, pin):
     monkeypatch.setattr(where, name, mutant)
-    with pytest.raises(Exception):  # noqa: B017, PT011 - whatever the checker trips over
-        run(checker, 400)
+    expect_violation(lambda number: run(checker, 20, number), *pin)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_no_mutant_passes(checker):
     assert node.cutter is treeedit.cutter
     assert tree.apply is treeedit.apply
-    run(checker, 50)
+    run(checker, 20, 0)

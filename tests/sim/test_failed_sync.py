@@ -11,11 +11,14 @@ import pytest
 
 from dfs.clock import SystemClock
 from dfs.env import Env
-from dfs.errors import Corrupt, NotFound, StoreFailed, leaves
+from dfs.errors import StoreFailed, leaves
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
+from dfs.testing.seeded import run_seeded
 from dfs.testing.trusting import trusting_cache
-from tests.disklives import LIVES
+from tests.disklives import LIVES, chunk_life, journal_life, store_life
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 
 SEEDS = 3  # for each sync: what of it reaches the disk all the same, which pages are dropped
 
@@ -39,20 +42,31 @@ async def outlive(life, fail, seed):
     return disk.syncs >= fail
 
 
-async def outlives_any(life):
-    for seed in range(SEEDS):
-        fail = 1
-        while await outlive(life, fail, seed):
-            fail += 1
-        assert fail > 10
+async def fail_each_sync(life, seed):
+    """Run once for each sync that can fail; return how many there are."""
+    fail = 1
+    while await outlive(life, fail, seed):
+        fail += 1
+    return fail - 1
+
+
+@pytest.mark.parametrize("seed", tiered(range(SEEDS)))
+@pytest.mark.parametrize("life", LIVES)
+async def test_nothing_acknowledged_is_lost(life, seed):
+    assert await fail_each_sync(life, seed) >= 10
+
+
+# The mutant appends behind data that never reached the disk, so a later start finds a hole.
+DAMAGE = {
+    store_life: "[replay: raise Corrupt(",
+    journal_life: 'assert "Input/output" in str(error)',
+    chunk_life: "Corrupt: not a chunk header",
+}
 
 
 @pytest.mark.parametrize("life", LIVES)
-async def test_nothing_acknowledged_is_lost(life):
-    await outlives_any(life)
-
-
-@pytest.mark.parametrize("life", LIVES)
-async def test_a_start_that_trusts_its_cache_is_found(life):
-    with trusting_cache(), pytest.raises((AssertionError, Corrupt, NotFound, StoreFailed)):
-        await outlives_any(life)
+def test_a_start_that_trusts_its_cache_is_found(life):
+    with trusting_cache():
+        expect_violation(
+            lambda seed: run_seeded(fail_each_sync, life, seed, seed=seed), 0, DAMAGE[life]
+        )

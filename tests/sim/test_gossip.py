@@ -4,32 +4,35 @@ import pytest
 
 from dfs.testing.gossip import Sim, address_of, key_of
 from dfs.testing.scenario_gossip import ACTS, MUTANTS, play, run
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 
-# A seed and its cluster that find each mutant, by the act that does.
+# For each mutant: the act that exposes it, the seed, and the violation.
 FOUND_BY = {
-    "norefute": "weather",
-    "noindirect": "link",
-    "nosuspicion": "weather",
-    "hasty": "weather",
-    "endless": "quiet",
-    "mute": "crash",
-    "forgetdead": "replay",
-    "bootless": "crash",
-    "squatter": "usurper",
-    "sleeper": "nap",
-    "loner": "halves",
-    "nosync": "crash",
-    "unaware": "slow",
+    "norefute": ("weather", 0, "dead without a cause"),
+    "noindirect": ("link", 0, " suspects "),
+    "nosuspicion": ("weather", 0, "dead without a cause"),
+    "hasty": ("weather", 0, "dead without a cause"),
+    "endless": ("quiet", 0, "with nothing to tell"),
+    "mute": ("crash", 3, "after a restart"),
+    "forgetdead": ("replay", 0, "nobody instead of dead"),
+    "bootless": ("crash", 0, "after a cold start"),
+    "squatter": ("usurper", 0, "two processes are member"),
+    "sleeper": ("nap", 8, " suspects "),
+    "loner": ("halves", 0, "after the halves could meet"),
+    "nosync": ("crash", 7, "after a restart"),
+    "unaware": ("slow", 0, "found fault with others"),
 }
-ONLY_DIRECTED = {"nobuddy"}  # tests/unit/cluster/test_membership.py
+ONLY_DIRECTED = {"nobuddy"}  # tests/unit/cluster/test_swimcore.py
 
 
 @pytest.mark.parametrize("act", sorted(ACTS))
-def test_an_act_leaves_no_violation(act):
-    for seed, size in enumerate((5, 7, 12, 20)):
-        assert play(seed, acts=[act], size=size).violations == [], f"seed {seed}"
+@pytest.mark.parametrize("seed", tiered(range(4), default=2))
+def test_an_act_leaves_no_violation(act, seed):
+    assert play(seed, acts=[act], size=(5, 7, 12, 20)[seed]).violations == []
 
 
+@pytest.mark.slow
 def test_fifty_members():
     world = play(1, acts=["crash", "weather", "halves", "come_and_go"], size=50)
     assert world.violations == []
@@ -37,15 +40,16 @@ def test_fifty_members():
     assert world.suspicions > 100
 
 
-def test_seeds():
-    for seed in range(1, 21):
-        assert run(seed) == [], f"seed {seed}"
+@pytest.mark.parametrize("seed", tiered(range(1, 21), full=3))
+def test_seeds(seed):
+    assert run(seed) == []
 
 
 def test_whom_all_probe_last_is_missed_later():
     assert run(375489533532) == []
 
 
+@pytest.mark.full
 def test_a_seed_is_a_run():
     first, second = play(5), play(5)
     assert first.sim.delivered == second.sim.delivered
@@ -57,15 +61,18 @@ def test_all_mutants_are_accounted_for():
     assert FOUND_BY.keys() | ONLY_DIRECTED == MUTANTS.keys()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", sorted(FOUND_BY))
 def test_a_broken_rule_is_found(mutant):
-    for seed in range(40):
-        size = (5, 8, 12, 20)[seed % 4]
-        if play(seed, mutant=mutant, acts=[FOUND_BY[mutant]], size=size).violations:
-            return
-    pytest.fail(f"{MUTANTS[mutant]}: nobody noticed")
+    act, pinned, violation = FOUND_BY[mutant]
+
+    def trial(seed):
+        return play(seed, mutant=mutant, acts=[act], size=(5, 8, 12, 20)[seed % 4]).violations
+
+    expect_violation(trial, pinned, violation)
 
 
+@pytest.mark.slow
 def test_news_reaches_all_in_few_rounds():
     """At 200 members a new boot is known everywhere within two seconds."""
     sim = Sim(1, strict=False)

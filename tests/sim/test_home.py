@@ -1,22 +1,32 @@
-"""Schedules of the home's state machine: none goes wrong, and each broken rule is found."""
+"""Random schedules of the leader's state machine violate no invariant."""
+
+import functools
 
 import pytest
 
 from dfs.testing import scenario_home
 
 SEEDS = 300
-MUTANT_SEEDS = 2000
+BLOCK = 40
 
 
-@pytest.mark.parametrize("block", range(4))
-def test_no_schedule_goes_wrong(block):
-    size = SEEDS // 4
-    found = [v for seed in range(block * size, (block + 1) * size) for v in scenario_home.run(seed)]
-    assert found == []
+@functools.cache
+def first_block():
+    """The worlds and violations of the first seeds, which two tests examine."""
+    return [scenario_home.play(seed) for seed in range(BLOCK)]
+
+
+def test_no_schedule_goes_wrong():
+    assert [v for _, found in first_block() for v in found] == []
+
+
+@pytest.mark.full
+def test_no_further_schedule_goes_wrong():
+    assert [v for seed in range(BLOCK, SEEDS) for v in scenario_home.run(seed)] == []
 
 
 def test_schedules_reach_what_they_are_for():
-    worlds = [scenario_home.play(seed)[0] for seed in range(40)]
+    worlds = [world for world, _ in first_block()]
     ledgers = [world.ledger for world in worlds]
     assert sum(ledger.answers for ledger in ledgers) > 400
     assert sum(ledger.checkpoints[-1][0] > 1 for ledger in ledgers) > 20
@@ -24,11 +34,6 @@ def test_schedules_reach_what_they_are_for():
     verdicts = [v for ledger in ledgers for found in ledger.verdicts.values() for v in found]
     assert verdicts.count(False) > 40
     assert verdicts.count(True) > 400
-
-
-@pytest.mark.parametrize("mutant", scenario_home.MUTANTS)
-def test_each_broken_rule_is_found(mutant):
-    assert any(scenario_home.run(seed, mutant=mutant) for seed in range(MUTANT_SEEDS))
 
 
 def test_a_seed_is_a_schedule():

@@ -6,8 +6,10 @@ from dfs.testing.disk import SimDisk
 from dfs.testing.journal_mutants import MUTANTS as CORE_MUTANTS
 from dfs.testing.network import SimEndpoint
 from dfs.testing.scenario_journal import MUTANTS, NAME, play, run
+from tests.pinned import expect_violation
 
 
+@pytest.mark.slow
 def test_hosts_agree_under_power_cuts_partitions_and_moves():
     worlds = [play(seed) for seed in range(14)]
     assert [w.violations for w in worlds] == [[]] * len(worlds)
@@ -17,6 +19,7 @@ def test_hosts_agree_under_power_cuts_partitions_and_moves():
     assert sum(w.changes for w in worlds) > 25
 
 
+@pytest.mark.full
 def test_hosts_whose_disks_are_quick_agree_too(monkeypatch):
     monkeypatch.setattr(SimDisk, "quick", True)
     monkeypatch.setattr(SimEndpoint, "turns", True)
@@ -30,30 +33,31 @@ def test_a_node_that_ends_after_the_last_fault_starts_again():
     assert play(113407420913).violations == []
 
 
+@pytest.mark.full
 def test_a_seed_is_a_schedule():
     first, second = play(3), play(3)
     assert first.results == second.results
     assert first.network.fingerprint == second.network.fingerprint
 
 
-LIKELY = {"later": 55}  # seeds that catch a mutant today which others seldom do
+PINS = {
+    "nosync": (7, "agreement: two entries are chosen"),
+    "hasty": (2, "agreement: two entries are chosen"),
+    "norecover": (0, "agreement: two entries are chosen"),
+    "nostep": (22, "a member stayed at"),
+    "later": (55, "a member stayed at"),
+    "trust-cache": (9, "durability: a node cannot start"),
+}
 
 
-@pytest.mark.parametrize(
-    "mutant", ["nosync", "hasty", "norecover", "nostep", "later", "trust-cache"]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("mutant", PINS)
 def test_a_broken_host_is_found(mutant):
-    for seed in (LIKELY.get(mutant, 0), *range(1, 25)):
-        try:
-            if play(seed, mutant=mutant).violations:
-                return
-        except BaseExceptionGroup:
-            return  # a node refused to go on with what it found on its disk
-    pytest.fail(f"{mutant} was not noticed")
+    expect_violation(lambda seed: play(seed, mutant=mutant).violations, *PINS[mutant])
 
 
 def test_the_scenario_plays_both_schedules():
     assert NAME == "journal"
     assert run(1) == []
-    assert CORE_MUTANTS.keys() < MUTANTS.keys()
-    assert run(1, mutant="norecover")
+    assert MUTANTS.keys() - PINS.keys() <= CORE_MUTANTS.keys() < MUTANTS.keys()
+    expect_violation(lambda seed: run(seed, mutant="genesis"), 0, "replicas: agreement")

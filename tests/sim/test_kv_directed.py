@@ -5,14 +5,13 @@ See `dfs.testing.kv_directed`.
 
 import pytest
 
-from dfs.testing.kv_cores import ViolationError
 from dfs.testing.kv_directed import (
     SCHEDULES,
     home_again,
     home_again_to_a_new_value,
-    several_homes_again,
 )
 from dfs.testing.kv_mutants import MUTANTS
+from tests.pinned import violates
 
 
 @pytest.mark.parametrize("schedule", dict.fromkeys(SCHEDULES.values()), ids=lambda f: f.__name__)
@@ -20,7 +19,7 @@ def test_the_real_rules_hold(schedule):
     schedule(None)
 
 
-FORGETTING = (home_again, several_homes_again, home_again_to_a_new_value)
+FORGETTING = (home_again, home_again_to_a_new_value)
 
 
 @pytest.mark.parametrize("schedule", FORGETTING)
@@ -28,13 +27,44 @@ def test_former_homes_forget(schedule):
     schedule(None)
 
 
-def test_they_must_forget_for_good():
-    with pytest.raises(ViolationError):  # one that meets a new value is saved by its pull, too
-        several_homes_again("keepsold")
+# Each invariant of `dfs.testing.kv_checks`, and the mutants that violate it.
+VIOLATED = {
+    "fresh": (
+        "readfence-1",
+        "anyreport",
+        "nofence",
+        "nowritefence",
+        "pushwaiting",
+        "push-1",
+        "fence-1",
+        "readb",
+        "trust-cache",
+    ),
+    "copies": ("m3",),
+    "liveness": ("nomap",),
+    "unique": ("oldclock",),
+    "covered": ("sameactor",),
+    "dead": (
+        "purgeearly",
+        "notall",
+        "purgemoving",
+        "oldhints",
+        "hintreceiver",
+        "hintsender",
+        "settle0",
+        "nograce",
+        "grace0",
+        "mixesold",
+        "expush",
+        "keepsold",
+    ),
+}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", SCHEDULES)
 def test_a_broken_rule_shows(mutant):
     assert mutant in MUTANTS
-    with pytest.raises(ViolationError):
+    (invariant,) = (name for name, mutants in VIOLATED.items() if mutant in mutants)
+    with violates(f"ViolationError: {invariant}: "):
         SCHEDULES[mutant](mutant)

@@ -1,7 +1,5 @@
 """Daemons that are short of CPU time slow their clients down, and fail none of their operations."""
 
-import logging
-
 import pytest
 
 from dfs.testing import scenario_overload
@@ -11,19 +9,13 @@ from dfs.testing.scenario_overload import Load
 SMALL = Load(shared=3, alone=2, idle=10, slowdown=50, seconds=45)
 
 
-@pytest.fixture(autouse=True)
-def quiet():
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
-
-
 def test_writers_go_on_and_return_to_full_speed():
     found = scenario_overload.trace(1, SMALL)
     assert found.violations == []
     assert found.take_overs <= 2  # a writer that is alone may bring its volume to its machine
 
 
+@pytest.mark.full
 def test_fixed_timeouts_stop_the_writers():
     found = scenario_overload.trace(1, SMALL, mutant="fixed-timeouts").violations
     assert {"O1", "O2"} & {line[:2] for line in found}

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 import pytest
 
 from dfs.cli.check_cmd import scenarios
-from dfs.testing import scenario_joint, scenario_sync
+from dfs.testing import scenario_joint
+from tests.pinned import expect_violation
 
 SCENARIOS = scenarios()
 
@@ -26,9 +27,9 @@ def test_every_scenario_has_the_interface(name):
     assert parameters["mutant"].default is None
 
 
-@pytest.mark.parametrize(
-    ("scenario", "mutant"), [(scenario_sync, "nodigest"), (scenario_joint, "readfenced")]
-)
-def test_seeds_and_mutants_by_name(scenario, mutant):
-    assert [scenario.run(seed) for seed in range(3)] == [[], [], []]
-    assert any(scenario.run(seed, mutant=mutant) for seed in range(100))
+def test_the_joint_scenario_plays_every_shape():
+    assert [scenario_joint.run(seed) for seed in range(3)] == [[], [], []]
+
+
+def test_the_joint_scenario_plays_a_mutant_by_name():
+    expect_violation(lambda seed: scenario_joint.run(seed, mutant="readfenced"), 3, "stale read")

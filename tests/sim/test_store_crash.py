@@ -14,13 +14,16 @@ import trio.lowlevel
 
 from dfs.clock import SystemClock
 from dfs.env import Env
-from dfs.errors import Corrupt, StoreFailed
+from dfs.errors import StoreFailed
 from dfs.groupsync import GroupSync
 from dfs.metadata.store import manifest, wal
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import StoreOptions
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
+from tests.tiers import tiered
 
 OPTIONS = StoreOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
 WRITERS = 4
@@ -113,7 +116,7 @@ async def lives(seed, crashes=8, *, syncs=None):
     return sum(w.acked for w in writers)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", tiered(range(8), default=2))
 async def test_acknowledged_writes_survive(seed):
     assert await lives(seed) > 50
 
@@ -161,19 +164,17 @@ MUTANTS = {
     "a torn tail stays in the log": (wal, "cut", _cut_nothing),
     "waiters join a running sync": (GroupSync, "sync", _sync_joins_the_running_one),
 }
+PINS = {
+    "batch returns before the sync": (0, "an acknowledged write is lost"),
+    "manifest is written in place": (0, "MANIFEST is truncated"),
+    "directories are never synced": (3, "an acknowledged write is lost"),
+    "a torn tail stays in the log": (11, "an acknowledged write is lost"),
+    "waiters join a running sync": (0, "an acknowledged write is lost"),
+}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
-async def test_mutants_are_caught(name, monkeypatch):
-    owner, attribute, mutant = MUTANTS[name]
-    monkeypatch.setattr(owner, attribute, mutant)
-    for seed in range(40):
-        try:
-            await lives(seed)
-        except (AssertionError, Corrupt):
-            return
-        except ExceptionGroup as e:  # a reader in the nursery met it
-            if e.split((AssertionError, Corrupt))[0] is None:
-                raise
-            return
-    pytest.fail(f"nothing noticed that {name}")
+def test_mutants_are_caught(name, monkeypatch):
+    monkeypatch.setattr(*MUTANTS[name])
+    expect_violation(lambda seed: run_seeded(lives, seed, seed=seed), *PINS[name])

@@ -1,32 +1,37 @@
-"""Schedules of sessions that succeed others: none goes wrong, and each broken rule is found."""
+"""Random schedules of sessions that replace those of dead processes violate no invariant."""
+
+import functools
 
 import pytest
 
 from dfs.testing import scenario_succession
 
 SEEDS = 80
-FIRST = {"past_holders": 2, "past_writers": 1, "outcome_early": 30}  # where to look first
-MUTANT_SEEDS = 100
+BLOCK = 40
+
+
+@functools.cache
+def first_block():
+    """The worlds and violations of the first seeds, which two tests examine."""
+    return [scenario_succession.play(seed) for seed in range(BLOCK)]
 
 
 def test_no_schedule_goes_wrong():
-    assert [v for seed in range(SEEDS) for v in scenario_succession.run(seed)] == []
+    assert [v for _, found in first_block() for v in found] == []
+
+
+@pytest.mark.full
+def test_no_further_schedule_goes_wrong():
+    assert [v for seed in range(BLOCK, SEEDS) for v in scenario_succession.run(seed)] == []
 
 
 def test_schedules_reach_what_they_are_for():
-    worlds = [scenario_succession.play(seed)[0] for seed in range(40)]
+    worlds = [world for world, _ in first_block()]
     counts = {name: sum(world.counts[name] for world in worlds) for name in worlds[0].counts}
     assert counts["succeeded"] > 70
     assert counts["delegated"] > 20
     assert counts["outcomes"] > 40
     assert counts["exclusive"] > 30
-
-
-@pytest.mark.parametrize("mutant", scenario_succession.MUTANTS)
-def test_each_broken_rule_is_found(mutant):
-    first = FIRST.get(mutant, 0)
-    order = [first, *(s for s in range(MUTANT_SEEDS) if s != first)]
-    assert any(scenario_succession.run(seed, mutant=mutant) for seed in order)
 
 
 @pytest.mark.slow

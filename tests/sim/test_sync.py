@@ -6,11 +6,10 @@ import pytest
 
 from dfs.errors import DfsError
 from dfs.metadata.digests import partition_of_row
-from dfs.testing.scenario_sync import HOUR, MUTANTS, ViolationError, find, node_class, play
+from dfs.testing.scenario_sync import HOUR, ViolationError, node_class, play
 from dfs.testing.sync_maps import NOW, first_map
 from dfs.testing.sync_nodes import key_row, run
-
-RANDOM = {"notall": 80, "moving": 20, "former": 40, "nodigest": 5}  # mutant -> seeds that find it
+from tests.tiers import tiered
 
 
 def led_by_one():
@@ -50,18 +49,13 @@ def late_message(mutant, kind):
     return [v for n in nodes.values() for v in n.values(row)], nodes[1].store.get(row)
 
 
-@pytest.mark.parametrize("first", range(0, 60, 30))
+@pytest.mark.parametrize("first", tiered(range(0, 60, 30)))
 def test_nothing_comes_back(first):
     for seed in range(first, first + 30):
         try:
             play(seed)
         except ViolationError as e:
             raise AssertionError(f"seed {seed}: {e}") from e
-
-
-@pytest.mark.parametrize("mutant", sorted(RANDOM))
-def test_mutants_are_found(mutant):
-    assert find(mutant, range(RANDOM[mutant])) is not None
 
 
 def test_a_late_hint():
@@ -74,7 +68,3 @@ def test_a_message_under_way():
     assert values == []
     assert kept is not None  # it is too early to purge
     assert late_message("nograce", "push")[0] == [b"value"]
-
-
-def test_every_mutant_has_a_test():
-    assert set(MUTANTS) == {*RANDOM, "oldhint", "nograce"}

@@ -22,7 +22,7 @@ def test_a_stale_seed_fails_without_a_search(seed, seen, monkeypatch, request):
     with pytest.raises(FAILED, match=seen) as caught:
         expect_violation(lambda s: tried.append(s) or trial(s), seed, "two leaders")
     assert tried == [seed]
-    assert f"{FIND}=1000 .venv/bin/pytest --slow '{request.node.nodeid}'" in str(caught.value)
+    assert f"{FIND}=1000 .venv/bin/pytest '{request.node.nodeid}'" in str(caught.value)
 
 
 @pytest.mark.parametrize(("count", "advice"), [("9", "Pin seed 3"), ("3", "No seed below 3")])

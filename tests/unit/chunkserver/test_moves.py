@@ -19,6 +19,7 @@ from dfs.hashing import partition_of
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.chunkcluster import SALT, ChunkCluster, SimClock, inline
 from dfs.testing.network import SimNetwork
+from tests.pinned import violates
 
 
 class Quiet(ChunkNode):
@@ -374,47 +375,60 @@ async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again
         assert not cluster.misplaced(ids)
 
 
-# Each threshold broken on purpose, and the test that finds it.
+# Each threshold broken on purpose, with the test that finds it and the assertion that fails.
 MUTANTS = [
     (
         CatchUp,
         "fence_counts",
         lambda *_: True,
         test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
+        "assert not any(has(complete, p)",
     ),
-    (CatchUp, "enough", lambda _, m: m.params.n, test_one_dead_old_home_blocks_nothing),
+    (
+        CatchUp,
+        "enough",
+        lambda _, m: m.params.n,
+        test_one_dead_old_home_blocks_nothing,
+        "assert not cluster.lacking()",
+    ),
     (
         CatchUp,
         "enough",
         lambda _, m: m.params.n - m.params.w,
         test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
+        "assert not any(has(complete, p)",
     ),
     (
         HandOver,
         "_leave_to_others",
         lambda *_: False,
         test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go,
+        "hand_over.foreign() == before",
     ),
     (
         ClusterMap,
         "out",
         lambda *_: (),
         test_who_is_out_keeps_everything_and_is_given_only_what_is_new,
+        "assert len(node.store.index) == held",
     ),
-    (HandOver, "unchanged", lambda *_: True, test_a_copy_that_somebody_counts_meanwhile_stays),
+    (
+        HandOver,
+        "unchanged",
+        lambda *_: True,
+        test_a_copy_that_somebody_counts_meanwhile_stays,
+        "assert node.store.held(chunk_id)",
+    ),
 ]
 
 
-@pytest.mark.parametrize(("cls", "name", "broken", "check"), MUTANTS)
-async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check):
+@pytest.mark.full
+@pytest.mark.parametrize(("cls", "name", "broken", "check", "violation"), MUTANTS)
+async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check, violation):
     assert hasattr(cls, name)
     monkeypatch.setattr(cls, name, broken)
-    red = False
-    try:
+    with violates(violation):
         await check()
-    except* AssertionError:
-        red = True
-    assert red
 
 
 async def test_gossip_spreads_the_map_and_who_is_there():

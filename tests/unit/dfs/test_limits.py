@@ -4,6 +4,7 @@ import pytest
 
 from dfs.errors import ConfigError, DiskFull
 from dfs.limits import UNSEEN, UNSEEN_WRITES, DiskWatch, Level, Limits
+from tests.pinned import violates
 
 G = 1 << 30
 
@@ -71,18 +72,31 @@ class NoFloor(Limits):
 
 
 MUTANTS = [Limits(near=86), Limits(near=84), Limits(backfill=91), Limits(backfill=89)]
-MUTANTS += [Limits(full=96), Limits(full=94), Limits(hysteresis=0), Limits(hysteresis=3)]
+MUTANTS += [Limits(full=96), Limits(full=94)]
+HYSTERESES = [Limits(hysteresis=0), Limits(hysteresis=3), NoHysteresis()]
 
 
-@pytest.mark.parametrize("mutant", [*MUTANTS, NoHysteresis()])
+@pytest.mark.parametrize("mutant", MUTANTS)
 def test_the_check_finds_other_limits(mutant):
-    with pytest.raises(AssertionError):
+    with violates("assert up == "):
         check(mutant)
 
 
-@pytest.mark.parametrize("mutant", [NoHysteresis(), NoFloor()])
-def test_the_check_finds_other_floors(mutant):
-    with pytest.raises(AssertionError):
+@pytest.mark.parametrize("mutant", HYSTERESES)
+def test_the_check_finds_another_hysteresis(mutant):
+    with violates("assert down == "):
+        check(mutant)
+
+
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        (NoHysteresis(), "floor + 1, Level.FULL) == Level.FULL"),
+        (NoFloor(), "3 * floor - 1) == Level.NEAR"),
+    ],
+)
+def test_the_check_finds_other_floors(mutant, violation):
+    with violates(violation):
         check_floor(mutant)
 
 

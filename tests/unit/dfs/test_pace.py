@@ -3,6 +3,7 @@
 import pytest
 
 from dfs.pace import LONGEST_REST, MOST, WINDOW, Bandwidth, Meter, Tranquility
+from tests.pinned import violates
 
 
 def test_a_meter_tells_rates_over_its_window_only():
@@ -89,14 +90,14 @@ class Hoarder(Bandwidth):
 
 
 @pytest.mark.parametrize(
-    ("check", "mutant"),
+    ("check", "mutant", "violation"),
     [
-        (check_tranquility, DeafToTheQueue),
-        (check_tranquility, Unbounded),
-        (check_bandwidth, DeafToTheBacklog),
-        (check_bandwidth, Hoarder),
+        (check_tranquility, DeafToTheQueue, "assert calm.rest(0.01, 50)"),
+        (check_tranquility, Unbounded, "assert rest <= LONGEST_REST"),
+        (check_bandwidth, DeafToTheBacklog, "assert brake.current(1e6)"),
+        (check_bandwidth, Hoarder, "assert 10_000 <= sent <= 12_000"),
     ],
 )
-def test_the_checks_find_mutants(check, mutant):
-    with pytest.raises(AssertionError):
+def test_the_checks_find_mutants(check, mutant, violation):
+    with violates(violation):
         check(mutant)

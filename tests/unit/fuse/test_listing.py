@@ -7,6 +7,7 @@ import pytest
 
 from dfs.fuse import bare
 from dfs.fuse.listing import LARGE, SHARE, Listing, Listings
+from tests.pinned import violates
 
 
 def names_only(listing, pages):
@@ -73,9 +74,16 @@ class Deaf(Listing):
         pass
 
 
-@pytest.mark.parametrize("mutant", [AnyLookup, FirstLookup, Deaf])
-def test_broken_judgements_are_seen(mutant):
-    with pytest.raises(AssertionError):
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        (AnyLookup, "names_only: assert listing.turn()"),
+        (FirstLookup, "follow_who_looks: assert listing.turn()"),
+        (Deaf, "follow_who_looks: assert not listing.turn()"),
+    ],
+)
+def test_broken_judgements_are_seen(mutant, violation):
+    with violates(violation):
         follow_who_looks(mutant(7))
 
 

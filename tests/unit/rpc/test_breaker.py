@@ -5,6 +5,7 @@ import random
 import pytest
 
 from dfs.rpc.breaker import CLOSED, ERRORS, HALF_OPEN, OPEN, PAUSE, WINDOW, Breaker
+from tests.pinned import violates
 
 
 def breaker(cls=Breaker):
@@ -133,17 +134,22 @@ class NoJitter(Breaker):
 
 
 @pytest.mark.parametrize(
-    "mutant",
-    [Never, DeafToAnswers, NoWindow, Eager, AllProbe, TrustsPings, DeafToPings, NoJitter],
+    ("mutant", "violation"),
+    [
+        (Never, "assert b.state == OPEN"),
+        (DeafToAnswers, "check_opens: assert b.state == CLOSED"),
+        (NoWindow, "check_opens: assert b.state == CLOSED"),
+        (Eager, "check_opens: assert b.state == CLOSED"),
+        (AllProbe, "assert b.refuse(late + 0.1)"),
+        (TrustsPings, "check_urgent: assert b.state != CLOSED"),
+        (DeafToPings, "check_urgent: assert not b.refuse(0.1)"),
+        (NoJitter, "assert len(ends) > 10"),
+    ],
 )
-def test_the_checks_find_mutants(mutant):
-    red = 0
-    for check in CHECKS:
-        try:
+def test_the_checks_find_mutants(mutant, violation):
+    with violates(violation):
+        for check in CHECKS:
             check(mutant)
-        except (AssertionError, StopIteration):
-            red += 1
-    assert red
 
 
 def test_statistics():

@@ -10,6 +10,7 @@ from dfs.clock import SystemClock
 from dfs.errors import DfsError, Unreachable
 from dfs.testing.contract import RpcContract, World
 from dfs.testing.network import SimEndpoint, SimNetwork
+from tests.pinned import violates
 
 
 class Twice(SimEndpoint):
@@ -64,17 +65,17 @@ class Copying(SimEndpoint):
 
 
 @pytest.mark.parametrize(
-    ("mutant", "test"),
+    ("mutant", "test", "violation"),
     [
-        (Twice, "test_request_calls_back_once_and_later"),
-        (Inline, "test_request_calls_back_once_and_later"),
-        (Patient, "test_deadline"),
-        (Forgetful, "test_errors_cross_the_wire"),
-        (Mixed, "test_answers_find_their_callers"),
-        (Copying, "test_values_and_data_round_trip"),
+        (Twice, "test_request_calls_back_once_and_later", '((result, _),) = got["answer"]'),
+        (Inline, "test_request_calls_back_once_and_later", "assert not got[name]"),
+        (Patient, "test_deadline", "DID NOT RAISE DeadlineExceeded"),
+        (Forgetful, "test_errors_cross_the_wire", "DfsError: something"),
+        (Mixed, "test_answers_find_their_callers", "assert result[-1] == i"),
+        (Copying, "test_values_and_data_round_trip", "assert isinstance(back, memoryview)"),
     ],
 )
-def test_mutants_fail(mutant, test):
+def test_mutants_fail(mutant, test, violation):
     def check(kind):
         class Contract(RpcContract):
             @asynccontextmanager
@@ -87,5 +88,5 @@ def test_mutants_fail(mutant, test):
         run_seeded(getattr(Contract(), test))
 
     check(SimEndpoint)
-    with pytest.raises((AssertionError, DfsError, BaseExceptionGroup, pytest.fail.Exception)):
+    with violates(violation):
         check(mutant)

@@ -6,6 +6,7 @@ import trio
 from dfs.clock import SystemClock
 from dfs.errors import Busy
 from dfs.rpc.budget import Flight, InFlight
+from tests.pinned import violates
 
 
 def full(budget, peer=1, at=0.0):
@@ -106,15 +107,20 @@ class Stuck(InFlight):
         return self._peers.get(peer, 0) + size <= self.per_peer
 
 
-@pytest.mark.parametrize("mutant", [Early, Patient, Unforgiving, NoPeerLimit, Stuck])
-def test_the_checks_find_mutants(mutant):
-    red = 0
-    for check in CHECKS:
-        try:
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        (Early, "assert budget.used == 40"),
+        (Patient, "assert budget.slow(1, 5.0)"),
+        (Unforgiving, "assert not budget.slow(1, 10.1)"),
+        (NoPeerLimit, "assert not budget.has_room("),
+        (Stuck, "assert budget.slow(1, 5.0)"),
+    ],
+)
+def test_the_checks_find_mutants(mutant, violation):
+    with violates(violation):
+        for check in CHECKS:
             check(mutant)
-        except (AssertionError, KeyError):
-            red += 1
-    assert red
 
 
 async def test_waiting_for_a_peer_ends_when_it_has_room_or_is_slow():

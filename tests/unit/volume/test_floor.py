@@ -8,6 +8,7 @@ from dfs.volume import floor, items, tree
 from dfs.volume.floor import Stretch, before, last_before
 from dfs.volume.node import Missing
 from dfs.volume.view import NodeCache, View
+from tests.pinned import expect_violation
 
 SALT = b"s" * 16
 TARGET = 200  # bytes of a node: a few items
@@ -63,8 +64,7 @@ def test_many_removed_items_are_passed_over(monkeypatch):
 
 def test_the_comparison_sees_removed_items_of_the_tree(monkeypatch):
     monkeypatch.setattr(floor, "_counts", lambda _view, _key: True)
-    with pytest.raises(AssertionError, match="seed"):
-        compare(range(60))
+    expect_violation(lambda seed: compare([seed]), 0, "assert last_before(")
 
 
 def test_of_a_tree_one_path_is_read():
@@ -125,8 +125,7 @@ def forgets_what_is_before(self, ranges):
 @pytest.mark.parametrize("mutant", [looks_at_the_last_range, forgets_what_is_before])
 def test_the_comparison_of_stretches_can_fail(monkeypatch, mutant):
     monkeypatch.setattr(Stretch, "near", mutant)
-    with pytest.raises(AssertionError, match="seed"):
-        compare_stretches(range(20))
+    expect_violation(lambda seed: compare_stretches([seed]), 0, "assert stretch.near(ranges)")
 
 
 def test_of_many_items_some_are_looked_at(monkeypatch):

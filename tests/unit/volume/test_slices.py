@@ -20,6 +20,7 @@ from dfs.volume.items import (
 )
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.slices import settle, slices
+from tests.pinned import violates
 
 SALT = b"salt of a volume"
 TARGET = 256  # bytes of a node: many nodes from few items
@@ -93,7 +94,7 @@ class Counted:
 
 def test_samples_that_keep_step_with_the_effects_are_found(monkeypatch):
     monkeypatch.setattr("dfs.volume.slices.STEP", 60)  # a mutant: inodes only
-    with pytest.raises(AssertionError):
+    with violates("assert all(500 < len(part) < 1500"):
         test_of_many_effects_a_part_is_held_at_a_time()
 
 

@@ -8,6 +8,7 @@ import trio
 from dfs.client.data import compaction, contents, files
 from dfs.client.data.contents import crowded_windows, overlapping, reaching, scan_extents, touched
 from dfs.volume import extents, items
+from tests.pinned import violates
 from tests.unit.client.support import filesystem, new_home, read_file
 
 PAGE = 4096
@@ -37,9 +38,8 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
 
 async def test_that_test_sees_a_compaction_that_joins_everything(monkeypatch):
     monkeypatch.setattr(compaction, "LARGE", 1 << 40)
-    with pytest.raises(BaseExceptionGroup) as caught:
+    with violates("assert written < limit * len(data)"):
         await test_small_appends_are_not_written_again_and_again(monkeypatch, 1, 2.5)
-    assert caught.group_contains(AssertionError, depth=None)
 
 
 async def test_what_a_range_touches_is_found_among_many():
@@ -164,6 +164,7 @@ async def test_what_is_written_for_long_is_compacted_meanwhile():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
         attr, fh, content, at = await write_here_and_there(fs, compaction.ENOUGH + 4, 0, size)
+        assert at is not None
         assert compaction.ENOUGH < at < compaction.ENOUGH + 4
         assert await read_file(fs, attr.ino) == content
         await fs.release(fh)
@@ -180,17 +181,20 @@ class MuchLater(compaction.Compactor):
 
 
 @pytest.mark.parametrize(
-    ("mutant", "test"),
+    ("mutant", "test", "violation"),
     [
-        (AtOnce, test_what_is_written_here_and_there_is_compacted_when_that_has_ended),
-        (MuchLater, test_what_is_written_for_long_is_compacted_meanwhile),
+        (
+            AtOnce,
+            test_what_is_written_here_and_there_is_compacted_when_that_has_ended,
+            "assert at is None",
+        ),
+        (MuchLater, test_what_is_written_for_long_is_compacted_meanwhile, "assert at is not None"),
     ],
 )
-async def test_that_those_tests_see_when_it_is_compacted(monkeypatch, mutant, test):
+async def test_that_those_tests_see_when_it_is_compacted(monkeypatch, mutant, test, violation):
     monkeypatch.setattr(files, "Compactor", mutant)
-    with pytest.raises(BaseExceptionGroup) as caught:
+    with violates(violation):
         await test()
-    assert caught.group_contains((AssertionError, TypeError), depth=None)
 
 
 async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too():

@@ -9,6 +9,7 @@ import trio
 from dfs.client.data import compaction, contents, files
 from dfs.errors import FsError
 from dfs.volume import extents, items
+from tests.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 MIB = 1 << 20
@@ -412,9 +413,8 @@ async def test_that_test_sees_a_compaction_that_does_not_look_again(monkeypatch)
         return True
 
     monkeypatch.setattr(contents.Contents, "replace", replace)
-    with pytest.raises(BaseExceptionGroup) as caught:
+    with violates("assert await read_file(b, ino) == bytes(whole)"):
         await test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch)
-    assert caught.group_contains(AssertionError, depth=None)
 
 
 async def test_two_first_contents_of_a_file_conflict():

@@ -17,6 +17,7 @@ from dfs.client.session import committer, stall
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
+from tests.pinned import violates
 from tests.unit.client.session.test_delegation import delegating, hold, holder
 from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
 
@@ -287,11 +288,18 @@ def for_certain(monkeypatch):
     return test_an_operation_that_never_left_is_refused_for_certain()
 
 
-@pytest.mark.parametrize("mutant", [late, any_reason, gives_up, for_certain])
-async def test_a_broken_one_is_found(mutant, monkeypatch):
-    with pytest.raises(BaseException) as caught:  # noqa: PT011 - a group of any
+@pytest.mark.parametrize(
+    ("mutant", "violation"),
+    [
+        (late, "assert told.seconds < SOON"),
+        (any_reason, "assert told.code == errno.EIO"),
+        (gives_up, "assert told.code == errno.ENOSPC"),
+        (for_certain, 'assert told.keys() == {b"queued"}'),
+    ],
+)
+async def test_a_broken_one_is_found(mutant, monkeypatch, violation):
+    with violates(violation):
         await mutant(monkeypatch)
-    assert caught.group_contains(AssertionError, depth=None) or caught.type is AssertionError
 
 
 async def test_an_end_that_has_failed_is_not_tried_again():

@@ -9,6 +9,7 @@ import trio
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
 from dfs.volume import items
+from tests.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 KIB = 1 << 10
@@ -211,7 +212,7 @@ class Forgetful(Quota):
 
 async def test_a_quota_that_holds_nothing_is_found(monkeypatch):
     monkeypatch.setattr("dfs.client.filesystem.Quota", Forgetful)
-    with pytest.raises(BaseExceptionGroup, match="Exceptions from"):
+    with violates("DID NOT RAISE FsError"):
         await test_what_other_files_hold_counts()
 
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from dfs.client.chunks.store import Prepared
 from dfs.client.data import writebuffer
 from dfs.client.data.writebuffer import Upload, WriteBuffer
+from tests.pinned import violates
 
 steps = st.lists(
     st.tuples(st.sampled_from("wwwwwwcgpsf"), st.integers(0, 60), st.integers(0, 40)), max_size=40
@@ -102,7 +103,7 @@ def later_by_identity(segments, committed):
 @pytest.mark.parametrize("mutant", [later_without_places, later_by_identity])
 def test_a_buffer_that_forgets_the_wrong_bytes_is_found(monkeypatch, mutant):
     monkeypatch.setattr(writebuffer, "_later", mutant)
-    with pytest.raises(AssertionError):
+    with violates("check: assert held =="):
         run([("w", 0, 30), ("s", 0, 0), ("w", 5, 3), ("f", 0, 0)])
 
 

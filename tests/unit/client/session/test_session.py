@@ -12,6 +12,7 @@ from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
 from dfs.ids import ROOT_INO
 from dfs.volume import items
+from tests.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 
@@ -277,7 +278,7 @@ def mutant_request(self, no, txns, *rest):
 
 async def test_the_lost_update_test_sees_a_client_that_sends_no_reads(monkeypatch):
     monkeypatch.setattr(Committer, "_request", mutant_request)
-    with pytest.raises(AssertionError):
+    with violates("await b.read(size_of(7)) == 50"):
         await test_two_sessions_never_lose_an_update()
 
 

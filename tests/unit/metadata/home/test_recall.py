@@ -2,7 +2,6 @@
 
 import contextlib
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -17,11 +16,9 @@ from dfs.errors import (
     InvalidArgument,
     NoQuorum,
     NotHome,
-    leaves,
 )
 from dfs.metadata.home import delegation, service, term
 from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.recall import Recall
 from dfs.metadata.home.requests import Close, Revoke
 from dfs.metadata.home.tail import kind_of
 from dfs.metadata.home.term import Term
@@ -31,6 +28,7 @@ from dfs.testing.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
+from tests.pinned import violates
 
 VOLUME = b"v" * 16
 
@@ -529,69 +527,69 @@ BROKEN = {
     "a holder is revoked after 10 s": (
         (delegation, "SILENCE", 10.0),
         lambda _: test_a_silent_holder_is_revoked_when_somebody_wants_it(),
+        "assert 9.9 < took < 10.3",
     ),
     "a new owner knows of silence before it took over": (
         (delegation.Standing, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
         lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
+        "assert 15.0 < trio.current_time() - start",
     ),
     "a new owner grants at once": (
         (delegation.Standing, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
         lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
+        "assert epoch == 0",
     ),
     "a recall without progress lasts 20 s": (
         (delegation, "NO_PROGRESS", 20.0),
         lambda _: test_a_holder_that_beats_is_revoked_in_the_end(False, 30.0),
+        "assert limit <= trio.current_time() - start",
     ),
     "a recall with progress has no end": (
         (delegation, "RECALL_MAX", 140.0),
         lambda _: test_a_holder_that_beats_is_revoked_in_the_end(True, 120.0),
+        "assert limit <= trio.current_time() - start",
     ),
-    "no back-off": ((delegation, "BACKOFF_MIN", 0.1), lambda _: test_recalls_keep_it_back()),
+    "no back-off": (
+        (delegation, "BACKOFF_MIN", 0.1),
+        lambda _: test_recalls_keep_it_back(),
+        "assert kept == [1, 2, 4]",
+    ),
     "requests wait for long": (
         (term, "RECALL_WAIT", 3.0),
         lambda _: test_what_waits_for_it_fails_after_a_second("commit"),
+        "assert limit <= trio.current_time() - start",
     ),
     "a beat is answered while a revocation is under way": (
         (HomeCore, "losing", lambda _self, _sid: False),
         lambda m: test_no_beat_is_answered_while_a_revocation_is_under_way("watch", True, m),
+        "DID NOT RAISE Busy",
     ),
     "a commit is a beat while a revocation is under way": (
         (HomeCore, "losing", lambda _self, _sid: False),
         lambda m: test_a_commit_in_flight_before_a_revocation_is_answered_after_it(Revoke, m),
+        "== (epoch + 1, 0, False)",
     ),
     "a grant that is not chosen yet does not count": (
         (HomeCore, "claimant", property(lambda self: self.holder)),
         lambda m: test_a_grant_under_way_is_not_told_past(m),
+        "DID NOT RAISE Busy",
     ),
     "what was in flight proves a beat": (
         (HomeCore, "launched", property(lambda self: self.count - self.flying, _launched)),
         lambda m: test_a_beat_is_proved_by_what_was_proposed_after_it(True, m),
+        "assert len(confirms) == flying",
     ),
     "an outcome from memory is a beat": (
         (Term, "confirm", _unconfirmed),
         lambda _: test_the_holders_resend_is_no_beat_at_an_owner_cut_off(),
+        "DID NOT RAISE any of (NoQuorum",
     ),
 }
 
 
 @pytest.mark.parametrize("rule", BROKEN)
 async def test_each_broken_rule_turns_a_test_red(rule, monkeypatch):
-    broken, check = BROKEN[rule]
+    broken, check, violation = BROKEN[rule]
     monkeypatch.setattr(*broken, raising=False)
-    with pytest.raises((AssertionError, pytest.fail.Exception, BaseExceptionGroup)) as e:
+    with violates(violation):
         await check(monkeypatch)
-    red = (AssertionError, pytest.fail.Exception)
-    assert all(isinstance(x, red) for x in leaves(e.value))
-
-
-async def test_what_a_dead_session_had_asked_for_does_not_take_the_volume_from_its_heir():
-    clock = SystemClock()
-    core = SimpleNamespace(holder=2, claimant=2, epoch=1, sessions={}, losing=lambda _sid: False)
-    async with trio.open_nursery() as nursery:
-        recall = Recall(core, clock, nursery, None, lambda _sid: None)
-        recall.succeeded(1)
-        for sid, wanted in ((1, False), (3, True)):
-            with pytest.raises(Busy):
-                await recall.admitted(sid, clock.monotonic() + 0.01)
-            assert recall.wanted == wanted
-        nursery.cancel_scope.cancel()

@@ -26,6 +26,7 @@ from dfs.metadata.journal.state import ENTRY, NO_HASH, replay
 from dfs.testing.journal_cores import genesis, operation
 from dfs.testing.journal_mutants import replica_class
 from dfs.volume import entries
+from tests.pinned import violates
 
 LATE = 1e9
 
@@ -318,24 +319,24 @@ def confirm_deposed(mutant):
 
 
 @pytest.mark.parametrize(
-    ("schedule", "mutant"),
+    ("schedule", "mutant", "violation"),
     [
-        (replace, "noprep"),
-        (takeover, "nostep"),
-        (atonce, "atonce"),
-        (amnesia, "vote"),
-        (ownack, "ownack"),
-        (forgetful, "forgetful"),
-        (confirm_round, "staleconfirm"),
-        (confirm_deposed, "yesman"),
-        (confirm_deposed, "selfconfirm"),
-        (disturbed_by_chosen, "undisturbed"),
-        (disturbed_by_accepted, "undisturbed"),
+        (replace, "noprep", "AssertionError: agreement"),
+        (takeover, "nostep", "AssertionError: agreement"),
+        (atonce, "atonce", "AssertionError: agreement"),
+        (amnesia, "vote", "AssertionError: agreement"),
+        (ownack, "ownack", "AssertionError: agreement"),
+        (forgetful, "forgetful", "AssertionError: agreement"),
+        (confirm_round, "staleconfirm", "confirmed by answers given before it was asked"),
+        (confirm_deposed, "yesman", "a deposed owner was confirmed"),
+        (confirm_deposed, "selfconfirm", "a deposed owner was confirmed"),
+        (disturbed_by_chosen, "undisturbed", "isinstance(b.results.get(waiting), NotHome)"),
+        (disturbed_by_accepted, "undisturbed", "isinstance(b.results.get(waiting), NotHome)"),
     ],
 )
-def test_a_rule_holds_and_its_breach_is_seen(schedule, mutant):
+def test_a_rule_holds_and_its_breach_is_seen(schedule, mutant, violation):
     schedule(None)
-    with pytest.raises(AssertionError):
+    with violates(violation):
         schedule(mutant)
 
 

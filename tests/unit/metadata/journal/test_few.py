@@ -8,6 +8,7 @@ from dfs.metadata.journal.partners import FEED, PROBES
 from dfs.metadata.journal.proposer import HEDGE
 from dfs.testing.journal_cores import operation, run_cores
 from dfs.volume import entries
+from tests.pinned import violates
 from tests.unit.metadata.journal.test_directed import Bench
 
 STEP = 0.01  # seconds between entries under load
@@ -122,26 +123,46 @@ def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("module", "name", "value", "check"),
+    ("module", "name", "value", "check", "violation"),
     [
         (
             proposer,
             "HEDGE",
             1.0,
             test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place,
+            "assert asked(b) == [1, 2]",
         ),
-        (partners, "FEED", 1.0, test_who_is_not_asked_hears_of_everything_under_load),
-        (partners, "FEED_BYTES", 1 << 40, test_who_is_not_asked_hears_of_much_at_once),
-        (partners, "PROBES", 1 << 40, lambda: test_the_quicker_one_is_asked_alone(1)),
+        (
+            partners,
+            "FEED",
+            1.0,
+            test_who_is_not_asked_hears_of_everything_under_load,
+            "assert lag <= FEED / STEP + 1",
+        ),
+        (
+            partners,
+            "FEED_BYTES",
+            1 << 40,
+            test_who_is_not_asked_hears_of_much_at_once,
+            "assert 1 <= lag <= 4",
+        ),
+        (
+            partners,
+            "PROBES",
+            1 << 40,
+            lambda: test_the_quicker_one_is_asked_alone(1),
+            "assert asked(b) == [quick]",
+        ),
         (
             partners,
             "PROBES",
             1,
             test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place,
+            "settled: assert asked(b) == [1, 2]",
         ),
     ],
 )
-def test_each_broken_bound_is_seen(module, name, value, check, monkeypatch):
+def test_each_broken_bound_is_seen(module, name, value, check, monkeypatch, violation):
     monkeypatch.setattr(module, name, value)
-    with pytest.raises(AssertionError):
+    with violates(violation):
         check()

@@ -16,6 +16,8 @@ from dfs.metadata.store.options import StoreOptions
 from dfs.metadata.store.wal import Log
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
+from dfs.testing.seeded import run_seeded
+from tests.pinned import expect_violation
 
 OLDER = StoreOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
 OWN = replace(OLDER, own=b"ns")
@@ -295,16 +297,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-async def test_mutants_are_caught(name, monkeypatch):
-    owner, attribute, mutant = MUTANTS[name]
-    monkeypatch.setattr(owner, attribute, mutant, raising=False)
-    for seed in range(20):
-        try:
-            await lives(seed)
-        except (AssertionError, Corrupt):
-            return
-        except ExceptionGroup as e:
-            if e.split((AssertionError, Corrupt))[0] is None:
-                raise
-            return
-    pytest.fail(f"nothing noticed that {name}")
+def test_mutants_are_caught(name, monkeypatch):
+    monkeypatch.setattr(*MUTANTS[name], raising=False)
+    # Every table is damaged, so a store that looks for its own rows there fails.
+    expect_violation(lambda seed: run_seeded(lives, seed, seed=seed), 0, "Corrupt: ")

@@ -1,0 +1,250 @@
+"""The checkers of each scenario detect each of its mutants, at a pinned seed.
+
+`dfs sim --list` says what each mutant breaks.  `tests.pinned` explains how to renew a seed.
+"""
+
+import pytest
+
+from dfs.cli.check_cmd import scenarios
+from dfs.testing.kv_directed import SCHEDULES
+from tests.pinned import expect_violation
+
+SCENARIOS = scenarios()
+
+# Scenario, mutant, and then the seed and a piece of the violation that it must report.  A label such
+# as "C4:" names an invariant from the docstring of the scenario's module.
+PINS = {
+    "absence": {
+        "hasty": (0, "others take over after"),
+        "onevoice": (0, "is up, and others take over"),
+        "anynumber": (0, "have no power, as many others"),
+        "noswitch": (2, "have no power, as many others"),
+        "nomoment": (1, "is away for"),
+        "nopatience": (0, "is out for the"),
+        "forever": (0, "after a day of peace homes are not where they were"),
+        "never": (0, "nobody takes over"),
+        "nocalm": (0, "have no power, as many others"),
+    },
+    "appends": {
+        "again": (4, "A2:"),
+        "fixed": (0, "A1:"),
+    },
+    "chunks": {
+        "ack-before-sync": (0, "C1a:"),
+        "sync-ignores-boot": (17, "C1a:"),
+        "read-without-verify": (0, "C3:"),
+        "ingest-without-verify": (1, "C1a:"),
+        "fewer-acks": (0, "C1a:"),
+        "no-catch-up": (0, "C1b:"),
+        "resurrect": (6, "C4:"),
+        "trust-cache": (10, "C1a:"),
+    },
+    "collect": {
+        "late_commit": (4, "C4:"),
+        "this_round": (3, "liveness: after the faults the volume is not usable"),
+        "no_recheck": (3, "C4:"),
+        "no_states": (3, "liveness: after the faults the volume is not usable"),
+    },
+    "delegation": {
+        "no_epoch": (34, "a commit with an old epoch"),
+        "epoch_kept": (0, "an epoch was used twice"),
+        "survives_close": (1, "an epoch was used twice"),
+        "commits_past": (7, "an entry of another session under a delegation"),
+        "opens_past": (1, "an entry of another session under a delegation"),
+        "watches_past": (9, "an answer leaves out what the holder acknowledged"),
+        "memory_past": (902, "a view is fresh although another session has the delegation"),
+        "hasty_revoke": (407, "a holder served after it had lost the delegation"),
+        "take_over_revokes": (3, "a holder served after it had lost the delegation"),
+        "resend_beats": (143, "a holder served after it had lost the delegation"),
+        "grant_at_once": (0, "a view is fresh although another session has the delegation"),
+        "take_over_grants": (3, "a holder served after it had lost the delegation"),
+        "unclaimed": (39, "a view is fresh although another session has the delegation"),
+        "past_lease": (3, "a holder served after it had lost the delegation"),
+        "deaf": (0, "a holder served after it had lost the delegation"),
+        "drops_on_return": (1, "a live session lost what it had acknowledged"),
+    },
+    "endings": {
+        "names_only": (1, "E2:"),
+        "volatile": (0, "E3:"),
+        "uncarried": (0, "E1:"),
+        "stranger": (0, "E1:"),
+        "own_eyes": (0, "E3:"),
+    },
+    "exclusion": {
+        "admits_writers": (1, "an exclusive session is not the only one that writes"),
+        "joins_writers": (0, "an exclusive session is not the only one that writes"),
+        "judged_on_arrival": (3, "an exclusive session is not the only one that writes"),
+        "hasty_way": (1, "a session made way although it relies on an answer"),
+        "take_over_way": (1, "a session made way although it relies on an answer"),
+        "told_to_the_end": (46, "a session made way although it relies on an answer"),
+    },
+    "home": {
+        "empty_window": (0, "not serializable: other effects"),
+        "local_floor": (11, "not serializable: other effects"),
+        "floor_ignored": (151, "not serializable: other effects"),
+        "early_conflict": (0, "a verdict was not final"),
+        "no_intra_batch": (0, "not serializable: other effects"),
+        "no_intra_request": (2, "not serializable: other effects"),
+        "volatile_dedup": (0, "control state is no function of the journal"),
+        "bare_checkpoint": (116, "a verdict was not final"),
+        "dedup_at_arrival": (0, "a verdict was not final"),
+        "no_group_reads": (34, "not serializable: other effects"),
+        "nonce_ignored": (0, "one open made two sessions"),
+        "read_unconfirmed": (1, "a live session was ended"),
+        "fenced_unconfirmed": (351, "a live session was ended"),
+        "watch_unconfirmed": (0, "a watch missed a commit that was answered before it began"),
+        "wall_stamps": (0, "stamps do not grow"),
+        "busy_final": (1, "effect of an operation that was answered an error"),
+        "rerun_unknown": (4, "applied twice"),
+        "put_inode": (0, "entry count drifted"),
+        "error_unvalidated": (0, "stale answer"),
+    },
+    "homes": {
+        "unconfirmed": (1, "Fenced: "),
+        "answer_early": (0, "ok without effect"),
+        "volatile_dedup": (0, "a verdict was not final"),
+        "empty_rebuild": (2, "not serializable: other effects"),
+        "lost_is_conflict": (0, "a verdict was not final"),
+        "hasty_checkpoint": (3, "a checkpoint's tree is not the state that it covers"),
+        "trust-cache": (4, "StoreFailed: journal log"),
+    },
+    "intents": {
+        "lone": (0, "I1:"),
+        "few": (0, "I3:"),
+        "unsealed": (0, "I3:"),
+        "unsynced": (3, "I3:"),
+        "closing": (0, "I3:"),
+        "succeeding": (0, "I3:"),
+        "marking": (0, "I3:"),
+        "moving": (4, "I3:"),
+        "heedless": (0, "I3:"),
+        "patient": (0, "I5:"),
+    },
+    "kv": {
+        "allcontext": (0, "covered: "),
+        "amnesia": (24, "fresh: "),
+        "hasty": (0, "copies: "),
+        "limitmerge": (1, "covered: "),
+        "m3": (4, "copies: "),
+        "mergenewer": (0, "covered: "),
+        "mergesees": (1, "covered: "),
+        "mintagain": (10, "resend: "),
+        "mintb": (3, "actors: "),
+        "nocontext": (0, "dead: "),
+        "nodigest": (0, "converged: "),
+        "nodot": (3, "unique: "),
+        "nofence": (4, "fresh: "),
+        "nopr": (14, "fresh: "),
+        "nopull": (26, "fresh: "),
+        "nopw": (1, "copies: "),
+        "noreadfence": (4, "fresh: "),
+        "norepair": (9, "fresh: "),
+        "oldhints": (70, "dead: "),
+        "owncopy": (0, "copies: "),
+        "r-1": (0, "fresh: "),
+        "repair1": (3, "fresh: "),
+        "repairpw": (58, "fresh: "),
+        "resend": (0, "resend: "),
+        "showsold": (24, "fresh: "),
+        "w-1": (0, "copies: "),
+        "writea": (1, "copies: "),
+        "writeb": (1, "copies: "),
+    },
+    "locks": {
+        "forgetful": (1, "got a lock that somebody else has"),
+        "unfenced": (6, " where only "),
+        "kept_book": (17, "got a lock that somebody else has"),
+        "unlock_first": (0, " where only "),
+        "blind": (12, " where only "),
+        "data_kept": (6, " where only "),
+    },
+    "maps": {
+        "phase_early": (0, "is not at"),
+        "wipe_early": (1, "a transition does not end"),
+        "no_boot_check": (1, "serves on a copy of its directory"),
+        "climbing": (1, "serves on a copy of its directory"),
+        "fork_accepted": (3, "took a map that contradicts its own"),
+    },
+    "orphans": {
+        "deaf": (0, "O1:"),
+        "trusting": (8, "O1:"),
+        "silent": (1, "O1:"),
+    },
+    "recovery": {
+        "drops_undecided": (0, "has lost commit"),
+        "heeds_excluded": (0, "has seen forks"),
+    },
+    "redundancy": {
+        "hasty": (0, "was not away for"),
+        "deaf": (0, "s not (3,) are out"),
+        "forever": (0, "s not () are out"),
+    },
+    "rollback": {
+        "delegated": (12, "not serializable: other effects"),
+        "beside_others": (0, "rolled back by a session that is not alone"),
+        "old_reads": (0, "not serializable: other effects"),
+    },
+    "rounds": {
+        "unread": (0, "not serializable: other effects"),
+        "taken_over": (25, "not serializable: other effects"),
+    },
+    "succession": {
+        "past_holders": (5, "an entry of another session under a delegation"),
+        "past_writers": (3, "an exclusive session is not the only one that writes"),
+        "old_epoch": (0, "an epoch was used twice"),
+        "taken_over": (0, "opened without a session in the journal"),
+        "told_early": (1, "a late request of a dead process was taken"),
+        "outcome_early": (30, "a successor was told something else than the journal says"),
+    },
+    "sweep": {
+        "late_commit": (15, "C4:"),
+        "any_commit": (5, "C4:"),
+        "last_round": (4, "C4:"),
+        "no_day": (10, "C7:"),
+        "no_states": (0, "C4:"),
+        "given_up": (47, "C4:"),
+        "no_recheck": (4, "C4:"),
+        "no_node_recheck": (0, "C4:"),
+        "untouched": (4, "C4:"),
+        "unjudged": (0, "C6:"),
+        "for_ever": (3, "C6:"),
+    },
+    "sync": {
+        "notall": (51, "deleted values are back"),
+        "moving": (3, "deleted values are back"),
+        "former": (8, "deleted values are back"),
+        "nodigest": (0, "equal copies have different digests"),
+    },
+    "volume": {
+        "no_barrier": (16, "C1:"),
+        "fold_drops": (2, "C3:"),
+        "wrong_nlink": (4, "has nlink"),
+        "newest_first": (2, "liveness: after the faults the volume is not usable"),
+        "early_sync": (4, "V4:"),
+    },
+}
+
+# The files that test these scenarios' mutants need more than a seed, and check their own tables.
+OWN_TABLES = {
+    "gossip",  # test_gossip.py
+    "joint",  # tests/property/test_joint.py
+    "journal",  # test_journal_cores.py and test_journal_hosts.py
+    "overload",  # test_overload.py
+}
+# Random schedules expose these mutants too rarely, so a fixed sequence of steps does.
+DIRECTED = {
+    "kv": set(SCHEDULES),  # test_kv_directed.py
+    "sweep": {"unaware"},  # tests/unit/metadata/collect/test_missed_rounds.py
+    "sync": {"oldhint", "nograce"},  # test_sync.py
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "mutant"), [(n, mutant) for n in PINS for mutant in PINS[n]])
+def test_a_mutant_causes_its_violation(name, mutant):
+    expect_violation(lambda seed: SCENARIOS[name].run(seed, mutant=mutant), *PINS[name][mutant])
+
+
+def test_every_mutant_has_a_test():
+    tested = {name: {*PINS[name], *DIRECTED.get(name, ())} for name in PINS}
+    assert tested == {n: set(s.MUTANTS) for n, s in SCENARIOS.items() if n not in OWN_TABLES}
