@@ -29,6 +29,7 @@ from dfs.env import Env
 from dfs.errors import DfsError
 from dfs.metadata.registers.rows import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
+from tests import forkserver
 
 ROLES = ("metadata", "chunkserver")
 COPIES = 3
@@ -95,14 +96,19 @@ class LocalCluster:
     def dfs(self, *args, check=True, timeout=120, prefix=(), **kw):
         """Run `dfs ...`; returns the CompletedProcess (text)."""
         kw.setdefault("text", True)
-        done = subprocess.run(
-            [*prefix, sys.executable, "-m", "dfs.cli.main", *map(str, args)],
-            env=self.env,
-            capture_output=True,
-            timeout=timeout,
-            check=False,
-            **kw,
-        )
+        words = list(map(str, args))
+        same_program = self.env.get("PYTHONPATH") == os.environ.get("PYTHONPATH")
+        if same_program and not prefix and kw.keys() <= {"text"}:
+            done = forkserver.run(words, self.env, timeout=timeout, **kw)
+        else:
+            done = subprocess.run(
+                [*prefix, sys.executable, "-m", "dfs.cli.main", *words],
+                env=self.env,
+                capture_output=True,
+                timeout=timeout,
+                check=False,
+                **kw,
+            )
         if check and done.returncode:
             raise AssertionError(
                 f"dfs {' '.join(map(str, args))}: {done.returncode}\n{done.stdout}{done.stderr}\n{self.logs()}"

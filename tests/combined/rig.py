@@ -5,8 +5,8 @@ import json
 import os
 import shutil
 
+from tests import forkserver
 from tests.combined.actions import CHECKS, enabled
-from tests.combined.commands import Commands
 from tests.combined.compare import Mismatch, expect_tree
 from tests.combined.visibility import Visibility
 
@@ -22,24 +22,25 @@ class Rig:
         self.mappings = {}  # handle -> mmap
         self.real_names = {}  # snapshot in the model -> the name that dfs chose for it
         self._model = model
-        self._commands = Commands()
 
     def run(self, *arguments, key=None, user=None):
-        """Run `dfs ARGUMENTS` with a volume key and a user's file; returns a `commands.Result`."""
+        """Run `dfs ARGUMENTS` with a volume key and a user's file; returns a `CompletedProcess`."""
         cluster = self.user_file(user) if user else self.cluster.dir / "cluster.json"
         environment = {"DFS_CLUSTER": str(cluster), "DFS_TIMEOUT": str(QUORUM_TIMEOUT)}
         if key:
             environment["DFS_KEY_FILE"] = str(self.key_file(key))
-        return self._commands.run([str(argument) for argument in arguments], environment)
+        words = [str(argument) for argument in arguments]
+        # Key derivation would take half of the commands' CPU time.
+        return forkserver.run(words, {**os.environ, **environment}, text=False, cheap_keys=True)
 
     def dfs(self, *arguments, status=0, **who):
         """Run a command that must end with `status`; returns its standard output."""
         result = self.run(*arguments, **who)
-        if result.status != status:
+        if result.returncode != status:
             given = "".join(f" ({name} {value})" for name, value in who.items() if value)
             raise Mismatch(
                 f"dfs {' '.join(map(str, arguments))}{given}: expected exit status {status},"
-                f" got {result.status}: {result.stderr.strip()}"
+                f" got {result.returncode}: {result.stderr.decode(errors='replace').strip()}"
             )
         return result.stdout
 

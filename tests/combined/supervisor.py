@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.mountinfo import mounts
+from tests import forkserver
 from tests.combined.actions import CLEANUPS, enabled
-from tests.combined.commands import preload
 from tests.combined.features.volumes import final_check
 from tests.combined.model import Model
 from tests.combined.rig import Rig
@@ -45,7 +45,6 @@ class Supervisor:
         self._parent = parent_directory
         self._directory = self._cluster = None
         LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1)  # daemons and mounts remain our descendants
-        preload()
 
     def __enter__(self):
         return self
@@ -84,6 +83,7 @@ class Supervisor:
     def _destroy(self):
         if self._directory is None:
             return
+        forkserver.stop()
         end = time.monotonic() + STEP_TIMEOUT
         while True:  # a dying process may have started another one, or a mount
             children = _children()
