@@ -22,6 +22,7 @@ from dfs.fuse.sizes import Sizes
 PAGE = 4096
 LONG = 64 << 10  # bytes; kernels take 128 KiB at least
 MOST = 100  # sizes that the kernel may have for a file; beyond that it may have any
+ANY = 1 << 63  # among those sizes: the kernel may have any, until the next append shows which
 
 
 class Appends:
@@ -38,7 +39,7 @@ class Appends:
         self._sizes = sizes
         self._invalidator = invalidator
         self._handles: dict[int, int] = {}  # handle -> inode
-        self._ends: dict[int, set[int]] = {}  # inode -> its size to the kernel; empty: any
+        self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
         self._moved: set[int] = set()  # inodes with pages that are not what the file has there
         fs.files.commits.moved = self._move
 
@@ -60,7 +61,7 @@ class Appends:
     def opened(self, handle: int, ino: int) -> None:
         """A file was opened for appending."""
         self._handles[handle] = ino
-        self._ends[ino] = set()
+        self._ends.setdefault(ino, set()).add(ANY)
 
     def released(self, handle: int) -> None:
         """A handle was closed."""
@@ -80,10 +81,10 @@ class Appends:
     def told(self, ino: int, size: int) -> None:
         """The kernel is given the attributes of an inode."""
         ends = self._ends.get(ino)
-        if ends:
+        if ends is not None:
             ends.add(size)
             if len(ends) > MOST:
-                ends.clear()
+                self._ends[ino] = {ANY, *sorted(ends)[-MOST // 2 :]}
 
     def _move(self, ino: int) -> None:
         if ino in self._ends:
@@ -95,11 +96,13 @@ class Appends:
         """Write to the end if that is what the kernel means, else where it says."""
         ino = self._inodes.inode(handle)
         ends, end = self._ends.get(ino), offset + len(data)
-        if ends is None or handle not in self._handles or (ends and offset not in ends):
+        if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
             if ends:
                 self._ends[ino] = {max(size, end) for size in ends}
             return await self._fs.write(handle, offset, data)
-        self._ends[ino] = {end}
+        # The kernel may have taken in a larger size after it chose this offset.  It keeps that
+        # size, so the next append starts there.
+        self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
         right = not (self._fs.session.company or self._sizes.doubtful(ino))
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG)

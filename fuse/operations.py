@@ -559,6 +559,7 @@ class Operations(Parts, binding.Operations):
                 self._sizes.behind.add(ino)
                 with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                     if size := (await self._fs.getattr(ino)).size:
+                        self.appends.told(ino, size)
                         # The kernel sets the size, then waits for the last page.  The READ of that
                         # page may get no worker while all of them are waiting here.
                         with trio.move_on_after(EXTEND_WAIT):

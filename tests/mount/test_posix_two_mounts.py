@@ -102,6 +102,7 @@ def makes_symlink(where, n):
     os.symlink("target", where / f"f{n}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "attempts",
     [
@@ -137,6 +138,7 @@ def test_permission_is_asked_for_though_another_mount_makes_the_file_meanwhile(p
     assert set(told) <= {("own", "EACCES"), ("somebody else's", "own")}, told
 
 
+@pytest.mark.full
 def test_create_without_o_excl_opens_what_another_mount_makes_meanwhile(pair):
     """Whatever that is: a file, or a link to one."""
     create(pair[0] / "file")
@@ -286,6 +288,8 @@ def test_what_the_other_mount_removes_is_there_for_who_has_it_open(pair, how):
     until(lambda: inodes(one) == before)
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_both_mounts_may_delete_the_same_tree_at_once(pair):
     one, two = pair
     for n in range(3):
@@ -301,6 +305,7 @@ def test_both_mounts_may_delete_the_same_tree_at_once(pair):
         until(lambda n=n: not (two / f"tree{n}").exists())
 
 
+@pytest.mark.full
 def test_a_name_that_the_other_mount_replaces_all_the_time_can_be_opened(pair):
     one, two = pair
     create(one / "f", b"x")
@@ -333,8 +338,17 @@ def append_lines(path, who, count):
                 os.fsync(log.fileno())
 
 
+def reopen(path, stop):
+    while not stop.is_set():
+        os.stat(path)
+        os.close(os.open(path, os.O_RDONLY))
+
+
 def test_appends_from_both_mounts_lose_nothing(pair):
-    """Four programs keep a log open on two mounts; each line is there once, in its writer's order."""
+    """Four programs keep a log open on two mounts; each line is there once, in its writer's order.
+
+    Two other programs keep opening the log, which changes the size that the kernel has for it.
+    """
     one, two = pair
     create(one / "log")
     until((two / "log").exists)
@@ -344,11 +358,16 @@ def test_appends_from_both_mounts_lose_nothing(pair):
         fork.Process(target=append_lines, args=(pair[who % 2] / "log", who, count))
         for who in range(4)
     ]
-    for writer in writers:
-        writer.start()
+    stop = fork.Event()
+    openers = [fork.Process(target=reopen, args=(side / "log", stop)) for side in pair]
+    for process in (*openers, *writers):
+        process.start()
     for writer in writers:
         writer.join(60)
-        assert writer.exitcode == 0
+    stop.set()
+    for opener in openers:
+        opener.join(60)
+    assert [process.exitcode for process in (*openers, *writers)] == [0] * 6
     found = content(one / "log").splitlines()
     assert content(two / "log").splitlines() == found
     assert len(found) == 4 * count
@@ -357,6 +376,7 @@ def test_appends_from_both_mounts_lose_nothing(pair):
         assert mine == [b"%d:%d" % (who, n) for n in range(count)]
 
 
+@pytest.mark.full
 def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
     one, two = pair
     kernel = tuple(map(int, os.uname().release.split(".")[:2]))

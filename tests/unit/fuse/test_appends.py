@@ -54,6 +54,17 @@ async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
     assert INO in sizes  # so that who opens it next asks again
 
 
+async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_next_one():
+    file, inodes = File(b"by others"), OpenInodes()
+    appends = Appends(file, inodes, Sizes(), file)
+    inodes.opened(HANDLE, INO)
+    appends.opened(HANDLE, INO)
+    appends.told(INO, 9)  # the kernel has already chosen offset 0 for the first append
+    await appends.write(HANDLE, 0, b"+1")
+    await appends.write(HANDLE, 9, b"+2")
+    assert file.data == b"by others+1+2"
+
+
 async def test_who_takes_o_append_back_writes_where_he_says():
     file, inodes = File(b"12345"), OpenInodes()
     appends = Appends(file, inodes, Sizes(), file)
