@@ -342,9 +342,16 @@ def wait_gone(pid, timeout=10):
 
 
 def wait_until(condition, timeout=30, what="condition"):
-    """`what` is a text, or a function that has one when time is up."""
+    """`what` is a text, or a function that has one when time is up.
+
+    A condition that runs a command would use most of a core, so an expensive one is polled less
+    often.  It is always polled once more after the timeout.
+    """
     end = time.monotonic() + timeout
-    while not condition():
-        if time.monotonic() > end:
+    while True:
+        began = time.monotonic()
+        if condition():
+            return
+        if began > end:
             raise AssertionError(f"timeout: {what() if callable(what) else what}")
-        time.sleep(0.1)
+        time.sleep(min(max(0.1, 3 * (time.monotonic() - began)), 2))

@@ -111,13 +111,13 @@ class Postgres:
             bufsize=1,
         )
 
-    def writer(self, acknowledged, stopping):
+    def writer(self, acknowledged, stopping, pause=0):
         """Insert rows until told to stop or the server is gone; note each one once it is committed."""
         self.number += 1
         mine = self.number
         n = 0
         with contextlib.suppress(OSError), self.client() as psql:
-            while not stopping.is_set():
+            while not stopping.wait(pause):
                 n += 1
                 psql.stdin.write(f"INSERT INTO acked VALUES ({mine}, {n}) RETURNING n;\n")
                 if psql.stdout.readline().strip() != str(n):

@@ -1,95 +1,129 @@
 #!/usr/bin/env bash
-# Sets up .venv and what the tests need from Debian, then runs every check.
+# Sets up .venv and the Debian packages that the tests need, then runs the linters and the tests.
 #
-#   tests/run.sh                         everything, in five lanes side by side
-#   tests/run.sh PYTEST ARGUMENTS        e.g. tests/run.sh tests/unit -x: one pytest with these
+#   tests/run.sh                     the default tier: every feature end to end (up to 8 minutes on 2 cores)
+#   tests/run.sh --full              also the tests marked `full`; CI runs this (up to 25 minutes)
+#   tests/run.sh --slow              also soak tests and fresh random seeds (hours)
+#   tests/run.sh PYTEST ARGUMENTS    one pytest run, for example: tests/run.sh tests/unit -x
 #
-# Mounts speak the kernel's protocol themselves; their tests run on pyfuse3 as well, but for those that
-# are marked `kernel_transport`, with the reason.
-#
-# DFS_KILL_ROUNDS  how often everything is killed at a random moment (default 12; soak: 50)
-#
-# Exit status 0 only if all of ruff, mypy, import-linter and pytest are content.
+# The exit status is 0 only if ruff, mypy, import-linter and pytest all pass.
 set -uo pipefail
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=deploy/lib.sh
 . "$ROOT/deploy/lib.sh"
 cd "$ROOT" || exit 1
-
-failed=()
-durations=()
-
-# stage NAME COMMAND...: run it, remember how long it took and whether it failed.
-stage() {
-    local name=$1 start=$SECONDS
-    shift
-    say "$name"
-    "$@" </dev/null || failed+=("$name")
-    durations+=("$(printf '%5d s  %s' $((SECONDS - start)) "$name")")
-}
-
-# pytest_in_lanes: three lanes of real clusters, which mostly wait, beside two that compute (unit and
-# property; simulations) when those leave them time.  The output of all but one is kept and shown at the end.
-pytest_in_lanes() {
-    local logs failed=0 lane
-    local -A beside
-    local pytest=("$BIN/python" -m pytest --durations=15 -o)
-    logs=$(mktemp -d) || return
-    set -m # a process group for each, to end it as one
-    nice "${pytest[@]}" cache_dir=.pytest_cache/models tests \
-        --ignore=tests/{unit,property,integration,mount} >"$logs/models" 2>&1 &
-    beside[models]=$!
-    nice "${pytest[@]}" cache_dir=.pytest_cache/unit tests/unit tests/property >"$logs/unit" 2>&1 &
-    beside[unit]=$!
-    {
-        others=0
-        "${pytest[@]}" cache_dir=.pytest_cache/clusters tests/integration -m "not mount" || others=1
-        DFS_FUSE_TRANSPORT=pyfuse3 "${pytest[@]}" cache_dir=.pytest_cache/pyfuse3 tests/mount ||
-            others=1
-        exit "$others"
-    } >"$logs/clusters" 2>&1 &
-    beside[clusters]=$!
-    "${pytest[@]}" cache_dir=.pytest_cache/mount tests/mount >"$logs/mount" 2>&1 &
-    beside[mount]=$!
-    set +m
-    # shellcheck disable=SC2064 # the names are of this function
-    trap "for pid in ${beside[*]}; do kill -- -\$pid 2>/dev/null; done; rm -rf '$logs'" EXIT
-    "${pytest[@]}" cache_dir=.pytest_cache/integration tests/integration -m mount || failed=1
-    for lane in mount clusters unit models; do
-        wait "${beside[$lane]}" || failed=1
-        say "pytest: $lane"
-        cat "$logs/$lane"
-    done
-    rm -rf "$logs"
-    trap - EXIT
-    return "$failed"
-}
-
-start=$SECONDS
-tools=(git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
-# An engine to test the volume plugin with, and databases, where their packages do not start a daemon that
-# nobody asked for.
-[ ! -x /usr/sbin/policy-rc.d ] ||
-    tools+=(dockerd:docker.io /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)
-(setup test "${tools[@]}") || exit 1
-require_fuse
-durations+=("$(printf '%5d s  %s' $((SECONDS - start)) setup)")
 BIN="$VENV/bin"
 
-stage "ruff check" "$BIN/ruff" check .
-stage "ruff format" "$BIN/ruff" format --check .
-stage "mypy" "$BIN/mypy"
-stage "import-linter" "$BIN/lint-imports"
-if [ $# -gt 0 ]; then
-    stage "pytest" "$BIN/python" -m pytest --durations=15 "$@"
+# The pytest options of the tier, and the tests that run a second time, on the pyfuse3 transport.
+case "$*" in
+"") tier=(--quick) on_pyfuse3=(--quick tests/mount/test_posix_{files,io}.py) ;;
+--full) tier=() on_pyfuse3=(--quick tests/mount) ;;
+--slow) tier=(--slow) on_pyfuse3=(tests/mount) ;;
+*) [ "$1" != --full ] || shift ;;
+esac
+
+# Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
+tools=(git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
+# Docker and PostgreSQL are installed only where a policy keeps their packages from starting daemons.
+[ ! -x /usr/sbin/policy-rc.d ] ||
+    tools+=(dockerd:docker.io /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)
+[[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
+(setup test "${tools[@]}") || exit 1
+require_fuse
+summary=("$(printf '%5d s  setup' "$SECONDS")")
+
+linters() {
+    local status=0
+    "$BIN/ruff" check . || status=1
+    "$BIN/ruff" format --check . || status=1
+    "$BIN/mypy" || status=1
+    "$BIN/lint-imports" || status=1
+    return "$status"
+}
+
+logs=$(mktemp -d) || exit 1
+declare -A lanes # process ID -> name, for the lanes that still run
+failed=()
+
+stop_lanes() {
+    local pid
+    for pid in "${!lanes[@]}"; do
+        kill -INT -- "-$pid" 2>/dev/null # pytest then removes its clusters and mounts
+    done
+    wait
+    rm -rf "$logs"
+}
+trap stop_lanes EXIT
+
+# lane NAME COMMAND...: start a command in the background, in a process group of its own.
+lane() {
+    local name=$1
+    shift
+    say "started: $name"
+    set -m
+    "$@" </dev/null >"$logs/$name" 2>&1 &
+    lanes[$!]=$name
+    set +m
+}
+
+# A test that creates a mount namespace copies all mounts and keeps them alive.  Each lane therefore
+# gets a namespace of its own, so that its mounts end when it unmounts them.
+isolated=()
+[ "$(id -u)" -ne 0 ] || isolated=(unshare --mount)
+
+# tests NAME PYTEST_ARGUMENTS...: start a lane that runs pytest.
+tests() {
+    local name=$1
+    shift
+    lane "$name" "${isolated[@]}" "${priority[@]}" "$BIN/python" -m pytest --durations=10 \
+        -o "cache_dir=.pytest_cache/$name" "$@"
+}
+
+# wait_for_lanes COUNT: wait until at most COUNT lanes run, and print the output of those that end.
+wait_for_lanes() {
+    local pid name status
+    while [ ${#lanes[@]} -gt "$1" ]; do
+        sleep 1
+        for pid in "${!lanes[@]}"; do
+            kill -0 "$pid" 2>/dev/null && continue
+            wait "$pid"
+            status=$?
+            name=${lanes[$pid]}
+            unset "lanes[$pid]"
+            [ "$status" -eq 0 ] || failed+=("$name")
+            say "$name ended with status $status"
+            cat "$logs/$name"
+            summary+=("$(printf '%5d s  %s' "$SECONDS" "$name")")
+        done
+    done
+}
+
+if [ -v on_pyfuse3 ]; then
+    # Tests on real clusters spend much of their time waiting, so four such lanes run side by side.
+    # Two lanes that only compute have a lower priority and use the CPU time that is left.
+    priority=(nice)
+    tests unit "${tier[@]}" tests/unit
+    tests models "${tier[@]}" tests --ignore=tests/{unit,integration,manual,mount}
+    priority=()
+    tests mount "${tier[@]}" tests/mount
+    tests integration-1 "${tier[@]}" tests/integration/test_[a-d]*.py
+    tests integration-2 "${tier[@]}" tests/integration/test_[e-k]*.py
+    tests integration-3 "${tier[@]}" tests/integration --ignore-glob='*/test_[a-k]*.py'
+    lane linters linters
+    wait_for_lanes 5
+    DFS_FUSE_TRANSPORT=pyfuse3 tests pyfuse3 "${on_pyfuse3[@]}"
+    wait_for_lanes 5
+    tests manual "${tier[@]}" tests/manual
+    wait_for_lanes 0
 else
-    stage "pytest" pytest_in_lanes
+    linters || failed+=(linters)
+    "$BIN/python" -m pytest --durations=10 "$@" </dev/null || failed+=(pytest)
 fi
 
-printf '\n'
-printf '%s\n' "${durations[@]}"
+printf '\nFinished after:\n'
+printf '%s\n' "${summary[@]}"
 if [ ${#failed[@]} -gt 0 ]; then
     say "FAILED: ${failed[*]}"
     exit 1
 fi
-say "all checks passed"
+say "all checks passed in $SECONDS s"

@@ -13,8 +13,13 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
 from localcluster import end_in_order
-from turns import WORKLOADS, show, take_turns
+from turns import show, take_turns
 from versions import THIS, pids, running
+
+WORKLOADS = (
+    "seq_write,seq_read_cold fsync_append small_create,small_read_cold,stat_cold,rename,unlink"
+    " untar sqlite_wal"
+)
 
 
 def main():

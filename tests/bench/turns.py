@@ -38,9 +38,7 @@ def show(found, first, second):
 
     Above 1 for the rate, and below 1 for the processor time, is in favour of `first`.
     """
-    print(
-        f"| workload | unit | {first} | {second} | rate | processor time |\n|---|---|---|---|---|---|"
-    )
+    print(f"| workload | unit | {first} | {second} | rate | CPU time |\n|---|---|---|---|---|---|")
     for (workload, unit), rates in found.items():
         (ours, our_cpu), (theirs, their_cpu) = (
             [statistics.median(column) for column in zip(*rates[name], strict=True)]

@@ -3,11 +3,13 @@
 import os
 from urllib.request import urlopen
 
+import pytest
 from localcluster import LocalCluster, wait_until
 
 MOVED = 60  # seconds that a change is given
 
 
+@pytest.mark.full
 def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
     files = tmp_path / "files"
     files.mkdir()

@@ -32,6 +32,7 @@ pytestmark = [
         not (BIN / "pglogical_create_subscriber").exists(),
         reason="pglogical is not installed: apt-get install postgresql-15-pglogical",
     ),
+    pytest.mark.full,
 ]
 
 

@@ -6,7 +6,7 @@ import socket
 import pytest
 from localcluster import LocalCluster, free_ports, wait_until
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.full]
 
 
 def test_nodes_move_to_other_addresses(tmp_path):

@@ -13,7 +13,7 @@ MANUAL = Path(__file__).parents[2] / "docs" / "backup.md"
 
 @pytest.fixture(scope="module")
 def photos(shared_cluster, tmp_path_factory):
-    """Some files, which are in the volume `photos` and its snapshot `monday`."""
+    """Some files, which are in the volume `photos` and its snapshot `backup-1`."""
     cluster = shared_cluster
     cluster.dfs("volume", "create", "photos")
     source = tmp_path_factory.mktemp("photos") / "source"
@@ -25,7 +25,7 @@ def photos(shared_cluster, tmp_path_factory):
             bytes([number]) * 100 + Path(sys.executable).read_bytes()
         )
     cluster.dfs("put", "-r", source, "photos:/")
-    cluster.dfs("snapshot", "create", "photos", "monday")
+    cluster.dfs("snapshot", "create", "photos", "backup-1")
     return source
 
 
@@ -35,11 +35,12 @@ def drill():
     return [command for command in commands if "tuesday" not in command]
 
 
+@pytest.mark.full
 def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     cluster, bucket = shared_cluster, tmp_path / "bucket"
 
     def send():
-        options = ("--snapshot", "monday", "--part-size", "100K", "--json")
+        options = ("--snapshot", "backup-1", "--part-size", "100K", "--json")
         return json.loads(cluster.dfs("send", "photos", "-o", f"{bucket}/", *options).stdout)
 
     sent = send()
@@ -54,7 +55,7 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     commands = drill()
     assert len(commands) == 4
     for line in commands:
-        words = line.replace("/mnt/backup/monday/", str(bucket)).split()
+        words = line.replace("/mnt/backup/photos-1/", str(bucket)).split()
         assert words.pop(0) == "dfs"
         if "delete" in words:  # before that: is it all there?
             cluster.dfs("get", "-r", "restored:/source", tmp_path / "restored")
@@ -71,9 +72,10 @@ def test_a_volume_that_has_not_arrived_is_given_up(shared_cluster, photos, tmp_p
     assert "deleted volume part" in cluster.dfs("volume", "delete", "part", input="y\n").stdout
 
 
+@pytest.mark.full
 def test_a_second_stream_is_not_left_out_in_silence(shared_cluster, photos, tmp_path):
     cluster, stream = shared_cluster, tmp_path / "stream"
-    cluster.dfs("send", "photos", "--snapshot", "monday", "-o", stream)
+    cluster.dfs("send", "photos", "--snapshot", "backup-1", "-o", stream)
     two = stream.read_bytes() * 2
     done = cluster.dfs("receive", "first", input=two, text=False, check=False)
     assert done.returncode == 1
@@ -85,7 +87,7 @@ def test_a_pipe_that_was_cut_is_continued_by_the_line_of_the_manual(
     shared_cluster, photos, tmp_path
 ):
     cluster, stream = shared_cluster, tmp_path / "stream"
-    cluster.dfs("send", "photos", "--snapshot", "monday", "-o", stream)
+    cluster.dfs("send", "photos", "--snapshot", "backup-1", "-o", stream)
     command = [sys.executable, "-m", "dfs.cli.main"]
     with subprocess.Popen(
         [*command, "receive", "copy"], env=cluster.env, stdin=subprocess.PIPE

@@ -14,7 +14,7 @@ from localcluster import LocalCluster, wait_gone
 
 from dfs.mountinfo import mounts_at
 
-pytestmark = pytest.mark.realtime
+pytestmark = [pytest.mark.realtime, pytest.mark.full]
 
 
 def daemon(*args, timeout=20):

@@ -9,7 +9,7 @@ from localcluster import wait_gone
 
 from dfs.mountinfo import mounts_at
 
-pytestmark = [pytest.mark.realtime, pytest.mark.mount]
+pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 
 PROGRAM = """
 import sys, time

@@ -37,6 +37,7 @@ def run(*arguments, program=("-m", "tests.combined.run"), **variables):
     return process.returncode, output
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_combined_features_behave_as_the_model_says(tmp_path):
     status, output = run(*SHORT_RUN, "--dir", tmp_path)
@@ -44,6 +45,7 @@ def test_combined_features_behave_as_the_model_says(tmp_path):
     assert "actions not exercised: none" in output
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_a_difference_is_reported_with_a_replay_command_and_nothing_is_left(tmp_path):
     arguments = ("--features", "files", "--seeds", 1, "--dir", tmp_path)

@@ -5,6 +5,7 @@ import os
 
 import pytest
 from localcluster import LocalCluster, wait_until
+from tiers import tiered
 
 
 @pytest.fixture(scope="module")
@@ -33,8 +34,9 @@ def whole(cluster, volume):
     return cluster.dfs("fsck", "--all-copies", volume, check=False).returncode == 0
 
 
-@pytest.mark.parametrize(("copies", "words"), [(1, "1 copy"), (2, "2 copies"), (4, "4 copies")])
-def test_a_volume_has_as_many_copies_as_it_was_made_with(cluster, tmp_path, copies, words):
+@pytest.mark.parametrize("copies", tiered([2, 1, 4]))
+def test_a_volume_has_as_many_copies_as_it_was_made_with(cluster, tmp_path, copies):
+    words = "1 copy" if copies == 1 else f"{copies} copies"
     before, name = chunks(cluster), f"v{copies}"
     said = cluster.dfs("volume", "create", name, "--copies", copies).stdout
     assert said == f"created volume {name}, {words}\n"
@@ -47,6 +49,7 @@ def test_a_volume_has_as_many_copies_as_it_was_made_with(cluster, tmp_path, copi
         assert (tmp_path / "out" / path.name).read_bytes() == path.read_bytes()
 
 
+@pytest.mark.full
 def test_the_number_is_changed_while_the_volume_is_mounted(cluster, tmp_path):
     cluster.dfs("volume", "create", "v", "--history", "none")
     fill(cluster, tmp_path / "in", "v")
@@ -77,6 +80,7 @@ def test_what_cannot_be_is_refused(cluster):
     assert "much" not in cluster.dfs("volume", "list").stdout
 
 
+@pytest.mark.full
 def test_a_limit_on_deletions_holds_from_the_next_round_on(cluster):
     def rate():
         return json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"].get("rate")

@@ -290,6 +290,7 @@ def append_until_witnessed(cluster, log, records):
     append()
 
 
+@pytest.mark.full
 def test_what_only_witnesses_have_outlives_every_process(cluster, tmp_path):
     """Twice: the second time the rings are not new."""
     top, records = killable(cluster, "v", tmp_path / "v").path, []

@@ -250,6 +250,7 @@ def test_a_pod(driver):
         other.communicate()
 
 
+@pytest.mark.full
 def test_many_pods_and_many_nodes(driver):
     """Two stagings are two nodes: both write, and a third reads only.
 
@@ -289,6 +290,7 @@ def test_a_read_only_mount_option_and_group_zero(driver):
     pod.end()
 
 
+@pytest.mark.full
 def test_many_at_once_on_one_volume(driver):
     with ThreadPoolExecutor(24) as pool:
         made = set(pool.map(lambda _: driver.create("busy").volume_id, range(12)))
@@ -401,6 +403,7 @@ def test_secrets_say_who_mounts_and_are_nowhere_to_be_seen(driver):
     pod.end()
 
 
+@pytest.mark.full
 def test_an_encrypted_volume_needs_its_key(driver):
     wanted = {"parameters": {"encrypt": "true"}, "capacity_range": {"required_bytes": GIB}}
     wanted |= {"name": "vault", "volume_capabilities": [WRITER]}

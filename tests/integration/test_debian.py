@@ -55,6 +55,7 @@ def install(one, two, three):
     return mount
 
 
+@pytest.mark.full
 def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
     with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
         one, two, three, four = machines.values()

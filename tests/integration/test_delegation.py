@@ -75,6 +75,7 @@ def test_two_mounts_take_turns(cluster, tmp_path):
             os.open(one / "shared", os.O_CREAT | os.O_EXCL)
 
 
+@pytest.mark.full
 def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
@@ -115,6 +116,7 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     assert ": sound" in cluster.dfs("fsck", "v").stdout
 
 
+@pytest.mark.full
 def test_a_killed_holder_is_replaced(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
@@ -128,6 +130,7 @@ def test_a_killed_holder_is_replaced(cluster, tmp_path):
     work(two, "b")
 
 
+@pytest.mark.full
 def test_the_owner_dies_under_a_holder(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")

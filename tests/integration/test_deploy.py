@@ -20,7 +20,7 @@ from containers import REPO, UID, Container, Machine, Volume
 from dfs.cluster.map import ROLES
 from dfs.datadir import read_map
 
-pytestmark = [pytest.mark.realtime, pytest.mark.mount]
+pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 
 DEPLOY = REPO / "deploy"
 MANUAL = DEPLOY.parent / "docs" / "kubernetes.md"

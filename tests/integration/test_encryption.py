@@ -84,6 +84,7 @@ def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
     assert cluster.dfs("cat", "copy:/small", text=False).stdout == files["small"]
 
 
+@pytest.mark.full
 def test_commands_keep_the_present_settings_and_fail_before_they_change_any(cluster, tmp_path):
     def settings():
         found = json.loads(cluster.dfs("volume", "list", "--json").stdout)
@@ -107,6 +108,7 @@ def test_commands_keep_the_present_settings_and_fail_before_they_change_any(clus
     assert settings() == ("none", 2, 2)
 
 
+@pytest.mark.full
 def test_the_grant_of_a_deleted_volume_is_not_listed_as_one(cluster, tmp_path):
     def granted():
         (alice,) = json.loads(cluster.dfs("user", "list", "--json").stdout)
@@ -121,6 +123,7 @@ def test_the_grant_of_a_deleted_volume_is_not_listed_as_one(cluster, tmp_path):
     assert granted() == ({"shared": "ro"}, {})
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_a_surviving_mount_needs_no_key_after_a_kill(cluster, tmp_path, monkeypatch):
     old, new, pid_file = tmp_path / "old.key", tmp_path / "new.key", tmp_path / "pid"

@@ -55,6 +55,7 @@ def names(cluster):
 # ------------------------------------------------------------------------------- files and streams
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_an_interrupted_put_leaves_nothing(volume, number, status):
     before = names(volume)
@@ -69,6 +70,7 @@ def test_an_interrupted_put_leaves_nothing(volume, number, status):
     assert names(volume) == before
 
 
+@pytest.mark.full
 def test_an_interrupted_get_leaves_nothing(volume, tmp_path):
     volume.dfs("put", "-", "v:/big", input=os.urandom(64 << 20), text=False)
     with started(volume, "get", "v:/big", tmp_path / "big") as getting:
@@ -92,6 +94,7 @@ def test_a_killed_put_shows_no_partial_file(volume):
             volume.dfs("rm", f"v:/{name}")
 
 
+@pytest.mark.full
 def test_streams_that_are_closed_full_or_gone(volume):
     volume.dfs("put", "-", "v:/stream", input=b"x" * (9 << 20), text=False)
     program = f"{sys.executable} -m dfs.cli.main"
@@ -117,6 +120,7 @@ def test_streams_that_are_closed_full_or_gone(volume):
     assert (gone.returncode, gone.stdout, gone.stderr) == (141, b"x", b"")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("args", "told"),
     [
@@ -158,6 +162,7 @@ def test_what_cannot_be_read_keeps_nothing_else_from_being_copied(volume, tmp_pa
     volume.dfs("rm", "-r", "v:/some")
 
 
+@pytest.mark.full
 def test_a_slash_at_the_end_means_a_directory(volume):
     volume.dfs("put", "/etc/hostname", "v:/file")
     for command in (("rm", "-r"), ("ls",), ("cat",)):
@@ -260,6 +265,7 @@ def test_the_cluster_file_of_another_cluster(volume, tmp_path):
 # ------------------------------------------------------------------------------- processes and quorums
 
 
+@pytest.mark.full
 def test_without_quorum_and_back(tmp_path):
     c = LocalCluster(tmp_path)
     try:
@@ -293,7 +299,7 @@ def test_without_quorum_and_back(tmp_path):
         began = time.monotonic()  # what is mounted would answer in 30 s: it is not asked
         c.umount(tmp_path / "mounted")
         assert time.monotonic() - began < 10
-        assert "Connection refused): start it with `dfs cluster up`" in refused(c, "ls", "v:/")
+        assert "Connection refused): start the daemons with `systemctl" in refused(c, "ls", "v:/")
 
         # pid files that lie: one names a stranger, one is gone while its process runs
         stranger = subprocess.Popen(["sleep", "100"])
@@ -322,6 +328,7 @@ def test_without_quorum_and_back(tmp_path):
         c.destroy()
 
 
+@pytest.mark.full
 def test_a_node_without_its_data_is_not_started_blank(tmp_path):
     c = LocalCluster(tmp_path)
     try:
@@ -343,6 +350,7 @@ def test_a_node_without_its_data_is_not_started_blank(tmp_path):
         c.destroy()
 
 
+@pytest.mark.full
 def test_ports_of_another_cluster(volume, tmp_path):
     c = LocalCluster(tmp_path)
     port = int(json.loads((volume.dir / "cluster.json").read_text())["seeds"][0].rpartition(":")[2])
@@ -362,6 +370,7 @@ def test_ports_of_another_cluster(volume, tmp_path):
 # ------------------------------------------------------------------------------- mounts and disks
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_mount_points(volume, tmp_path):
     where = tmp_path / "m"
@@ -401,6 +410,7 @@ def free_bytes(path):
     return s.f_bavail * s.f_frsize
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_full_disks(tmp_path):
     """Chunk data on small file systems: 256 MiB of each are kept free, so 24 MiB are left."""
@@ -479,6 +489,7 @@ def test_full_disks(tmp_path):
         c.destroy()
 
 
+@pytest.mark.full
 def test_an_empty_disk_does_not_return_under_a_used_name(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     where = tmp_path / "again"

@@ -26,7 +26,7 @@ ACCESS = {
     "ReadWriteOncePod": "SINGLE_NODE_SINGLE_WRITER",
 }
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 
 @pytest.fixture

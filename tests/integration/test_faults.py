@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import trio
 from localcluster import wait_until
+from tiers import tiered
 
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
@@ -39,7 +40,7 @@ def hashes(root):
     }
 
 
-@pytest.mark.parametrize("victim", ["node1", "node2", "node3"])
+@pytest.mark.parametrize("victim", tiered(["node1", "node2", "node3"], full=2))
 def test_one_node_dies_during_a_copy(cluster, tmp_path, victim):
     src = make_tree(tmp_path / "src", 150, seed=int(victim[-1]))
     cluster.dfs("volume", "create", "v")
@@ -69,9 +70,10 @@ def test_one_node_dies_during_a_copy(cluster, tmp_path, victim):
     assert hashes(tmp_path / "m2" / "copy") == hashes(src)
 
 
+@pytest.mark.full
 def test_kill_all_at_a_random_moment(cluster, tmp_path, request):
-    """What was fsynced is there and intact, the rest is a prefix; DFS_KILL_ROUNDS times."""
-    rounds = int(os.environ.get("DFS_KILL_ROUNDS", "12"))
+    """What was fsynced is intact, and the rest is a prefix.  DFS_KILL_ROUNDS sets the rounds."""
+    rounds = int(os.environ.get("DFS_KILL_ROUNDS", 50 if request.config.getoption("--slow") else 3))
     rnd = random.Random(4)
     cluster.dfs("volume", "create", "v")
     mnt = tmp_path / "m"
@@ -149,6 +151,7 @@ def flip_a_byte(path, offset):
         f.write(bytes([byte ^ 0x40]))
 
 
+@pytest.mark.full
 def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     data = random.Random(1).randbytes(6 << 20)
@@ -184,6 +187,7 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
     assert (tmp_path / "out").read_bytes() == data
 
 
+@pytest.mark.full
 def test_no_quorum_is_an_error_in_time_and_heals(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     mnt = cluster.mount("v", tmp_path / "m")
@@ -222,6 +226,7 @@ def test_no_quorum_is_an_error_in_time_and_heals(cluster, tmp_path):
     assert (mnt / "after").read_text() == "z"
 
 
+@pytest.mark.full
 def test_a_stopped_node_does_not_stop_the_cluster(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     mnt = cluster.mount("v", tmp_path / "m")
@@ -257,6 +262,7 @@ def load_blobs(cluster, names):
     return trio.run(main)
 
 
+@pytest.mark.full
 def test_flipped_bytes_in_sstables_are_never_read(cluster):
     names = store_blobs(cluster, 2000, 8000)
     store_blobs(cluster, 100, 100)  # a full memtable is written out when the next batch comes

@@ -131,6 +131,7 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
     cluster.mounts.remove(m)
 
 
+@pytest.mark.full
 def test_copies_are_made_again_and_data_that_nobody_has_is_told(cluster, tmp_path):
     cluster.dfs("volume", "create", "w")
     data = random.Random(2).randbytes(6 * MIB)

@@ -10,7 +10,7 @@ from localcluster import wait_until
 
 import dfs.blocking
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 MOST = 4.0  # seconds; without hedging each step waits 3 to 6 s for the node, and there are several
 
 

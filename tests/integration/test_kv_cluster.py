@@ -47,6 +47,7 @@ def key_with(net, wanted):
     return next(k for i in range(1000) if wanted(homes_of(net, k := f"key-{i}")))
 
 
+@pytest.mark.full
 def test_a_minority_refuses_and_a_majority_goes_on(net):
     major, minor = ["node1", "node2", "node3"], ["node4", "node5"]
     lost = key_with(net, lambda homes: sum(h in minor for h in homes) == 1)
@@ -79,6 +80,7 @@ def test_a_minority_refuses_and_a_majority_goes_on(net):
     assert got(net, lost)["values"] in (["by the majority"], ["by the majority", "during"])
 
 
+@pytest.mark.full
 def test_what_was_refused_in_a_cut_does_not_happen_after_it(net):
     """What a node passed on to homes it could not reach is not delivered when the network heals."""
     key = key_with(net, lambda homes: not {"node4", "node5"} & set(homes))
@@ -138,6 +140,7 @@ def test_both_sides_write_weakly_and_people_resolve(net):
     other.check()
 
 
+@pytest.mark.full
 def test_a_node_that_hears_nobody_but_is_heard(net):
     with Load(net, prefix="deaf-", netns=net.netns("node1")) as load:
         load.wait_for_acks(30)
@@ -158,6 +161,7 @@ def test_a_node_that_hears_nobody_but_is_heard(net):
     load.check()
 
 
+@pytest.mark.full
 def test_a_third_of_all_packets_is_lost(net):
     with Load(net, prefix="lossy-", netns=net.netns("node1"), timeout=20) as load:
         load.wait_for_acks(30)

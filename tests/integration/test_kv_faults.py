@@ -108,6 +108,7 @@ def counters(cluster, name, *nodes):
 # ------------------------------------------------------------------------------- dead and mute nodes
 
 
+@pytest.mark.full
 def test_each_node_in_turn_is_killed_and_returns(five):
     with Load(five, prefix="kill-").preload(50) as load:
         load.wait_for_acks(50)
@@ -124,6 +125,7 @@ def test_each_node_in_turn_is_killed_and_returns(five):
     load.check()
 
 
+@pytest.mark.full
 def test_a_stopped_node_goes_on_where_it_was(five):
     """Longer than it takes to be suspected and declared dead."""
     with Load(five, prefix="stop-", seed=2) as load:
@@ -212,6 +214,7 @@ def test_anti_entropy_brings_what_no_hint_does(five):
 # -------------------------------------------------------------------------------------------- disks
 
 
+@pytest.mark.full
 def test_a_full_disk_refuses_and_recovers(five):
     disk = five.dir / "node5" / "metadata"
 
@@ -312,6 +315,7 @@ def flip_bits(path, found):
     return chosen, {key[:1] for _, keys in found for key in keys}
 
 
+@pytest.mark.full
 def test_flipped_bits_in_tables_are_found_and_repaired(five):
     """Those that a read meets, and those that only the scrub does."""
     load = Load(five, prefix="bits-", seed=4).preload(300)
@@ -367,6 +371,7 @@ def replace(cluster, old, new, numbers):
     return said
 
 
+@pytest.mark.full
 def test_an_old_copy_of_a_directory_is_refused_and_replaced(five):
     load = Load(five, prefix="old-", seed=6).preload(50)
     data = five.dir / "node4" / "metadata"
@@ -390,6 +395,7 @@ def test_an_old_copy_of_a_directory_is_refused_and_replaced(five):
     load.check()
 
 
+@pytest.mark.full
 def test_of_two_processes_with_one_id_one_stops(five):
     load = Load(five, prefix="twin-", seed=7).preload(50)
     copy = five.dir / "twin"

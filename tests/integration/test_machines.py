@@ -112,6 +112,7 @@ def test_three_machines_become_a_cluster_with_a_line_each_and_nobody_can_listen(
             assert file.stat().st_mode & 0o77 == 0
 
 
+@pytest.mark.full
 def test_a_further_machine_joins_with_the_line_that_apply_prints(machines):
     made, _ = machines
     first, fourth = made["node1"], made["node4"]
@@ -138,6 +139,7 @@ def test_a_further_machine_joins_with_the_line_that_apply_prints(machines):
     assert [node["name"] for node in status["nodes"]] == ["node1", "node2", "node3", "node4"]
 
 
+@pytest.mark.full
 def test_who_has_no_credential_is_told_how_to_get_one(machines):
     made, _ = machines
     laptop, first = made["laptop"], made["node1"]
@@ -166,6 +168,7 @@ def synced(where):
     return 0
 
 
+@pytest.mark.full
 def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     made, _ = machines
     laptop, first = made["laptop"], made["node1"]
@@ -181,6 +184,8 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
         done = alice(*args, check=False)
         assert done.returncode == 1, done.stdout
         return done.stderr
+
+    assert "volumes are listed only for operators" in alice("cluster", "status").stdout
 
     def refusals():
         return sum(
@@ -212,7 +217,7 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     shutil.copy(laptop.dir.parent / "new", where / "new")
     assert "new" in first.dfs("ls", "v:/").stdout
     first.dfs("volume", "set", "--quota-bytes", "1GiB", "v")
-    assert "only operators can set" in told("volume", "set", "--quota-bytes", "none", "v")
+    assert "require operator access" in told("volume", "set", "--quota-bytes", "none", "v")
     assert "Disk quota exceeded" in told("put", "/dev/zero", "v:/endless")
     first.dfs("gc", "run")
 
@@ -229,6 +234,7 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     wait_until(lambda: synced(where) in (errno.EACCES, errno.EIO), 30, "her mount is out")
 
 
+@pytest.mark.full
 def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     made, _ = machines
     first, second, laptop = made["node1"], made["node2"], made["laptop"]
@@ -241,7 +247,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
         assert str(first.dir / "credential.pem") in told
         wait_until(lambda: "was replaced" in laptop.refused("volume", "list"), 10, "it is void")
         before = len(writer.written)
-        wait_until(lambda: len(writer.written) > before + 20, 30, "starting a new one")
+        wait_until(lambda: len(writer.written) > before + 20, 30, "the writer continues")
         assert "v" in first.dfs("volume", "list").stdout
     finally:
         writer.over = True
@@ -264,6 +270,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     assert "v" in first.dfs("volume", "list").stdout
 
 
+@pytest.mark.full
 def test_an_invitation_works_once_and_not_for_long(machines):
     made, _ = machines
     first, laptop = made["node1"], made["laptop"]
@@ -280,6 +287,7 @@ def test_an_invitation_works_once_and_not_for_long(machines):
     assert "cluster" in laptop.refused("node", "join", "node2", forged, "--dir", elsewhere)
 
 
+@pytest.mark.full
 def test_a_node_that_is_removed_is_not_let_in_any_more(machines):
     made, _ = machines
     first, fourth = made["node1"], made["node4"]

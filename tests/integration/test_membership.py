@@ -17,7 +17,7 @@ import pytest
 from kvload import Load
 from localcluster import LocalCluster, wait_until
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 CHANGED = 60  # seconds that a change is given
 
 

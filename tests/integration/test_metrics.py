@@ -3,6 +3,7 @@
 import json
 import urllib.request
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 
@@ -52,6 +53,7 @@ def test_every_daemon_is_scraped(shared_cluster):
     assert all(address in plain for address in seen)
 
 
+@pytest.mark.full
 def test_loops_are_listed_and_steered(shared_cluster):
     c = shared_cluster
     listed = json.loads(c.dfs("node", "workers", "--json").stdout)

@@ -87,6 +87,7 @@ def test_a_mount_is_attached_once_and_detached(service, mount):
     assert service.ask("mounts") == []
 
 
+@pytest.mark.full
 def test_neither_restart_nor_kill_of_the_service_touches_a_mount(service, mount):
     wanted = mount()
     holder = service.holder(wanted.target)
@@ -116,6 +117,7 @@ def container(base, *binds):
     return process
 
 
+@pytest.mark.full
 def test_a_mount_that_died_is_made_again_for_containers_too(service, mount, tmp_path):
     wanted = mount()
     Path(wanted.target, "folder").mkdir()
@@ -152,6 +154,7 @@ def test_a_mount_that_died_is_made_again_for_containers_too(service, mount, tmp_
             process.stdin.close()
 
 
+@pytest.mark.full
 def test_nested_mounts_are_restored_or_the_outer_mount_stays_dead(service, mount, tmp_path):
     outer, inner = mount(), mount()
     for name in ("host", "volume", "self", "memory", "folder", "gone"):
@@ -227,6 +230,7 @@ def fsync(directory):
     os.close(here)
 
 
+@pytest.mark.full
 def test_what_was_being_done_is_done_by_the_next_service(service, mount):
     """It is killed before it has unmounted, and before it has mounted."""
     going, coming = mount(), mount()
@@ -270,6 +274,7 @@ def test_what_cannot_be_mounted_is_told_by_its_kind(service):
     assert not mounts_at(str(where))
 
 
+@pytest.mark.full
 def test_who_has_a_volume_for_himself_is_waited_for(service, mount):
     wanted = mount(exclusive=True)
     other = Mount(wanted.volume, f"{wanted.target}-2", exclusive=True)
@@ -288,6 +293,7 @@ def test_who_has_a_volume_for_himself_is_waited_for(service, mount):
     service.ask("detach", other.target)
 
 
+@pytest.mark.full
 def test_a_credential_is_seen_by_nobody(service, mount):
     service.cluster.dfs("user", "add", "alice", "--admin", "--output", service.base / "alice.dfs")
     secret = (service.base / "alice.dfs").read_bytes()
@@ -356,7 +362,7 @@ def test_docker_asks_for_a_volume(service):
     assert "asked" not in service.cluster.dfs("volume", "list").stdout
 
     service.cluster.dfs("volume", "create", "known")
-    assert "another quota_bytes" in refused("Create", Name="known", Opts={"size": "1GiB"})
+    assert "a different quota_bytes" in refused("Create", Name="known", Opts={"size": "1GiB"})
     call("Create", Name="known")
     call("Remove", Name="known")
     assert "known" in service.cluster.dfs("volume", "list").stdout

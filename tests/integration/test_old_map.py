@@ -19,6 +19,7 @@ def cluster(tmp_path):
         c.destroy()
 
 
+@pytest.mark.full
 def test_a_round_of_the_collector_learns_that_homes_have_moved(cluster, tmp_path):
     data = tmp_path / "data"
     data.write_bytes(os.urandom(30_000))

@@ -1,8 +1,8 @@
 """PostgreSQL 15 with its data directory on an exclusive mount: pgbench, kill -9, amcheck.
 
-Needs Debian's package postgresql; only with --slow.  `DFS_PG_SCALE` and `DFS_PG_SECONDS` set the size of
-the tables and the length of each load; the defaults are a quick run, 10 and 60 the full one.  `DFS_PG_KILLS`
-says how often the process of a mount is killed that survives it: 5, or 50 for the full run.
+Needs Debian's package postgresql.  By default the load is short and light.  `DFS_PG_SECONDS` sets the
+length of each load and runs it at full speed; a soak uses 60, with `DFS_PG_SCALE=10` for larger tables.
+`DFS_PG_KILLS` says how often the test for --slow kills the process of a `--survive` mount.
 """
 
 import os
@@ -16,19 +16,19 @@ import threading
 import time
 
 import pytest
-from localcluster import wait_gone
+from localcluster import wait_gone, wait_until
 from postgresserver import BIN, Postgres, directory
 
 from dfs.admin.mounts import servers_of
 
-SCALE = int(os.environ.get("DFS_PG_SCALE", "2"))
-SECONDS = int(os.environ.get("DFS_PG_SECONDS", "10"))
+SCALE = int(os.environ.get("DFS_PG_SCALE", "1"))
+SECONDS = int(os.environ.get("DFS_PG_SECONDS", "4"))
+LIGHT = "DFS_PG_SECONDS" not in os.environ
 KILLS = int(os.environ.get("DFS_PG_KILLS", "5"))
 CLIENTS = 4
 
 pytestmark = [
     pytest.mark.mount,
-    pytest.mark.slow,
     pytest.mark.skipif(
         not (BIN / "pg_amcheck").exists(),
         reason="PostgreSQL 15 is not installed: apt-get install postgresql",
@@ -61,19 +61,22 @@ class Pgbench(Postgres):
     def load(self, acknowledged, fault=None):
         """TPC-B for a while beside two writers, a fault in the middle; what pgbench says."""
         stopping = threading.Event()
-        writers = [
-            threading.Thread(target=self.writer, args=(acknowledged, stopping)) for _ in range(2)
-        ]
+        arguments = acknowledged, stopping, 0.05 if LIGHT else 0
+        writers = [threading.Thread(target=self.writer, args=arguments) for _ in range(2)]
         timer = threading.Timer(SECONDS / 2, fault or (lambda: None))
-        for thread in (*writers, timer):
+        before = len(acknowledged)
+        for thread in writers:
             thread.start()
         try:
-            return self.run(
-                "pgbench", "-n", "-c", CLIENTS, "-j", 2, "-T", SECONDS, "-P", 5, check=False
-            )
+            wait_until(lambda: len(acknowledged) > before, 60, "the writers commit")
+            timer.start()
+            options = ["-n", "-c", CLIENTS, "-j", 2, "-T", SECONDS, "-P", 5]
+            done = self.run("pgbench", *options, *(["--rate", 30] if LIGHT else []), check=False)
+            timer.join(60)
+            return done
         finally:
             stopping.set()
-            for thread in (*writers, timer):
+            for thread in writers:
                 thread.join(60)
 
 
@@ -123,17 +126,13 @@ def test_pgbench_survives_kills_of_the_server_and_of_a_storage_node(cluster, ser
     print(f"undisturbed: {tps(done):.0f} tps and {len(acknowledged)} inserts in {SECONDS} s")
     pg.check(acknowledged)
 
-    before = len(acknowledged)
     done = pg.load(acknowledged, pg.kill)
     assert done.returncode != 0
-    assert len(acknowledged) > before
     print(f"the server was killed; recovered in {pg.start():.1f} s")
     pg.check(acknowledged)
 
-    before = len(acknowledged)
     done = pg.load(acknowledged, lambda: cluster.kill("node2"))
     assert done.returncode == 0, done.stderr + pg.log()
-    assert len(acknowledged) > before
     print(f"a storage node was killed: {tps(done):.0f} tps\n{done.stderr}")
     pg.check(acknowledged)
     cluster.up("node2")
@@ -160,6 +159,7 @@ print(n, pause)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--survive",)])
 def test_kills_of_the_mount_process_are_not_noticed(cluster, server, base):
     """But as pauses: no error, no restart of the server, nothing lost; beside it a synced log."""

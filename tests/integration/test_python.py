@@ -175,6 +175,7 @@ def test_errors_name_the_cause(file, tmp_path):
         dfs.blocking.connect(tmp_path / "cluster.json").__enter__()
 
 
+@pytest.mark.full
 def test_who_is_silent_is_named(cluster, file):
     for node in cluster.nodes[1:]:
         cluster.kill(node)
@@ -182,7 +183,7 @@ def test_who_is_silent_is_named(cluster, file):
         with pytest.raises(NoQuorum, match="node2, node3"):
             dfs.blocking.open_volume(file, "photos", timeout=1).__enter__()
         cluster.kill(cluster.nodes[0])
-        with pytest.raises(Unreachable, match="start it with `dfs cluster up`"):
+        with pytest.raises(Unreachable, match=r"start the daemons with .* `dfs cluster up`"):
             dfs.blocking.connect(file).__enter__()
     finally:
         cluster.up()

@@ -72,6 +72,7 @@ def node1(tmp_path):
         cluster.destroy()
 
 
+@pytest.mark.full
 def test_at_any_moment_of_the_start(node1):
     _, start = node1
     for text, delay in MOMENTS:
@@ -82,6 +83,7 @@ def test_at_any_moment_of_the_start(node1):
             daemon.stop()
 
 
+@pytest.mark.full
 def test_the_others_are_told(node1):
     cluster, start = node1
     cluster.up("node2", "node3")

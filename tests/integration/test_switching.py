@@ -11,7 +11,7 @@ from syncedwriter import Writer
 
 from tests.mount.differential import content
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 
 def status(net):

@@ -115,6 +115,7 @@ def come_and_go(cluster):
     wait_until(forgotten, 60, "journals of the system volume and of v only")
 
 
+@pytest.mark.full
 def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(released, tmp_path):
     original = tmp_path / "original"
     original.write_bytes(os.urandom(9 << 20))
@@ -171,6 +172,7 @@ def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(
         cluster.destroy()
 
 
+@pytest.mark.full
 def test_what_the_released_version_deleted_gives_its_space_back(released, tmp_path):
     kept, gone = tmp_path / "kept", tmp_path / "gone"
     kept.write_bytes(os.urandom(3 << 20))

@@ -13,6 +13,7 @@ import tempfile
 from pathlib import Path
 
 from manual.pages import ROOT
+from namespaces import forgets
 
 UNSHARE = ["unshare", "--mount", "--pid", "--net", "--fork", "--mount-proc", "--kill-child"]
 
@@ -38,7 +39,7 @@ class Shell:
         if ROOT.is_relative_to("/mnt"):  # the new /mnt must not hide the checkout
             root = shlex.quote(str(ROOT))
             prepare += [f"mkdir -p {root}", f"mount --no-canonicalize --rbind . {root}"]
-        status, output = self.run(" && ".join([*prepare, "cd"]))
+        status, output = self.run(forgets() + " && ".join([*prepare, "cd"]))
         assert status == 0, output
         return self
 

@@ -8,6 +8,7 @@ import time
 import pytest
 from manual.pages import ROOT, Step, all_pages, steps_of
 from manual.shell import Shell
+from tiers import tiered
 
 REPEAT_SECONDS = 120
 MANUAL = [page for page in all_pages() if page == "README.md" or page.startswith("docs/")]
@@ -31,7 +32,7 @@ def replay(steps):
 
 
 @pytest.mark.mount
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", tiered(PAGES))  # README.md comes first
 def test_the_commands_of_a_page_work(page):
     replay(steps_of((ROOT / page).read_text()))
 

@@ -161,6 +161,7 @@ def test_times_and_modes(mount):
     assert abs(f.stat().st_mtime - time.time()) < 5  # noqa: TID251 - the kernel's clock
 
 
+@pytest.mark.full
 def test_a_directory_of_many_entries(mount):
     m = mount()
     names = {f"name{n}" for n in range(500)}

@@ -41,6 +41,7 @@ def replace(path):
     path.with_suffix(".new").rename(path)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("remove", [replace, os.unlink])
 @pytest.mark.parametrize("elsewhere", [False, True])
 def test_a_bound_file_outlives_its_name(sides, tmp_path, remove, elsewhere):
@@ -124,6 +125,7 @@ def hidden(sides, tmp_path_factory):
             process.kill()
 
 
+@pytest.mark.full
 def test_callers_without_a_process_id_open_what_was_closed_elsewhere(hidden, tmp_path):
     where, other = hidden
     for turn in range(1, 40):
@@ -138,6 +140,7 @@ def test_callers_without_a_process_id_open_what_was_closed_elsewhere(hidden, tmp
         assert (tmp_path / "copy").read_bytes() == content
 
 
+@pytest.mark.full
 def test_callers_without_a_process_id_never_get_estale(hidden):
     errors = Counter()
 

@@ -85,6 +85,7 @@ def a_program_is_told_estale(judge):
     pick(judge, "hold").result = "ESTALE"
 
 
+@pytest.mark.full
 def test_what_programs_on_two_mounts_see_can_be_true(history):
     judge = read(history)
     assert judge.run() == []

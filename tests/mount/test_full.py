@@ -154,6 +154,7 @@ def works_again(where):
     assert content(where / "again") == b"again" * 10_000
 
 
+@pytest.mark.full
 def test_chunk_disks_run_full(small, mounted, tmp_path):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
@@ -196,6 +197,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     assert small.cluster.dfs("fsck", name).returncode == 0
 
 
+@pytest.mark.full
 def test_what_never_found_room_is_told_when_unmounting(small, mounted):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
@@ -222,6 +224,7 @@ def test_disks_full_of_the_past_take_writes_again_by_themselves(small, mounted):
     assert small.cluster.dfs("fsck", name).returncode == 0
 
 
+@pytest.mark.full
 def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
     _, where = mounted
     small.fill("chunks", FLOOR // 4, ["node2"])  # whatever is collected of other tests meanwhile
@@ -235,6 +238,7 @@ def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
     assert os.statvfs(where).f_bavail > 0
 
 
+@pytest.mark.full
 def test_metadata_disks_reach_their_limit(small, mounted):
     """What gives space back goes on with what is kept for it; nothing is added."""
     name, where = mounted
@@ -275,6 +279,7 @@ def test_metadata_disks_reach_their_limit(small, mounted):
     assert small.cluster.dfs("fsck", name).returncode == 0
 
 
+@pytest.mark.full
 def test_metadata_disks_with_not_a_byte_left(small, mounted):
     """Somebody else took all of it: no answer is wrong, none takes for ever."""
     name, where = mounted

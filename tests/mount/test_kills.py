@@ -108,15 +108,17 @@ def test_a_mount_that_is_killed_inside_the_kernel_lets_everybody_go(mount, held)
         (m.path / "absent").stat()
 
 
+@pytest.mark.full
 @pytest.mark.kernel_transport("pyfuse3 may stand still for a moment after each kill")
 @pytest.mark.parametrize("options", [(), ("--survive",)])
-def test_a_thousand_kills_leave_the_mount_as_it_is(sides, options):
-    """500 each, of programs in the middle of a request, while nobody else uses the mount."""
-    mount = ("kills" + "".join(options), *options)
+@pytest.mark.parametrize("kills", [150, pytest.param(1000, marks=pytest.mark.slow)])
+def test_many_kills_leave_the_mount_as_it_is(sides, options, kills):
+    """Programs are killed in the middle of a request, on an otherwise idle mount."""
+    mount = (f"kills{kills}" + "".join(options), *options)
     where = sides.mount(*mount)
-    command = [sys.executable, KILLS, "--mount", where, "--kills", "500", "--pause", "0.002"]
+    command = [sys.executable, KILLS, "--mount", where, "--kills", str(kills), "--pause", "0.002"]
     made = json.loads(subprocess.run(command, stdout=-1, check=True, timeout=300).stdout)
-    assert sum(made.values()) > 50
+    assert sum(made.values()) > kills // 10
     sides.umount(*mount)
     where = sides.mount(*mount)
     for name, count in made.items():

@@ -55,6 +55,7 @@ def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
     assert large.unmount() == 0
 
 
+@pytest.mark.full
 def test_every_name_comes_once_while_others_come_and_go_and_some_are_looked_at(large):
     seen = []
     with os.scandir(large.path) as entries:

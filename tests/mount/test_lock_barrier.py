@@ -70,6 +70,7 @@ def by_copy(fd, spare):
     return os.pread(spare, os.copy_file_range(fd, spare, 1 << 20, 0, 0), 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("read", [by_splice, by_sendfile, by_copy])
 @pytest.mark.parametrize("lock", [fcntl.flock, fcntl.lockf, ofd])
 def test_calls_that_use_the_cached_size_get_the_whole_file(opened, lock, read):

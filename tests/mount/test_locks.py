@@ -184,6 +184,7 @@ def test_open_file_descriptions_that_wait_for_each_other_go_on_waiting(pair):
     assert [w.exception() for w in waits] == [None, None]
 
 
+@pytest.mark.full
 def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
     """Who wakes up does not know yet that others have what he had locked."""
     one, two = sides.mount("stopped"), sides.mount("stopped", which=1)
@@ -231,8 +232,9 @@ for n in range(int(rounds)):
 """
 
 
-def test_sqlite_on_two_mounts_loses_nothing(both):
-    rounds = 25
+@pytest.mark.full
+def test_sqlite_on_two_mounts_loses_nothing(both, request):
+    rounds = 25 if request.config.getoption("--slow") else 12
     with contextlib.closing(sqlite3.connect(both[0] / "db")) as db, db:
         db.execute("CREATE TABLE total (value INTEGER)")
         db.execute("CREATE TABLE steps (side TEXT, n INTEGER, total INTEGER, more TEXT)")
@@ -277,8 +279,9 @@ for n in range(int(rounds)):
 """
 
 
-def test_git_on_two_mounts_loses_nothing(both):
-    rounds = 12
+@pytest.mark.full
+def test_git_on_two_mounts_loses_nothing(both, request):
+    rounds = 12 if request.config.getoption("--slow") else 5
     repository = both[0] / "git"
     environment = {**os.environ, "GIT_CONFIG_GLOBAL": "/dev/null"}
     for name in ("AUTHOR", "COMMITTER"):
@@ -325,6 +328,7 @@ while not os.path.exists(stop):
 """
 
 
+@pytest.mark.full
 def test_who_counts_under_a_lock_counts_right_whatever_dies(cluster, tmp_path):
     """Two mounts, one of which stops for longer than its locks last, and homes that are killed."""
     cluster.dfs("volume", "create", "v")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from localcluster import LocalCluster, wait_until
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 MIB = 1 << 20
 PRUNES = tuple(map(int, platform.release().split("-")[0].split(".")[:2])) >= (6, 18)
 

@@ -62,6 +62,7 @@ class Command:
         return line
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 def test_commands_read_a_volume_as_it_was(photos, tmp_path):
     cluster, first = photos
     run, then = Command(cluster), reference(first)

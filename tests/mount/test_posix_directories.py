@@ -102,6 +102,7 @@ def crowd(sides):
 WANTED = {b"entry%05d" % i for i in range(20_000)}
 
 
+@pytest.mark.full
 def test_a_directory_of_20_000_entries(crowd):
     got = os.listdir(os.fsencode(crowd))
     assert len(got) == 20_000
@@ -137,6 +138,7 @@ def test_telldir_and_seekdir_come_back_to_any_entry(crowd):
     d.close()
 
 
+@pytest.mark.full
 def test_every_entry_exactly_once_while_the_directory_changes(crowd):
     """Names that are there throughout come once; those that come or go, at most once."""
     d = Dir(crowd)

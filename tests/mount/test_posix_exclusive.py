@@ -143,6 +143,7 @@ def test_many_small_writes_cost_few_requests(mnt):
     assert content(mnt / "f") == b"".join(b"%064d" % i for i in range(20_000))
 
 
+@pytest.mark.full
 def test_sizes_times_and_content_are_there_after_a_remount(sides, mnt):
     """They belong to the kernel while the mount is there; they must have reached the volume."""
     old = 1_000_000_000_123_456_789
@@ -188,6 +189,8 @@ def test_sizes_times_and_content_are_there_after_a_remount(sides, mnt):
     assert after == before
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_others_that_would_write_are_refused_and_readers_see_what_was_synced(sides, mnt):
     cluster, m = sides.cluster, sides.mount(*EXCLUSIVE)
     create(mnt / "f", b"synced")
@@ -239,6 +242,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.full
 @pytest.mark.kernel_transport("slow, and about sessions")
 def test_a_stopped_holder_is_fenced_and_ends(sides):
     """A new mount takes over after 15 s; what the kernel kept for the old one is never written."""

@@ -351,6 +351,8 @@ def test_statfs_tells_the_truth(sides, mnt):
     assert os.statvfs(mnt).f_files - os.statvfs(mnt).f_ffree == before.f_files - before.f_ffree
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_a_quota_is_what_statfs_shows_and_edquot_comes_before_anything_is_lost(sides):
     """No acknowledged write disappears: what fsync or close accepted is there after a remount."""
     m = sides.mount("quota", params={"quota_bytes": 8 << 20})
@@ -376,6 +378,7 @@ def test_a_quota_is_what_statfs_shows_and_edquot_comes_before_anything_is_lost(s
     sides.umount("quota")
 
 
+@pytest.mark.full
 def test_a_replaced_file_is_reopened_by_name_and_the_old_one_is_estale(sides, mnt):
     """A second mount replaces a file that this one knows: open finds the new one at once.
 
@@ -401,6 +404,7 @@ def test_a_replaced_file_is_reopened_by_name_and_the_old_one_is_estale(sides, mn
     sides.umount("posix", which=1)
 
 
+@pytest.mark.full
 def test_small_files_beyond_a_quota_fail_before_close_has_accepted_them(sides):
     """Without fsync too: the quota is charged when write(2) or close(2) answers, not later."""
     m = sides.mount("small-quota", params={"quota_bytes": 128 << 10})

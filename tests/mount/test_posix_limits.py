@@ -154,6 +154,7 @@ def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
     documented("`open_by_handle_at`, NFS export", "`ESTALE`")
 
 
+@pytest.mark.full
 def test_inotify_sees_only_this_mount(sides, mnt):
     other = sides.mount(which=1) / mnt.name
     assert wait_for(other)
@@ -192,6 +193,7 @@ def lock(fd, kind):
     fcntl.fcntl(fd, fcntl.F_SETLK, struct.pack("hhqqi4x", kind, 0, 0, 0, 0))
 
 
+@pytest.mark.full
 @pytest.mark.kernel_transport("says itself which transport it means")
 def test_locks_of_pyfuse3_work_between_processes_of_one_mount_and_not_between_mounts(sides):
     mnt = sides.mount("posix", PYFUSE3)

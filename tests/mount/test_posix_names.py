@@ -126,6 +126,8 @@ def test_open_flags_on_every_kind_of_file(same):
     same(script)
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_every_rename(same):
     """Each kind of file over each kind, with and without flags, and every wrong name."""
 
@@ -194,6 +196,7 @@ CALLS = {
 }
 
 
+@pytest.mark.full
 def test_slashes_at_the_end_and_links_to_nothing(same):
     """Every call with every kind of last component, with `/`, `//` and `/.` behind it."""
 
@@ -425,6 +428,8 @@ def test_a_path_as_deep_as_path_max(same):
     same(script)
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_renames_in_directories_deeper_than_any_path(same):
     """tests/unit/client/test_filesystem.py goes deeper."""
 

@@ -443,6 +443,7 @@ def test_a_read_only_mount_refuses_every_change(sides, tmp_path):
         subprocess.run(["umount", reference], check=True)
 
 
+@pytest.mark.full
 def test_the_root_is_a_directory_like_any_other(sides):
     """But that nobody may remove, rename or link it."""
 

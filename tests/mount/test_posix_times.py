@@ -272,6 +272,7 @@ def test_reading_changes_no_time(same):
     same(reads)
 
 
+@pytest.mark.full
 def test_relatime_on_request(sides):
     """A read moves an access time that is older than the last change, or than a day."""
     m = sides.mount("relatime", "--relatime")

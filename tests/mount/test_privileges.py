@@ -44,6 +44,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("volume", "options"),
     [("posix", ()), ("xattrs", ("--xattrs",)), ("privileges", ("--xattrs", "--exclusive"))],
@@ -88,6 +89,7 @@ def test_a_chown_that_names_nobody_clears_the_bits_for_the_owner_only(sides):
     os.close(top)
 
 
+@pytest.mark.full
 def test_privileges_that_another_mount_gave_to_an_open_file_go_too(sides):
     """The kernel of the writer has the old mode, and its mount serves no extended attributes."""
     here, there = sides.mount("xattrs", which=1), sides.mount("xattrs", "--xattrs")

@@ -75,6 +75,8 @@ def digests(root):
     return out
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_git_clone_with_history_and_fsck(mnt, tmp_path):
     origin = tree(tmp_path / "origin", 40)
     sh("git", "init", "-q", origin, **GIT)
@@ -212,6 +214,8 @@ def test_a_second_mount_sees_what_the_first_wrote(shared_cluster, mnt, tmp_path)
         shared_cluster.mounts.remove(other)
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_everything_is_there_after_a_remount(shared_cluster, mnt, tmp_path):
     src = tree(tmp_path / "rm", 60, seed=9)
     sh("cp", "-r", src, mnt / "rm")

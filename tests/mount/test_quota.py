@@ -63,6 +63,8 @@ def test_a_write_is_refused_before_it_is_acknowledged(sides, limited):
     assert df.stdout.split()[-3:] == [str(4 * MIB), str(4 * MIB), "0"]
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_deleting_cutting_and_raising_make_room(sides, limited):
     m = limited("q2", "--quota-bytes", "1MiB")
     create(m / "a", bytes(700_000))
@@ -90,6 +92,7 @@ def test_deleting_cutting_and_raising_make_room(sides, limited):
         assert time.monotonic() < deadline, "the mount has not heard that there is no quota"
 
 
+@pytest.mark.full
 def test_holes_count_by_size(limited):
     m = limited("q3", "--quota-bytes", "1MiB")
     fd = os.open(m / "f", os.O_CREAT | os.O_RDWR)
@@ -99,6 +102,7 @@ def test_holes_count_by_size(limited):
     assert os.statvfs(m).f_bavail == 0
 
 
+@pytest.mark.full
 def test_files_are_counted(sides, limited):
     m = limited("q4", "--quota-files", "11")
     for i in range(5):
@@ -115,6 +119,8 @@ def test_files_are_counted(sides, limited):
     assert errno_of(os.mkdir, m / "even more") == errno.EDQUOT
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_two_mounts_keep_to_one_quota(sides, limited):
     """They may exceed it by what both had accepted; nothing of that is lost, nothing more comes."""
     m = limited("q5", "--quota-bytes", "1MiB")
@@ -139,6 +145,7 @@ def test_two_mounts_keep_to_one_quota(sides, limited):
         sides.cluster.mounts.remove(other)
 
 
+@pytest.mark.full
 def test_on_an_exclusive_mount_fsync_tells(sides):
     """There the kernel accepts writes before they come here; what it cannot write is not kept."""
     sides.cluster.dfs("volume", "create", "--quota-bytes", "1MiB", "q7")
@@ -161,6 +168,8 @@ def test_on_an_exclusive_mount_fsync_tells(sides):
         sides.cluster.mounts.remove(m)
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_the_command_line_explains(sides):
     bad = sides.cluster.dfs("volume", "create", "--quota-bytes", "lots", "q6", check=False)
     assert (bad.returncode, "500M or 10GiB" in bad.stderr) == (2, True)

@@ -26,6 +26,7 @@ def requests(port):
     return {kind: int(float(count)) for kind, count in REQUEST.findall(page(port))}
 
 
+@pytest.mark.full
 def test_a_mount_counts_what_the_kernel_asks_for(sides):
     port = free_ports(1)
     mnt = sides.mount("counted", f"--metrics={port}", "--transport=kernel")
@@ -59,6 +60,7 @@ def look(path):
     return found.st_ino, found.st_mode
 
 
+@pytest.mark.full
 def test_who_has_a_volume_alone_looks_names_up_once_and_sees_what_the_next_one_changes(sides):
     """Nothing that the kernel relies on outlasts the first change by another mount."""
     port = free_ports(1)

@@ -66,6 +66,7 @@ def test_a_folder_that_is_renamed_stays_and_one_that_is_deleted_is_stale(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.full
 @pytest.mark.kernel_transport("slow, and about options")
 def test_options_of_the_command(sides):
     where = sides.mount("rooted")

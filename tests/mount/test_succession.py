@@ -6,7 +6,11 @@ import signal
 import pytest
 from localcluster import wait_gone
 
-pytestmark = pytest.mark.mount
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.full,
+    pytest.mark.kernel_transport("expensive, and does not depend on the transport"),
+]
 
 
 def waits(cluster):

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SHARED, EXCLUSIVE = ("suites",), ("suites-x", "--exclusive")
 EVERYTHING = ("suites-a", "--xattrs", "--acls", "--relatime")
@@ -374,6 +374,7 @@ git clean -q -f -d && git status --porcelain
 """
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.parametrize(
     "place", [SHARED, pytest.param(EXCLUSIVE, marks=pytest.mark.slow)], ids=_kind, indirect=True
 )

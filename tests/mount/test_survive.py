@@ -12,6 +12,7 @@ import time
 
 import pytest
 from localcluster import wait_gone, wait_until
+from tiers import tiered
 
 from dfs.admin.mounts import servers_of
 from dfs.mountinfo import mounts_at
@@ -52,7 +53,7 @@ for i in left:
 """
 
 
-@pytest.mark.parametrize("options", [(), ("--exclusive",)])
+@pytest.mark.parametrize("options", tiered([(), ("--exclusive",)]))
 def test_programs_go_on_and_nothing_is_lost(sides, tmp_path, options):
     mount = Mount(sides, "survives" + "".join(options), *options)
     stop = tmp_path / "stop"
@@ -76,6 +77,7 @@ def test_programs_go_on_and_nothing_is_lost(sides, tmp_path, options):
     assert "sound" in sides.cluster.dfs("fsck", "survives" + "".join(options)).stdout
 
 
+@pytest.mark.full
 def test_what_was_open_stays_so(sides):
     """Files without a name, directories, places in them."""
     mount = Mount(sides, "stays-open")
@@ -97,6 +99,7 @@ def test_what_was_open_stays_so(sides):
         assert os.pread(gone.fileno(), 99, 0) == b"before and after"
 
 
+@pytest.mark.full
 def test_what_others_changed_while_nobody_served_is_seen(sides):
     """The kernel still has the pages of a file that nobody has open, and was told of nothing."""
     mount = Mount(sides, "stood-still")
@@ -139,6 +142,7 @@ print(n)
 """
 
 
+@pytest.mark.full
 def test_appends_beside_another_mount_are_there_once(sides, tmp_path):
     """Who is told EIO may find his line, or not; nobody finds one twice."""
     mount, stop = Mount(sides, "shared"), tmp_path / "stop"
@@ -169,6 +173,7 @@ def test_appends_beside_another_mount_are_there_once(sides, tmp_path):
     sides.umount("shared", which=1)
 
 
+@pytest.mark.full
 def test_locks_are_kept(sides):
     """Against other mounts, too; and they can be given up afterwards."""
     mount = Mount(sides, "locked")
@@ -214,6 +219,7 @@ print([sync(file) for file in files], [sync(file) for file in files])
 """
 
 
+@pytest.mark.full
 def test_what_is_lost_is_said_once(sides):
     """Somebody else needed the volume while nobody served the mount, so it was taken from us."""
     mount = Mount(sides, "taken")
@@ -250,6 +256,7 @@ def test_another_version_takes_over_under_running_programs(sides):
     assert "--survive" in sides.cluster.refused("mount", "--upgrade", "upgraded", other)
 
 
+@pytest.mark.full
 def test_it_ends_in_order(sides, tmp_path):
     mount = Mount(sides, "ends")
     mount.kill()
@@ -262,6 +269,7 @@ def test_it_ends_in_order(sides, tmp_path):
     assert sides.cluster.dfs("cat", "ends:/file").stdout == "x"
 
 
+@pytest.mark.full
 def test_an_unmount_names_the_process_that_is_stopped(sides):
     mount = Mount(sides, "stops")
     server = mount.server()
@@ -273,6 +281,7 @@ def test_an_unmount_names_the_process_that_is_stopped(sides):
     wait_gone(mount.holder, 30)
 
 
+@pytest.mark.full
 def test_it_ends_with_its_holder(sides):
     mount = Mount(sides, "holder")
     server = mount.server()
@@ -284,6 +293,7 @@ def test_it_ends_with_its_holder(sides):
     assert "ends" not in sides.cluster.dfs("umount", mount.where).stderr
 
 
+@pytest.mark.full
 def test_it_ends_if_nobody_comes_to_serve(cluster, tmp_path):
     """Without a majority none does, and after 15 s others could have the volume."""
     cluster.dfs("volume", "create", "v")

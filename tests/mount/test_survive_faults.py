@@ -13,7 +13,11 @@ from dfs.fuse.kernel.mounting import unmount
 from dfs.mountinfo import mounts_at
 from tests.mount.heldmount import Mount
 
-pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.kernel_transport("always speaks the protocol itself"),
+    pytest.mark.full,
+]
 
 
 def test_who_is_told_to_end_while_nobody_serves_commits_first(sides):

@@ -54,6 +54,7 @@ def through(fd):
     return f"/proc/self/fd/{fd}"
 
 
+@pytest.mark.full
 def test_references_into_a_snapshot(mount, opened):
     then = mount.where / ".snapshots" / "then"
     first = opened(then / "d/A", os.O_RDONLY)
@@ -129,6 +130,7 @@ def test_references_to_what_was_removed(mount, opened):
     assert (os.fstat(directory).st_mode, os.fstat(directory).st_nlink) == (stat.S_IFDIR | 0o750, 0)
 
 
+@pytest.mark.full
 def test_a_mount_of_a_folder_keeps_to_it_when_another_one_takes_its_path(sides, mount, tmp_path):
     (mount.where / "folder").mkdir()
     (mount.where / "folder/file").write_text("mine")
@@ -143,6 +145,7 @@ def test_a_mount_of_a_folder_keeps_to_it_when_another_one_takes_its_path(sides, 
         sides.cluster.dfs("umount", inner.where)
 
 
+@pytest.mark.full
 def test_a_mount_does_not_go_on_with_another_volume_of_the_same_name(sides, tmp_path):
     dfs = sides.cluster.dfs
     dfs("volume", "create", "reused")

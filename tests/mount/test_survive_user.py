@@ -11,7 +11,11 @@ from localcluster import free_ports
 
 from tests.mount.test_adapter import OPEN_DEVICE
 
-pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.kernel_transport("always speaks the protocol itself"),
+    pytest.mark.full,
+]
 
 USER = 1  # daemon, who has a name on every Debian machine: fusermount3 asks for it
 AS_HIM = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]

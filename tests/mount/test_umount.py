@@ -87,6 +87,7 @@ def test_copies_are_found_wherever_they_are(tmpfs, tmp_path, held):
     assert os.listdir(there.path) == ["file"]
 
 
+@pytest.mark.full
 def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
     """As a container has it that was started with the host's tree."""
     where = sides.mount("leaks")
@@ -104,6 +105,7 @@ def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
     os.close(ended)
 
 
+@pytest.mark.full
 def test_a_mount_that_was_detached_leaves_the_next_one_alone(sides, held):
     """When it is told to end, something else is mounted where it was."""
     sides.mount()
@@ -118,6 +120,7 @@ def test_a_mount_that_was_detached_leaves_the_next_one_alone(sides, held):
     sides.cluster.umount(where)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "write"),
     [
@@ -139,6 +142,7 @@ def test_a_mount_that_is_told_to_end_commits_what_is_written_to_open_files(
     assert done.stdout == b"x" * 3_000_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--exclusive",)])
 def test_nor_is_anything_lost_where_the_kernel_is_late(sides, held, options, tmp_path, monkeypatch):
     """It may say that it has written what somebody is still writing: here nothing at all."""
@@ -156,6 +160,7 @@ def test_nor_is_anything_lost_where_the_kernel_is_late(sides, held, options, tmp
     assert sides.cluster.dfs("get", f"{volume}:/file", "-", text=False).stdout == b"x" * 3_000_000
 
 
+@pytest.mark.full
 def test_a_mount_whose_volume_was_deleted_ends_in_order(sides):
     where = sides.mount("deleted")
     file = os.open(where / "file", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -173,6 +178,8 @@ def test_a_mount_whose_volume_was_deleted_ends_in_order(sides):
     assert sides.cluster.dfs("umount", where).stderr == ""
 
 
+@pytest.mark.kernel_transport("expensive, and does not depend on the transport")
+@pytest.mark.full
 def test_a_dead_mount_is_found_by_cluster_down(cluster, tmp_path):
     """Also after other commands, which forget mounts that have ended."""
     cluster.dfs("volume", "create", "v")

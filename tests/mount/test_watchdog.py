@@ -7,7 +7,11 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about no transport")]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.kernel_transport("is about no transport"),
+    pytest.mark.full,
+]
 TESTS = Path(__file__).parents[1]
 
 HANGING = """

@@ -4,7 +4,11 @@ import os
 
 import pytest
 
-pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("needs none of pyfuse3")]
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.kernel_transport("needs none of pyfuse3"),
+    pytest.mark.full,
+]
 
 
 def test_only_its_own_transport_needs_pyfuse3(sides, tmp_path, monkeypatch):

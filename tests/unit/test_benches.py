@@ -1,4 +1,4 @@
-"""Benchmarks are run by hand: what they import must be there all the same."""
+"""Every benchmark can be imported.  `integration/test_benchmarks.py` runs the main ones."""
 
 import importlib.util
 from pathlib import Path

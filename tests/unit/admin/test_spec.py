@@ -120,11 +120,12 @@ def test_every_encoding_that_a_file_shows_is_read(tmp_path, data):
 
 def test_a_code_page_is_not_guessed(tmp_path):
     with pytest.raises(
-        ConfigError, match=r"c.yaml, line 3: b'\\xf6' is no UTF-8: save the file as"
+        ConfigError, match=r"c.yaml, line 3: b'\\xf6' is not valid UTF-8: save the file as"
     ):
         read(tmp_path, SAMPLE.encode("cp1252"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [

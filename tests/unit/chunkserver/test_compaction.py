@@ -54,6 +54,7 @@ class Kit:
         return sum(s.taken for s in await self.store.space())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1000, 5000, 20_000, 64 << 10, 300_000])
 async def test_space_on_the_disk_follows_what_lives(size):
     """Whatever is deleted, in whatever order, and with no new writes."""

@@ -45,6 +45,7 @@ def misplaced(cluster, ids):
     ]
 
 
+@pytest.mark.full
 async def test_each_is_at_its_homes_and_can_be_read():
     async with some_of_each() as (cluster, client, ids):
         assert not misplaced(cluster, ids)
@@ -53,6 +54,7 @@ async def test_each_is_at_its_homes_and_can_be_read():
             assert bytes(await client.read(chunk_id, 0, 2000)) == data
 
 
+@pytest.mark.full
 async def test_a_server_that_was_away_gets_what_it_should_have_and_others_let_go():
     async with some_of_each((1, 2, 4)) as (cluster, _, ids):
         cluster.crash(3)
@@ -82,6 +84,7 @@ def late(pull, slow):
     return pull_from
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leaving", [[], [1]], ids=["drained", "removed"])
 async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
     async with some_of_each((1, 2)) as (cluster, client, ids):
@@ -116,6 +119,7 @@ async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_n
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_single_copies_that_no_change_would_save_are_told():
     async with some_of_each((0, 1)) as (cluster, _, ids):
         assert [n.status()["single"] for n in cluster.nodes.values()] == [0] * 5
@@ -131,6 +135,7 @@ async def test_single_copies_that_no_change_would_save_are_told():
         assert not misplaced(cluster, ids)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leaving", [[], [1]], ids=["drained", "removed"])
 async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
     """The new home may never come back, and while homes move nobody can take its place."""
@@ -157,6 +162,7 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
         assert not misplaced(cluster, ids)
 
 
+@pytest.mark.full
 async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies():
     async with some_of_each((1, 2)) as (cluster, client, ids):
         only = [i for i in ids if homes_of(cluster.map, i) == (1,)]
@@ -181,6 +187,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
             assert bytes(await client.read(chunk_id, 0, 2000)) == ids[chunk_id]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("copies", [1, 2])
 async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, monkeypatch):
     monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute

@@ -107,6 +107,7 @@ async def put_some(cluster, client, count=60):
     return ids
 
 
+@pytest.mark.full
 async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
@@ -131,6 +132,7 @@ async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
             assert bytes(await client.read(chunk_id, 0, 2000)) == data
 
 
+@pytest.mark.full
 async def test_a_drained_server_empties_itself():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
@@ -145,6 +147,7 @@ async def test_a_drained_server_empties_itself():
         assert not cluster.misplaced(ids)
 
 
+@pytest.mark.full
 async def test_it_is_not_complete_before_the_old_homes_refuse_old_writes():
     """Work of before goes on at nodes 1 to 3: only one old home of any partition is fenced."""
     async with kept_cluster() as (cluster, client):
@@ -169,6 +172,7 @@ async def test_it_is_not_complete_before_the_old_homes_refuse_old_writes():
         assert not cluster.lacking()
 
 
+@pytest.mark.full
 async def test_a_server_without_the_map_is_no_witness():
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 10)
@@ -184,6 +188,7 @@ async def test_a_server_without_the_map_is_no_witness():
         assert not cluster.lacking()
 
 
+@pytest.mark.full
 async def test_one_dead_old_home_blocks_nothing():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
@@ -195,6 +200,7 @@ async def test_one_dead_old_home_blocks_nothing():
             assert bytes(await client.read(chunk_id, 0, 2000)) == data
 
 
+@pytest.mark.full
 async def test_clients_learn_the_map_from_those_who_refuse_them():
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 5)
@@ -214,6 +220,7 @@ async def test_clients_learn_the_map_from_those_who_refuse_them():
             assert bytes(await old.read(chunk_id, 0, 2000)) == data
 
 
+@pytest.mark.full
 async def test_a_reader_with_a_map_from_before_finds_what_moved_away():
     async with kept_cluster(7, spare=3) as (cluster, client):
         ids = await put_some(cluster, client)
@@ -290,6 +297,7 @@ async def test_a_nearly_full_server_takes_clients_chunks_but_no_moved_ones():
         assert cluster.lacking()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("why", ["silent", "full"])
 async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
     async with kept_cluster() as (cluster, client):
@@ -318,6 +326,7 @@ def with_out(cluster, *numbers):
     return ClusterMap.decode(absence.with_out(cluster.map.encode(), (), numbers))
 
 
+@pytest.mark.full
 async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
     async with kept_cluster(6) as (cluster, client):
         ids = await put_some(cluster, client)
@@ -362,6 +371,7 @@ async def test_what_has_the_fewest_live_copies_is_pulled_first():
         assert node.catch_up.stages() == [None]
 
 
+@pytest.mark.full
 async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again():
     async with kept_cluster(9) as (cluster, client):
         ids = await put_some(cluster, client, 150)
@@ -431,6 +441,7 @@ async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check, vio
         await check()
 
 
+@pytest.mark.full
 async def test_gossip_spreads_the_map_and_who_is_there():
     async with kept_cluster(node_class=ChunkNode) as (cluster, _client):
         await trio.sleep(20)
@@ -470,6 +481,7 @@ def moving(cluster, ids, new):
     return chunk_id, cluster.map.homes(CHUNK, partition_of(chunk_id))
 
 
+@pytest.mark.full
 async def test_a_chunk_that_is_lost_everywhere_holds_no_change_up_and_is_told():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
@@ -483,6 +495,7 @@ async def test_a_chunk_that_is_lost_everywhere_holds_no_change_up_and_is_told():
             assert cluster.nodes[home].status()["lost"] == 1
 
 
+@pytest.mark.full
 async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
     """Its only good copy is on a server that is down and leaves for ever."""
     async with kept_cluster() as (cluster, client):
@@ -504,6 +517,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
         assert any(n.store.held(chunk_id) for i, n in cluster.nodes.items() if i != 2)
 
 
+@pytest.mark.full
 async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever(monkeypatch):
     monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
     async with kept_cluster() as (cluster, client):
@@ -520,6 +534,7 @@ async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for
         assert not cluster.lacking()
 
 
+@pytest.mark.full
 async def test_a_server_that_is_down_and_stays_brings_its_copy_along_later():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
@@ -543,6 +558,7 @@ async def test_a_server_that_is_down_and_stays_brings_its_copy_along_later():
         assert bytes(await client.read(chunk_id, 0, 2000)) == ids[chunk_id]
 
 
+@pytest.mark.full
 async def test_a_bad_copy_keeps_no_other_chunk_from_being_handed_over():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)

@@ -222,6 +222,7 @@ def test_plan_says_what_is_shared():
     assert run("cluster", "plan", "--nodes", 1).exit_code == 0
 
 
+@pytest.mark.full
 def test_a_plan_has_the_even_shares_that_a_map_has():
     report = json.loads(run("cluster", "plan", "--nodes", 30, "--zones", 5, "--json").stdout)
     for role in (METADATA, CHUNK):
@@ -299,6 +300,7 @@ def test_status_tells_what_becomes_of_missing_copies():
     assert line.endswith("`dfs cluster node remove node4`")
     back = ((4, METADATA, 40.0), (4, CHUNK, 50.0))
     told |= {(4, role): dict(told[3, role]) for role in (METADATA, CHUNK)}
+    assert lines(four, out_after=9.0, away=away, waits=("outdated: node4 answers",)) == []
     assert lines(out, out_after=9.0, away=(), back=back, waits=())[0] == (
         "out: node4; up again, but other nodes hold its data until it has stayed up for a while"
     )

@@ -85,6 +85,7 @@ def staged(cluster):
 # ---------------------------------------------------------------------------------------- staging
 
 
+@pytest.mark.full
 def test_edits_are_staged_shown_and_dropped(cluster):
     assert node("staged") == "no changes are staged\n"
     assert node("reset") == "nothing was staged\n"
@@ -172,6 +173,7 @@ def test_a_replacement_stands_where_the_old_one_stood(cluster):
         node("reset")
 
 
+@pytest.mark.full
 def test_a_replacement_has_the_capacity_of_the_old_one_unless_told(cluster):
     cluster.map = cluster.map.successor(
         [
@@ -372,6 +374,7 @@ def test_a_node_of_weight_0_joins_and_that_is_all(cluster):
     assert (cluster.map.epoch, cluster.map.nodes[-1].name) == (2, "far")
 
 
+@pytest.mark.full
 def test_a_new_node_of_this_machine_is_formatted_and_started(cluster, local):
     node("add", "node5")
     text = run("cluster", "apply", "--epoch", 2)

@@ -80,6 +80,7 @@ async def home_of_a_thousand():
     return home
 
 
+@pytest.mark.full
 async def test_names_of_a_cold_directory_are_fetched_without_its_inodes():
     home = await home_of_a_thousand()
     async with filesystem(home, seed=1, mode="ro") as cold:
@@ -228,6 +229,7 @@ async def test_two_clients_moving_directories_into_each_other_make_no_loop():
             assert set(await names(a, 1)) & {x, y}
 
 
+@pytest.mark.full
 async def test_directories_are_renamed_and_moved_at_any_depth():
     home = new_home()
     async with filesystem(home) as fs:

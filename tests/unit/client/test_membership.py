@@ -70,6 +70,7 @@ async def test_edits_are_staged_one_after_the_other(cluster):
     assert cluster.map.epoch == 1, "staging changes nothing"
 
 
+@pytest.mark.full
 async def test_every_kind_of_edit_survives_the_register(cluster):
     edits = (
         Add(new("node5")),
@@ -161,6 +162,7 @@ async def test_reset_says_whether_there_was_anything(cluster):
     assert (await members.staged()).edits == ()
 
 
+@pytest.mark.full
 async def test_the_plan_is_of_the_newest_map_and_all_that_is_staged(cluster):
     members = members_of(cluster)
     await members.stage([Add(new("node5")), Drain("node1")])

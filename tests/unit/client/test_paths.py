@@ -59,6 +59,7 @@ async def test_walking_counting_and_removing():
         assert (await fs.statfs()).inodes == 1
 
 
+@pytest.mark.full
 async def test_removing_goes_deeper_than_python_calls():
     """And names what it cannot remove, with all that depends on it, once."""
     async with filesystem(new_home()) as fs:

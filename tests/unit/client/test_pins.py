@@ -40,6 +40,7 @@ async def fail_while_reading(p, pin):
         raise ZeroDivisionError
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_a_state_that_is_read_for_long_stays_though_history_gives_it_up(pinned, monkeypatch):
     if not pinned:
@@ -67,6 +68,7 @@ async def test_a_state_that_is_read_for_long_stays_though_history_gives_it_up(pi
         assert await snapshots(p) == []
 
 
+@pytest.mark.full
 async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
     async with past() as p:
         async with p.open() as v:
@@ -96,6 +98,7 @@ async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
         assert await list_volumes(p.cluster) == []
 
 
+@pytest.mark.full
 async def test_who_reads_for_days_renews_his_pin(monkeypatch):
     monkeypatch.setattr(pins, "LIFE", 400 * 10**9)  # a day would take a minute here
     monkeypatch.setattr(pins, "RENEW", 100 * 10**9)

@@ -25,6 +25,7 @@ async def put(fs, name, data):
     await fs.release(await write(fs, name, data))
 
 
+@pytest.mark.full
 async def test_a_volume_is_as_it_was_and_can_be_had_back():
     async with make_world(Random(1)) as world:
         await world.create_volume("v")
@@ -91,6 +92,7 @@ async def test_who_has_the_volume_open_is_named_and_nothing_changes(mode):
             assert await list_snapshots(volumes, "v") == [made]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("blind", [False, True])
 async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch, blind):
     """Two mounts write without a pause; one keeps data back when the volume is rolled back.
@@ -143,6 +145,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
             assert before.root
 
 
+@pytest.mark.full
 async def test_the_target_is_kept_whoever_deletes_it_and_however_long_it_takes(monkeypatch):
     async def slow(*args, **options):
         await delete_snapshot(volumes, "v", "s")

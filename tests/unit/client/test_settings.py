@@ -150,6 +150,7 @@ async def test_without_the_present_only_unencrypted_snapshots_can_be_used(monkey
             await site.stream("d1")
 
 
+@pytest.mark.full
 async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
     async with new_site() as site:
         await site.set("v", NEW)
@@ -164,6 +165,7 @@ async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
         assert await site.snapshots("copy") == ["d1", "d2", "d3"]
 
 
+@pytest.mark.full
 async def test_what_was_set_on_the_copy_stays():
     async with new_site() as site:
         await site.copy("d1")
@@ -184,6 +186,7 @@ async def test_a_stream_written_before_a_rekey_does_not_undo_it():
         assert (await site.files("copy"), await site.settings("copy")) == (["d1", "d2"], NEW)
 
 
+@pytest.mark.full
 async def test_streams_without_settings_bring_those_of_their_trees(monkeypatch):
     """As 7bc1a43 writes them."""
     async with new_site() as site:
@@ -206,6 +209,7 @@ async def test_invalid_settings_in_a_stream_are_refused():
                 await take(site.world, "copy", bad)
 
 
+@pytest.mark.full
 async def test_no_repeated_increment_changes_the_copy():
     async with new_site() as site:
         await site.copy("d1")
@@ -223,6 +227,7 @@ async def test_no_repeated_increment_changes_the_copy():
         assert await site.snapshots("copy") == ["d1", "d2", "d3"]
 
 
+@pytest.mark.full
 async def test_a_repeated_empty_increment_leaves_a_copy_alone_that_is_in_use():
     async with new_site() as site:
         await site.copy("d1")
@@ -233,6 +238,7 @@ async def test_a_repeated_empty_increment_leaves_a_copy_alone_that_is_in_use():
             assert not (await take(site.world, "copy", empty)).applied
 
 
+@pytest.mark.full
 async def test_of_two_increments_that_had_to_wait_the_newer_is_applied():
     async with new_site() as site:
         await site.copy("d1")
@@ -248,6 +254,7 @@ async def test_of_two_increments_that_had_to_wait_the_newer_is_applied():
         assert (await site.files("copy"), await site.settings("copy")) == (["d1", "d2", "d3"], NEW)
 
 
+@pytest.mark.full
 async def test_a_copy_still_follows_after_its_receiver_was_killed(monkeypatch):
     async with new_site() as site:
 

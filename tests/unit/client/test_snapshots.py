@@ -92,6 +92,7 @@ def test_what_cannot_name_a_snapshot(name):
         snapshots.check_snapshot_name(name)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("blind", [False, True])
 async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monkeypatch, blind):
     """While it sleeps the volume goes on and rounds begin: its tree may have been collected.
@@ -167,6 +168,7 @@ async def test_a_volume_with_snapshots_is_deleted_by_force_and_leaves_no_rows():
             assert len(await list_snapshots(volumes, "other")) == 1
 
 
+@pytest.mark.full
 async def test_ten_thousand_snapshots_are_the_limit():
     async with make_world(Random(5)) as world:
         await world.create_volume("v")

@@ -46,6 +46,7 @@ def test_who_is_out_is_home_of_nothing_and_keeps_its_weight_and_gets_back_what_i
     assert back.voters == (1, 2, 3, 4, 5)
 
 
+@pytest.mark.full
 def test_weights_that_were_calibrated_are_not_bent_again():
     nodes = [replace(n, metadata_weight=w, chunk_weight=w) for n, w in
              zip(cluster_map(6).nodes, (1.0, 1.0, 2.0, 3.0, 4.0, 5.0), strict=True)]  # fmt: skip
@@ -66,6 +67,7 @@ def test_nothing_to_change_is_no_map():
     assert with_out(FIVE.encode(), (), ()) == b""
 
 
+@pytest.mark.full
 def test_a_change_of_the_members_leaves_out_who_is_out():
     out = without(FIVE, 2)
     changed = ended(apply_edits(out, [SetWeight("n3", CHUNK, 2.0)]))
@@ -76,10 +78,11 @@ def test_a_change_of_the_members_leaves_out_who_is_out():
     assert drained.node(2).chunk_weight == 0
     removed = ended(apply_edits(out, [Remove("n2")]))
     assert 2 in dict(removed.banned)
-    with pytest.raises(ConfigError, match="besides n2, which is away"):
+    with pytest.raises(ConfigError, match="besides n2, which is down"):
         apply_edits(out, [Drain("n1"), Drain("n3")])
 
 
+@pytest.mark.full
 def test_an_operator_takes_a_node_in_again():
     out = without(FIVE, 2)
     assert ended(apply_edits(out, [Undrain("n2")])).tables == FIVE.tables

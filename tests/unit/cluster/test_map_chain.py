@@ -4,6 +4,7 @@ from dataclasses import astuple
 from random import Random
 
 import pytest
+from tiers import tiered
 
 from dfs.cluster.change import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
@@ -75,7 +76,7 @@ def check_pair(before, after):
             assert sets[1][1] in map(set, before.write_sets(role, p)) or after.phase(role)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", tiered(range(12), default=0, full=4))
 def test_a_random_life(seed):
     rng = Random(seed)
     m = ClusterMap.create(bytes(16), [member(i) for i in range(1, rng.randint(4, 7))])

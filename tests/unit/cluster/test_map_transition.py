@@ -104,6 +104,7 @@ def test_chunks_are_written_and_read_at_b_at_once():
     assert [m.last_change(CHUNK, p) for m in CHAIN] == [1, 2, 2, 2, 5]
 
 
+@pytest.mark.full
 def test_preference_is_b_then_a_then_everybody_else():
     for role in ROLES:
         for p in (*ONE.changed(role)[:50], 0, 1, 2):

@@ -49,6 +49,7 @@ def test_a_stored_map_of_format_3_stays_readable():
     assert (stored[7], m.n, m.homes(METADATA, 0), m.homes(CHUNK, 0)) == (3, 3, (2,), (2,))
 
 
+@pytest.mark.full
 def test_copies_grow_with_the_nodes_and_older_releases_can_read_the_result():
     m = recovered(cluster(3), 1)
     for n, copies in ((4, 2), (5, 3), (6, 3)):

@@ -11,6 +11,7 @@ from dfs.errors import VolumeNotFound
 ID = "0123456789abcdef" * 2
 
 
+@pytest.mark.full
 @given(st.text(min_size=1, max_size=128))
 def test_any_name_will_do(name):
     check_name(own_name(name))

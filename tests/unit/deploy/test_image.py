@@ -59,6 +59,7 @@ def image(tmp_path_factory):
     return target / "bin"
 
 
+@pytest.mark.full
 def test_programs_run_outside_the_checkout(image):
     assert "Use and operate dfs" in run(image / "dfs", "--help")
     run(image / "mount.dfs", "photos", "/mnt", "-f")
@@ -66,10 +67,12 @@ def test_programs_run_outside_the_checkout(image):
         assert f"python -m {program}" in run(image / "python", "-m", program, "--help")
 
 
+@pytest.mark.full
 def test_the_image_knows_its_commit(image):
     assert run(image / "dfs", "--version").endswith(f" (commit {COMMIT[:12]})\n")
 
 
+@pytest.mark.full
 def test_every_module_is_in_the_wheel(image):
     find = "import sys, pathlib; print(next(p for p in sys.path if p.endswith('site-packages')))"
     installed = Path(run(image / "python", "-c", find).strip())
@@ -89,6 +92,7 @@ def test_every_module_is_in_the_wheel(image):
     run(image / "python", "-P", "-c", "import " + ", ".join(modules))
 
 
+@pytest.mark.full
 def test_site_packages_has_one_package_of_ours_and_leaves_names_to_others(image):
     for name in ("metadata", "chunkserver", "fuse"):
         said = run(
@@ -104,6 +108,7 @@ def test_site_packages_has_one_package_of_ours_and_leaves_names_to_others(image)
         assert said.split() == [name]
 
 
+@pytest.mark.full
 def test_modules_of_others_with_our_names_stay_theirs_and_units_start_ours(image):
     find = "import sys; print(next(p for p in sys.path if p.endswith('site-packages')))"
     installed = Path(run(image / "python", "-c", find).strip())
@@ -120,6 +125,7 @@ def test_modules_of_others_with_our_names_stay_theirs_and_units_start_ours(image
             module.unlink(missing_ok=True)
 
 
+@pytest.mark.full
 def test_a_cluster_can_be_made_with_it(image, tmp_path):
     said = run(image / "dfs", "cluster", "init", "--dir", tmp_path / "c", "--nodes", "3")
     assert "made cluster" in said

@@ -38,6 +38,7 @@ def everything():
     return [d for p in MANIFESTS for d in documents(p)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("version", KUBERNETES)
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda p: p.name)
 def test_manifests_fit_the_kubernetes_schemas(path, version):
@@ -211,6 +212,7 @@ def test_the_mount_reaches_pods():
     assert claim == pvc["metadata"]["name"]
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not shutil.which("kubectl"), reason="kubectl is not installed")
 @pytest.mark.parametrize(
     "secrets", [set(), {"authority.pem", "credential.pem"}], ids=["base", "all"]

@@ -40,6 +40,7 @@ def make_module(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_jobs(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
@@ -89,6 +90,7 @@ async def test_threads_that_hang_elsewhere_hold_up_no_job(tmp_path, monkeypatch)
                     await processes.run("jobs_for_test:die")
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_a_job_leaves_the_processor_to_others_but_does_not_starve(tmp_path, monkeypatch):
     if not Path("/proc/self/autogroup").exists():  # noqa: ASYNC240 - no disk
@@ -109,6 +111,7 @@ async def test_a_job_leaves_the_processor_to_others_but_does_not_starve(tmp_path
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_a_child_that_has_become_large_is_not_kept(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
@@ -154,6 +157,7 @@ async def test_children_wait_for_the_next_jobs_and_after_a_while_only_one_does(
         tidying.cancel_scope.cancel()
 
 
+@pytest.mark.full
 def test_children_die_with_their_parent(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
     root = Path(__file__).parents[3]

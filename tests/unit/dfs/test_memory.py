@@ -5,6 +5,7 @@ import subprocess
 import sys
 import weakref
 
+import pytest
 import trio
 
 from dfs.memory import GIVE_BACK, give_back_often
@@ -46,6 +47,7 @@ print(given, full >> 20, kept >> 20, resident() >> 20)
 """
 
 
+@pytest.mark.full
 def test_free_memory_between_used_memory_is_given_back():
     done = subprocess.run([sys.executable, "-c", HOLES], capture_output=True, text=True, check=True)
     given, full, kept, after = done.stdout.split()

@@ -87,6 +87,7 @@ class Plain:
         return True
 
 
+@pytest.mark.full
 def test_any_sequence_agrees_with_a_plain_table():
     rng = random.Random(4)
     keys = [entry_key(parent, cookie) for parent in (1, 2) for cookie in (1, 2)]
@@ -155,6 +156,7 @@ def test_what_is_pruned_makes_room():
     assert max(offered) < 100
 
 
+@pytest.mark.full
 def test_the_budget_is_what_the_table_takes():
     tracemalloc.start()
     try:

@@ -248,6 +248,7 @@ def check_digests(store, digests, partitions=range(4096)):
         assert digests.total(BLOBS, partition) == total
 
 
+@pytest.mark.full
 async def test_digests_follow_whatever_happens_to_blobs():
     env = make_env()
     store, digests, blobs = await digested(env)

@@ -3,6 +3,7 @@
 from functools import partial
 from random import Random
 
+import pytest
 import trio
 
 from dfs.client.registry import create_volume
@@ -68,6 +69,7 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
         assert (collector.gives_back, collector.searched) == (False, (0, 0))
 
 
+@pytest.mark.full
 async def test_who_waits_for_room_has_the_next_round_begin_and_leaves_the_collector_a_rest():
     async with make_world(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")

@@ -73,7 +73,7 @@ async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(crede
 
     async with serving(credential(NODE, "a1"), users=SimpleNamespace(find=find)) as (_, at, *made):
         alice = await made[0](credential(USER, "alice/0102"))
-        with pytest.raises(Unreachable, match="can tell") as caught:
+        with pytest.raises(Unreachable, match="cannot read the grants") as caught:
             await load_map(alice, (at,))
         assert UNKNOWN in caught.value.details
 
@@ -142,6 +142,7 @@ async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
         assert asked == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("connected_before", [False, True])
 async def test_a_client_does_not_accept_a_removed_node_as_a_server(credential, connected_before):
     kept, removed = (

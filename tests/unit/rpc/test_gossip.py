@@ -126,6 +126,7 @@ def is_up(daemon, number):
     return daemon.gossip.status(number, METADATA) == "alive"
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_three_daemons_on_real_sockets():
     # Nobody of the map is absent: who gets no answers from several at once thinks that it is slow

@@ -199,6 +199,7 @@ async def test_who_is_gone_is_no_stranger():
             await Trust.of("").find_stranger(server)
 
 
+@pytest.mark.full
 async def test_a_stranger_who_sends_and_closes_at_once_is_not_taken_for_root(tmp_path):
     script = tmp_path / "hit.py"
     script.write_text(HIT_AND_RUN)
@@ -220,6 +221,7 @@ async def test_a_stranger_who_sends_and_closes_at_once_is_not_taken_for_root(tmp
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_server_of_somebody_else_is_asked_nothing(tmp_path):
     script = tmp_path / "impostor.py"
     script.write_text(IMPOSTOR)
@@ -230,7 +232,9 @@ async def test_a_server_of_somebody_else_is_asked_nothing(tmp_path):
                 client, friend = endpoint(), endpoint(Trust.of(str(STRANGER)))
                 await nursery.start(client.run)
                 await nursery.start(friend.run)
-                with pytest.raises(Forbidden, match=f"{address}: served by .* uid {STRANGER}"):
+                with pytest.raises(
+                    Forbidden, match=f"{address}: the port is served by .* uid {STRANGER}"
+                ):
                     await client.call(address, "ask", timeout=5.0)
                 # Root is let in everywhere; so what it was asked is only what his friend asked.
                 assert (await friend.call(address, "ask", timeout=5.0))[0] == (1,)

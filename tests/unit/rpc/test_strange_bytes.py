@@ -30,6 +30,7 @@ def hello(credential):
     return out.read()
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_what_begins_like_tls_and_goes_wrong_ends_that_connection_only(
     credential, elsewhere, caplog

@@ -120,6 +120,7 @@ async def test_answered_requests_wake_nobody_later():
     assert await _turns_of_timers(8, 0.0001) == 0
 
 
+@pytest.mark.full
 async def test_a_busy_second_leaves_one_alarm_not_one_for_each_request():
     assert await _turns_of_timers(300, 0.001) <= 1
     assert await _turns_of_timers(4000, 0.001) <= 2

@@ -26,6 +26,7 @@ def test_what_is_no_policy_is_refused(text):
         parse(text)
 
 
+@pytest.mark.full
 def test_a_year_of_minutes_comes_to_what_the_default_says():
     """State by state, as the collector does it: what is kept is never one that was missing."""
     kept, tiers = [], parse(DEFAULT)

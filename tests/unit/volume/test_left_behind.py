@@ -59,6 +59,7 @@ def test_a_missing_node_of_the_new_tree_is_named_and_one_of_the_old_is_passed_ov
     assert tree.left_behind(cache.get, new, old) == [new]
 
 
+@pytest.mark.full
 def test_a_view_that_follows_checkpoints_for_long_keeps_the_nodes_of_the_last_ones_only():
     """Or a mount would grow up to the budget of its cache, however little it holds."""
     rnd, blobs = Random(1), {}

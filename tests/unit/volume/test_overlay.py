@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def key(offset):
     return items.extent_key(5, offset)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=25), st.integers(0, 26))
 @settings(max_examples=300)
 def test_ranges_hide_until_the_base_covers_them(spans, covered):

@@ -107,7 +107,7 @@ def test_each_damage_is_mended_or_left_to_people(name):
         ("usage", "the usage is 70100 bytes in 5 inodes; it said 1 bytes in 6"),
         ("orphan with a name", "inode 12 (/d/b): dropped the orphan mark from a file with a name"),
         ("size of a directory", "inode 11 (/d): corrected its number of entries, 1 to 2"),
-        ("size", "inode 12 (/d/b): extended it from 69999 to 70000 bytes, its data"),
+        ("size", "inode 12 (/d/b): extended it from 69999 to 70000 bytes to cover its data"),
     ],
 )  # fmt: skip
 def test_what_is_stored_twice_is_put_right_and_told(name, line):

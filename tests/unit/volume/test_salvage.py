@@ -9,6 +9,7 @@ from dfs.volume.salvage import EVERYTHING, Gap, Span, look, without
 ITEMS = [(b"%05d" % number, b"x" * 20) for number in range(2000)]
 
 
+@pytest.mark.full
 def test_what_is_read_and_what_is_lost_are_all_there_was():
     root, nodes = tree.build(ITEMS, b"salt", 200)
     decoded = {name: decode(data) for name, data in nodes.items()}

@@ -155,6 +155,7 @@ junk = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 4), junk) | st.tuples(st.integers(0, 4), junk, junk)))
 @settings(max_examples=80)
 def test_junk_is_refused_or_harmless(effects):

@@ -83,6 +83,7 @@ async def without_history(world, volume):
         await volumes.create(volume, {"history": "none"})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_what_is_sent_stays_until_it_is(pinned):
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
@@ -110,6 +111,7 @@ async def test_what_is_sent_stays_until_it_is(pinned):
         assert report.chunks >= 3
 
 
+@pytest.mark.full
 async def test_what_arrives_stays_however_slowly():
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
         await world.create_volume("photos")
@@ -166,6 +168,7 @@ async def test_pins_of_the_dead_are_given_up():
             }
 
 
+@pytest.mark.full
 async def test_deleted_files_that_were_open_are_no_change(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:

@@ -80,6 +80,7 @@ async def root_of(world, volume):
     return (await mark(cluster, (await open_volume_by_name(cluster, volume)).volume_id)).root
 
 
+@pytest.mark.full
 async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
         await world.create_volume("photos")
@@ -108,6 +109,7 @@ async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
             assert (await fsck(volumes.cluster, "copy", all_copies=True)).ok
 
 
+@pytest.mark.full
 async def test_a_stream_that_was_cut_is_continued_from_where_it_was():
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
         await world.create_volume("photos")
@@ -147,6 +149,7 @@ def failing_after(write, size):
     return writing
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("broken", [False, True])
 async def test_no_session_gives_out_numbers_that_a_file_from_elsewhere_has(broken, monkeypatch):
     if broken:
@@ -179,6 +182,7 @@ async def owner_of(world, volume):
     return world.map.volume_homes(info.volume_id)[0]
 
 
+@pytest.mark.full
 async def test_a_newer_state_is_laid_over_what_was_cut():
     async with make_world(Random(3)) as world, make_world(Random(4)) as other:
         await world.create_volume("photos")
@@ -207,6 +211,7 @@ async def test_a_newer_state_is_laid_over_what_was_cut():
         assert await content(other, "copy") == files
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(2))
 async def test_a_receiver_that_is_killed_at_any_moment_loses_nothing(seed):
     random = Random(seed)
@@ -292,6 +297,7 @@ async def roots(world, volume):
         return {s.name: s.root for s in await list_snapshots(volumes, volume)}
 
 
+@pytest.mark.full
 async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
     async with make_world(Random(5)) as world, make_world(Random(6)) as other:
@@ -330,6 +336,7 @@ async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypa
             assert (await fsck(volumes.cluster, "copy")).ok
 
 
+@pytest.mark.full
 async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
     async with make_world(Random(5)) as world:
         await world.create_volume("photos")
@@ -346,6 +353,7 @@ async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
         assert await root_of(world, "copy.receiving") == mine
 
 
+@pytest.mark.full
 async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
     async with make_world(Random(5)) as world, make_world(Random(6)) as other:
         await world.create_volume("photos")
@@ -370,6 +378,7 @@ async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
         assert await root_of(other, "copy") == (await roots(world, "photos"))["tuesday"]
 
 
+@pytest.mark.full
 async def test_a_volume_that_comes_back_from_elsewhere_has_numbers_from_there():
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
         await world.create_volume("photos")
@@ -404,6 +413,7 @@ async def test_who_sends_all_again_is_told_what_to_do():
             await take(world, "other", stream)
 
 
+@pytest.mark.full
 async def test_a_copy_is_before_or_after_whenever_its_receiver_is_killed(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
     seed = 112  # kills it before and after the volume has moved
@@ -454,6 +464,7 @@ async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
             assert [v.name for v in await volumes.list()] == ["copy"]
 
 
+@pytest.mark.full
 async def test_a_receiver_goes_on_once_disks_have_room_again():
     async with make_world(Random(1)) as world, make_world(Random(2)) as other:
         await world.create_volume("photos")

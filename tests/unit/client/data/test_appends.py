@@ -129,6 +129,7 @@ async def test_large_appends_are_whole():
         assert all(part in content for part in parts)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_lost_answer_doubles_nothing(seed):
     """Sessions end while commits are on their way; who is told EIO may not find his line, or once."""

@@ -14,6 +14,7 @@ from tests.unit.client.support import filesystem, new_home, read_file
 PAGE = 4096
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("share", "limit"), [(1, 2.5), (contents.INLINE_SHARE, 1.0)])
 async def test_small_appends_are_not_written_again_and_again(monkeypatch, share, limit):
     monkeypatch.setattr(contents, "INLINE_SHARE", share)
@@ -36,12 +37,14 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_that_test_sees_a_compaction_that_joins_everything(monkeypatch):
     monkeypatch.setattr(compaction, "LARGE", 1 << 40)
     with violates("assert written < limit * len(data)"):
         await test_small_appends_are_not_written_again_and_again(monkeypatch, 1, 2.5)
 
 
+@pytest.mark.full
 async def test_what_a_range_touches_is_found_among_many():
     home = new_home()
     rng = random.Random(2)
@@ -78,6 +81,7 @@ async def test_what_a_range_touches_is_found_among_many():
             assert len(found) <= len(wanted) + len(ranges)
 
 
+@pytest.mark.full
 async def test_who_syncs_all_the_time_is_not_disturbed_for_long():
     home = new_home()
     home.delegates = True
@@ -101,6 +105,7 @@ async def test_who_syncs_all_the_time_is_not_disturbed_for_long():
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_files_that_are_written_together_are_compacted_one_after_the_other(monkeypatch):
     rewrite, running, most, done = compaction.Compactor._rewrite, 0, 0, set()
 
@@ -160,6 +165,7 @@ async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended()
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_what_is_written_for_long_is_compacted_meanwhile():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
@@ -180,6 +186,7 @@ class MuchLater(compaction.Compactor):
         await trio.sleep(60)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mutant", "test", "violation"),
     [
@@ -197,6 +204,7 @@ async def test_that_those_tests_see_when_it_is_compacted(monkeypatch, mutant, te
         await test()
 
 
+@pytest.mark.full
 async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too():
     async with filesystem(new_home()) as fs:
         size = 12 * items.MAX_EXTENT
@@ -211,6 +219,7 @@ async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_who_changes_something_is_not_disturbed_for_long(monkeypatch):
     """Files are made all the while, without a sync: a window is compacted every few seconds."""
     async with filesystem(new_home()) as fs:

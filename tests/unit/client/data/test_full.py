@@ -144,6 +144,7 @@ async def test_an_operation_that_never_left_is_refused_for_certain():
         assert fs.session.sid == sid
 
 
+@pytest.mark.full
 async def test_too_much_that_is_pending_is_refused_and_not_waited_for():
     home = delegating()
     async with holder(home) as fs:

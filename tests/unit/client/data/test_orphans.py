@@ -56,6 +56,7 @@ async def test_what_another_client_removes_lives_until_the_last_close(how, mode)
         assert await inodes(a) == left - 1
 
 
+@pytest.mark.full
 async def test_what_nobody_has_open_is_gone_soon_many_at_a_time():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
@@ -71,6 +72,7 @@ async def test_what_nobody_has_open_is_gone_soon_many_at_a_time():
         assert home.calls["vol.held"] < 12
 
 
+@pytest.mark.full
 async def test_of_very_many_some_are_remembered_and_the_others_found(monkeypatch):
     monkeypatch.setattr(orphans, "MOST", 30)
     home = new_home()
@@ -178,6 +180,7 @@ async def test_removed_files_give_their_quota_back_to_who_needs_it():
             await c.release(handle)
 
 
+@pytest.mark.full
 async def test_homes_of_an_older_version_go_on():
     home = new_home()
     home.older = True

@@ -90,6 +90,7 @@ def put(content, at, data):
         content[at : at + len(data)] = data
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_any_sequence_leaves_what_arrays_would_have(seed, delegate):

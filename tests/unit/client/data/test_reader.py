@@ -35,6 +35,7 @@ def count_lookups(fs, monkeypatch):
     return counted
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", [3 * MIB + 777, MIB])
 async def test_scattered_reads_of_a_file_of_few_extents_stop_looking_them_up(monkeypatch, step):
     async with filesystem(new_home()) as fs:

@@ -134,6 +134,7 @@ async def cut(log, size):
     del log.data[size:]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("meanwhile", "spilled"),
     [

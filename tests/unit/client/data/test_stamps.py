@@ -101,6 +101,7 @@ async def fsynced(fs, fh):
     await fs.fsync(fh)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("delay", [1.0, 240.0])
 async def test_a_commit_carries_the_stamp_of_its_oldest_chunk_however_late_it_comes(delay):
     async with on_chunkservers() as stand:
@@ -161,6 +162,7 @@ async def test_a_clock_that_is_set_while_a_chunk_waits_changes_nothing(step):
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_chunks_that_waited_too_long_for_their_commit_are_put_again():
     async with on_chunkservers() as stand:
         fs, servers = stand.fs, stand.servers
@@ -197,6 +199,7 @@ async def test_a_server_that_restarted_before_the_barrier_has_the_chunk_again_an
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_equal_data_of_two_files_each_with_its_own_stamp():
     async with on_chunkservers() as stand:
         fs, servers = stand.fs, stand.servers
@@ -234,6 +237,7 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
         assert [age < 1 for age, _ in stand.commits] == [True, True]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lie", [0, 3600 * 10**9])
 async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie, monkeypatch):
     store = commits.Commits._store

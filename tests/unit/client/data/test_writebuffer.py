@@ -83,6 +83,7 @@ def run(todo):
         check(buffer, model)
 
 
+@pytest.mark.full
 @given(steps, st.sampled_from([16, 4 << 20]))
 def test_it_holds_what_was_written_and_not_committed(todo, window):
     with mock.patch.object(writebuffer, "WINDOW", window):

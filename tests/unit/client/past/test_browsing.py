@@ -104,6 +104,7 @@ async def test_a_name_of_the_volume_itself_comes_first():
             assert ".snapshots" not in await v.list()
 
 
+@pytest.mark.full
 async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
     monkeypatch.setattr(shelf, "KEPT", 2)
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
@@ -123,6 +124,7 @@ async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
         assert closed.value.errno == errno.EBADF
 
 
+@pytest.mark.full
 async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("f", BIG)
@@ -155,6 +157,7 @@ async def listed(fs):
     return names, trio.current_time() - began
 
 
+@pytest.mark.full
 async def test_without_a_quorum_what_was_known_last_is_listed():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await p.keep("one")

@@ -68,6 +68,7 @@ async def test_the_root_has_attributes_too():
         assert await told(p, first, await p.keep()) == [(ATTRIBUTES, "/")]
 
 
+@pytest.mark.full
 async def test_a_change_is_told_once_by_a_name_that_the_file_had_before():
     async with past() as p, p.open() as v:
         await v.mkdir("a")
@@ -94,6 +95,7 @@ async def paths(v):
     return found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(8))
 async def test_the_changes_make_one_state_of_the_other(seed):
     """Applied to the paths of the first state they give those of the second."""

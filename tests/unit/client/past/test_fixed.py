@@ -37,6 +37,7 @@ async def test_a_past_state_stays_as_it_was():
             assert (await volume.fs.statfs()).used == len(BIG) + 3
 
 
+@pytest.mark.full
 async def test_writes_are_refused():
     async with past() as p:
         async with p.open() as volume:

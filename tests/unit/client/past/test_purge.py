@@ -18,6 +18,7 @@ async def purged(p, path):
     return done, left.history
 
 
+@pytest.mark.full
 async def test_states_that_have_a_file_by_any_name_are_given_up_and_no_others():
     async with past() as p, p.open() as v:
         await v.write_bytes("other", b"o" * 9000)

@@ -93,6 +93,7 @@ async def test_a_tree_comes_back_with_everything_it_had():
         assert await sound(p, v) == []
 
 
+@pytest.mark.full
 async def test_every_step_leaves_a_sound_volume(monkeypatch):
     monkeypatch.setattr(module, "PAGE", 3)
     monkeypatch.setattr(module, "BATCH", 2)
@@ -303,6 +304,7 @@ async def test_what_is_replaced_does_not_count_against_the_quota():
         assert await sound(p, v) == []
 
 
+@pytest.mark.full
 async def test_volumes_that_share_no_data_are_refused():
     async with past() as p:
         state = await p.keep()

@@ -5,6 +5,7 @@ import errno
 from random import Random
 
 import pytest
+from tiers import tiered
 
 from dfs.client.fsck import fsck
 from dfs.client.past import salvage
@@ -82,6 +83,7 @@ async def write(v, names, text):
         await v.write_bytes(name, (text + name).encode() * 9)
 
 
+@pytest.mark.full
 async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
     async with past() as p:
         async with p.open() as v:
@@ -109,6 +111,7 @@ async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
         await newest(p)
 
 
+@pytest.mark.full
 async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
     async with past() as p:
         async with p.open() as v:
@@ -165,6 +168,7 @@ async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
         assert history.unread == 4
 
 
+@pytest.mark.full
 async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
     async with past() as p:
         async with p.open() as v:
@@ -214,6 +218,7 @@ async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
                     assert after[path] == before[path]
 
 
+@pytest.mark.full
 async def test_a_lost_root_gives_all_that_a_past_state_and_the_journal_have():
     async with past() as p:
         async with p.open() as v:
@@ -314,7 +319,7 @@ async def short_backlog(session):
     return covered, [(seq, entry) for seq, entry in found if seq > covered]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", tiered(range(6), default=0, full=2))
 async def test_whatever_is_lost_nothing_differs_in_silence(seed, monkeypatch):
     random = Random(seed)
     if seed % 3:

@@ -1,5 +1,7 @@
 """What happened to one path, from state to state."""
 
+import pytest
+
 from dfs.client.past.changes import changes_between
 from dfs.client.past.versions import (
     ATTRIBUTES,
@@ -25,6 +27,7 @@ async def told(p, path, states, **options):
     ]
 
 
+@pytest.mark.full
 async def test_a_file_is_followed_through_everything():
     async with past() as p, p.open() as v:
         states = [await p.keep()]

@@ -108,6 +108,7 @@ async def test_another_session_sees_all_and_ends_the_delegation():
             assert fs.session.statistics()["delegation"] == 0
 
 
+@pytest.mark.full
 async def test_operations_during_a_recall_wait_and_then_happen():
     home = delegating()
     async with holder(home) as fs, trio.open_nursery() as nursery:
@@ -119,14 +120,14 @@ async def test_operations_during_a_recall_wait_and_then_happen():
                 name = b"n%d" % len(made)
                 await write_file(fs, ROOT_INO, name, name)
                 made.append(name)
-                await trio.sleep(0.001)
+                await trio.sleep(0.01)
 
         nursery.start_soon(keep_making)
         await trio.sleep(0.1)
         for seed in (2, 3):
+            before_the_recall = set(made)
             async with filesystem(home, seed=seed) as other:
-                seen = set(await names(other, ROOT_INO))
-                assert {n for n in made if n in seen} == seen & set(made)
+                assert before_the_recall <= set(await names(other, ROOT_INO))
                 await write_file(other, ROOT_INO, b"other%d" % seed, b"o")
             await trio.sleep(2)
         stop.set()

@@ -47,6 +47,7 @@ async def until(fs, what, seconds=30):
             await trio.sleep(0.1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("machine", "mode"), [(1, "rw"), (2, "rw"), (3, "rw"), (3, "rwx")])
 async def test_the_home_comes_to_its_only_writer(machine, mode):
     async with make_world(Random(1)) as world:
@@ -58,6 +59,7 @@ async def test_the_home_comes_to_its_only_writer(machine, mode):
             assert max(took) < 0.01  # no request is sent twice
 
 
+@pytest.mark.full
 async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
     async with make_world(Random(1)) as world:
         await world.create_volume("v")
@@ -72,6 +74,7 @@ async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
             assert max([await write(fs, b"again %d" % i) for i in range(50)]) < 0.1
 
 
+@pytest.mark.full
 async def test_the_home_comes_back_when_its_machine_does():
     async with make_world(Random(1)) as world:
         await world.create_volume("v")
@@ -84,6 +87,7 @@ async def test_the_home_comes_back_when_its_machine_does():
             await until(fs, lambda: owners(world, volume) == [3], 60)
 
 
+@pytest.mark.full
 async def test_it_stays_while_several_write():
     async with make_world(Random(1)) as world:
         await world.create_volume("v")

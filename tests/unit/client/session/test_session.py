@@ -184,6 +184,7 @@ async def test_a_fenced_session_is_replaced_and_operations_go_on():
         assert None in changes  # whoever derived something from the view must forget it
 
 
+@pytest.mark.full
 async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_who_wait():
     home = new_home()
     async with open_session(home.client(seed=1), VOLUME) as a:

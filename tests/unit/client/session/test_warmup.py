@@ -200,6 +200,7 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
         assert session.view.root == roots[1]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("pause", "every"),  # seconds between changes, and between checkpoints
     [(0.2, 1.5 * PATIENCE), (1, 1.5 * PATIENCE), (0.2, PATIENCE / 5)],

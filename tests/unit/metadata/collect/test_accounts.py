@@ -3,6 +3,7 @@
 import contextlib
 from random import Random
 
+import pytest
 import trio
 
 from dfs.chunkserver import accounts
@@ -59,6 +60,7 @@ def room(stand):
     return min(node.store.room.room() for node in stand.world.nodes("chunk"))
 
 
+@pytest.mark.full
 async def test_chunks_that_nothing_names_leave_room_for_others(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         before = room(stand)
@@ -74,6 +76,7 @@ async def test_chunks_that_nothing_names_leave_room_for_others(monkeypatch):
         assert await fill(stand, eve, 5)
 
 
+@pytest.mark.full
 async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         eve = chunks_of(stand, "eve")
@@ -87,6 +90,7 @@ async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
         assert len(await fill(stand, eve)) * MIB // 4 < DISK * 0.5 - 12 * MIB // 4
 
 
+@pytest.mark.full
 async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         alice = stand.world.connect("alice")

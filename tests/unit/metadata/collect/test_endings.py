@@ -75,6 +75,7 @@ async def test_a_volume_that_has_ended_is_kept_while_it_has_a_name():
         assert await collect(world) == 1
 
 
+@pytest.mark.full
 async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
     """As one that was deleted by force while its homes were away."""
     async with make_world(Random(1)) as world:

@@ -27,6 +27,7 @@ class Interrupted(Round):
         await super()._keep_history(*args)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["rolled back", "cloned"])
 async def test_a_snapshot_that_became_a_volume_may_be_deleted_at_once(monkeypatch, how):
     async with standing() as stand, open_registry(stand.world.connect("o")) as volumes:
@@ -61,6 +62,7 @@ async def test_a_snapshot_that_became_a_volume_may_be_deleted_at_once(monkeypatc
             assert await stand.read(fs, b"old") == stand.data[b"old"]
 
 
+@pytest.mark.full
 async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeypatch):
     """It was asked for before the volume was marked, and is listed after the trees were looked up."""
     async with (
@@ -107,6 +109,7 @@ async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeyp
             assert await stand.read(then, b"new") == stand.data[b"new"]
 
 
+@pytest.mark.full
 async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collected():
     async with standing(history="1s:1h") as stand, open_registry(stand.cluster) as volumes:
         history = partial(states.history, volume_id=(await volumes.find("v")).volume_id)
@@ -130,6 +133,7 @@ async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collect
         assert len(await volumes.read(history)) == 1
 
 
+@pytest.mark.full
 async def test_what_is_on_its_way_when_the_first_round_begins_is_spared():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         real = fs.files._chunks.sync
@@ -146,6 +150,7 @@ async def test_what_is_on_its_way_when_the_first_round_begins_is_spared():
         assert (await fsck(stand.cluster, "v", all_copies=True)).ok
 
 
+@pytest.mark.full
 async def test_a_collector_goes_on_after_others_while_a_node_is_down():
     """Trees that it counted may have been deleted since, but not at the node that is down."""
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:

@@ -6,6 +6,7 @@ from dfs.metadata.collect.round import Round
 from tests.unit.metadata.collect.test_round import standing
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("known", "survives"), [(Round.KNOWN, True), (1 << 30, False)])
 @pytest.mark.parametrize("overtaken", [False, True])
 async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(

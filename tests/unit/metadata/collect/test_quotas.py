@@ -65,6 +65,7 @@ async def add(stand, fs, names, size=100 * KIB):
         await stand.write(fs, b"%d" % name, size)
 
 
+@pytest.mark.full
 async def test_who_counts_nothing_is_found_out_and_can_only_delete(monkeypatch):
     async with limited(monkeypatch) as stand, mounted(stand, "eve", honest=False) as eve:
         await add(stand, eve, range(11))
@@ -87,6 +88,7 @@ async def test_who_counts_nothing_is_found_out_and_can_only_delete(monkeypatch):
         assert (await fsck(stand.cluster, "v")).ok
 
 
+@pytest.mark.full
 async def test_others_stop_at_the_quota_once_a_lie_is_replaced(monkeypatch):
     async with limited(monkeypatch) as stand:
         async with mounted(stand, "eve", honest=False) as eve:
@@ -102,6 +104,7 @@ async def test_others_stop_at_the_quota_once_a_lie_is_replaced(monkeypatch):
             assert caught.value.errno == errno.EDQUOT
 
 
+@pytest.mark.full
 async def test_an_honest_user_never_meets_it(monkeypatch):
     async with limited(monkeypatch) as stand, mounted(stand, "alice") as alice:
         for n in range(30):
@@ -123,6 +126,7 @@ async def test_an_honest_user_never_meets_it(monkeypatch):
             assert (report.closed, report.held_up) == ([], [])
 
 
+@pytest.mark.full
 async def test_inodes_count_too(monkeypatch):
     async with limited(monkeypatch, inodes=10) as stand, mounted(stand, "eve", honest=False) as eve:
         await add(stand, eve, range(12), 10)
@@ -139,6 +143,7 @@ async def test_inodes_count_too(monkeypatch):
         await add(stand, eve, (20,), 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("length", "size", "copies"), [(500, 500, 0), (1 / KIB, 500, 0), (60, 60, 15)]
 )
@@ -159,6 +164,7 @@ async def test_data_that_no_size_tells_of_is_found(monkeypatch, length, size, co
         assert await read_usage(eve.session) == (10_000, 2)
 
 
+@pytest.mark.full
 async def test_what_a_tree_holds_is_found_by_reading_what_is_new():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         await add(stand, fs, range(300), 10)

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 import trio
 
 from dfs.client import states
@@ -53,6 +54,7 @@ async def one_round(stand):
     return report
 
 
+@pytest.mark.full
 async def test_history_and_pins_survive_a_round_with_all_clocks_a_month_ahead():
     async with (
         standing(history="1s:30d") as stand,

@@ -94,6 +94,7 @@ async def standing(seed=1, history="none"):
         yield stand
 
 
+@pytest.mark.full
 async def test_space_of_deleted_files_comes_back_and_the_others_are_whole():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
@@ -113,6 +114,7 @@ async def test_space_of_deleted_files_comes_back_and_the_others_are_whole():
         assert (await fsck(stand.cluster, "v", all_copies=True)).ok
 
 
+@pytest.mark.full
 async def test_a_limit_on_deletions_holds_unless_somebody_wants_room():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         names = [b"f%d" % i for i in range(20)]
@@ -131,6 +133,7 @@ async def test_a_limit_on_deletions_holds_unless_somebody_wants_room():
         assert report.took < 5
 
 
+@pytest.mark.full
 async def test_what_a_killed_put_left_is_spared_for_a_day_unless_room_is_needed(monkeypatch):
     monkeypatch.setattr(round_module, "DAY", round_module.DAY // 100)
     async with standing() as stand:
@@ -155,6 +158,7 @@ async def test_what_a_killed_put_left_is_spared_for_a_day_unless_room_is_needed(
         assert (sum(stand.chunks()), report.deleted) == (0, 1)
 
 
+@pytest.mark.full
 async def test_a_deleted_volume_leaves_nothing():
     async with standing(history="10s:1h") as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
@@ -167,6 +171,7 @@ async def test_a_deleted_volume_leaves_nothing():
         assert max(stand.blobs()) < min(blobs)
 
 
+@pytest.mark.full
 async def test_a_volume_whose_deletion_was_interrupted_is_whole_until_it_goes_on():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
@@ -185,6 +190,7 @@ async def test_a_volume_whose_deletion_was_interrupted_is_whole_until_it_goes_on
         assert stand.chunks() == [0, 0, 0]
 
 
+@pytest.mark.full
 async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills():
     async with (
         standing(history="1s:1d") as stand,
@@ -203,6 +209,7 @@ async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills(
         assert (stand.chunks(), report.states) == ([0, 0, 0], 0)
 
 
+@pytest.mark.full
 async def test_an_upload_that_takes_many_rounds_is_committed_whole():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
@@ -222,6 +229,7 @@ async def test_an_upload_that_takes_many_rounds_is_committed_whole():
         assert (await fsck(stand.cluster, "v", all_copies=True)).ok
 
 
+@pytest.mark.full
 async def test_a_client_that_slept_for_some_rounds_goes_on_with_the_newest_tree():
     async with standing() as stand:
         names = [b"file %d" % i for i in range(400)]
@@ -245,6 +253,7 @@ async def test_a_client_that_slept_for_some_rounds_goes_on_with_the_newest_tree(
                 await sleeper.mkdir(ROOT_INO, b"awake again", 0o755)
 
 
+@pytest.mark.full
 async def test_a_node_that_was_away_is_judged_anew():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         for name in (b"a", b"b"):
@@ -261,6 +270,7 @@ async def test_a_node_that_was_away_is_judged_anew():
         assert await stand.read(fs, b"b") == stand.data[b"b"]
 
 
+@pytest.mark.full
 async def test_who_is_out_deletes_what_it_has_kept():
     async with make_world(Random(1), machines=4) as world:
         stand = Stand(world)
@@ -279,6 +289,7 @@ async def test_who_is_out_deletes_what_it_has_kept():
             assert stand.chunks() == [0] * 4
 
 
+@pytest.mark.full
 async def test_a_volume_without_a_majority_keeps_no_other_waiting():
     async with make_world(Random(1), machines=5) as world:
         stand = Stand(world)
@@ -308,6 +319,7 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
             assert trio.current_time() - before < 120
 
 
+@pytest.mark.full
 async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
     async with standing() as stand:
         monkeypatch.setattr(entries, "TELLS_LOCKS", b"")  # with which programs of today begin
@@ -322,6 +334,7 @@ async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
         assert stand.chunks() == [0, 0, 0]
 
 
+@pytest.mark.full
 async def test_files_that_were_open_when_their_program_was_killed_go_too(monkeypatch):
     monkeypatch.setattr(service, "SESSION_TTL", 30.0)
     async with standing() as stand:
@@ -344,6 +357,7 @@ async def test_files_that_were_open_when_their_program_was_killed_go_too(monkeyp
         assert stand.chunks() == [0, 0, 0]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("looked", [False, True])
 async def test_states_tell_who_wrote_though_they_have_gone(looked):
     async with standing(history="1s:1d") as stand:
@@ -375,6 +389,7 @@ def test_names_of_writers_pass_on_to_the_next_state():
     assert inheriting(kept, {0, 3, 4}) == [kept[1]._replace(made_by=("a", "b"))]
 
 
+@pytest.mark.full
 async def test_what_only_history_keeps_can_be_had_back_but_no_snapshot():
     async with (
         standing(history="1s:1d") as stand,

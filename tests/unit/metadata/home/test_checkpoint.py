@@ -120,6 +120,7 @@ async def test_nodes_come_level_by_level():
     assert 1 <= blobs.gets <= 4
 
 
+@pytest.mark.full
 async def test_a_slice_that_needs_more_room_gets_it(monkeypatch):
     r, blobs = Random(1), FakeBlobs()
     effects = [(PUT, extent_key(7, n), encode_inline(bytes(200))) for n in range(3000)]

@@ -108,6 +108,7 @@ async def test_a_fold_that_fails_is_tried_again(monkeypatch):
     assert [round(pause) for pause in pauses] == [1, 2, 4, 8, 16, 30, 30]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [False, True], ids=["right", "mutant"])
 async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 2000)
@@ -137,6 +138,7 @@ async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
         assert await commits(5) < 0.1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [False, True], ids=["right", "mutant"])
 async def test_commits_come_as_fast_as_they_are_folded(monkeypatch, mutant):
     """A steady pace instead of full speed and standstill in turns."""

@@ -93,6 +93,7 @@ async def test_requests_under_way_are_answered_when_the_journal_goes():
         assert len(answers) == 1
 
 
+@pytest.mark.full
 async def test_nothing_of_the_volume_stays_in_memory():
     async with cluster() as c:
         a = await Client(c, "a").open()

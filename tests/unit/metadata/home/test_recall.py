@@ -280,6 +280,7 @@ async def test_a_silent_holder_is_revoked_when_somebody_wants_it():
         assert (await b.ask("delegate", b.sid))[2] <= 1.0  # there is nobody else
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("commits", "limit"), [(False, 30.0), (True, 120.0)])
 async def test_a_holder_that_beats_is_revoked_in_the_end(commits, limit):
     async with cluster() as c:
@@ -587,6 +588,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rule", BROKEN)
 async def test_each_broken_rule_turns_a_test_red(rule, monkeypatch):
     broken, check, violation = BROKEN[rule]

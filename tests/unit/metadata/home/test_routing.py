@@ -264,6 +264,7 @@ async def test_homes_forward_to_the_owner():
         assert c.owners(VOLUME) == [owner]
 
 
+@pytest.mark.full
 async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch):
     """However long its journal is, which takes a second to read here."""
     read = VolumeHome._read
@@ -314,6 +315,7 @@ async def test_only_homes_can_be_asked_to_lead():
             await a.client.call(stranger, "vol.lead", VOLUME)
 
 
+@pytest.mark.full
 async def test_an_owner_cut_off_from_the_others_says_nothing_about_now():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
@@ -656,6 +658,7 @@ async def big_commits(session, node):
         await trio.sleep(0.1)
 
 
+@pytest.mark.full
 async def test_a_full_disk_at_the_owner_is_an_error_and_another_home_helps():
     async with cluster() as c:
         a = await opened(c)

@@ -74,6 +74,7 @@ async def test_on_a_real_disk(tmp_path):
     disk.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(30))
 async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
     random, disk = Random(seed), new_disk(seed, quick=seed % 2 == 0)

@@ -105,6 +105,7 @@ async def test_many_syncs_make_one_entry():
         assert await s.sync()  # nothing was sealed for that
 
 
+@pytest.mark.full
 async def test_what_nobody_syncs_waits_no_longer_for_it():
     async with stage() as s:
         seq = s.core.seq
@@ -250,6 +251,7 @@ async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
         assert await s.sync()
 
 
+@pytest.mark.full
 async def test_no_sync_succeeds_behind_what_a_home_would_refuse():
     async with stage() as s:
         await s.session.transact(lambda txn: txn.put(items.xattr_key(ROOT_INO, b"x"), b"junk"))
@@ -257,6 +259,7 @@ async def test_no_sync_succeeds_behind_what_a_home_would_refuse():
             await s.sync()
 
 
+@pytest.mark.full
 async def test_a_batch_that_lingers_for_witnesses_gets_no_larger_than_a_home_takes():
     def remove(first, txn):
         for ino in range(first, first + 100):

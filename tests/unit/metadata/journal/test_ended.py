@@ -80,6 +80,7 @@ async def lives(seed, *, steps=150):
     return disk
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(20))
 async def test_what_ended_is_known_for_ever_and_the_rest_goes(seed):
     disk = await lives(seed)

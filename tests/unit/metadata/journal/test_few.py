@@ -116,6 +116,7 @@ def test_who_was_left_out_takes_part_in_what_follows():
     b.agree()
 
 
+@pytest.mark.full
 def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
     monkeypatch.setattr(partners, "PROBES", 1)
     for seed in range(40):

@@ -387,6 +387,7 @@ def counted(monkeypatch, log):
     return looks
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("told", [True, False])
 async def test_who_only_votes_is_left_alone_until_its_log_is_to_be_marked(monkeypatch, told):
     if not told:  # the mutant: a task that rests is not told that there is something to mark

@@ -86,6 +86,7 @@ async def test_what_was_synced_is_recovered():
     assert not log.cut
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("room", [False, True])
 async def test_a_torn_tail_is_cut_whatever_a_power_loss_leaves(room):
     """Batches are lost, torn or swapped by the crash; all that was acknowledged is there."""
@@ -482,6 +483,7 @@ async def with_room(nursery, disk, kind=Watched, **options):
     return log
 
 
+@pytest.mark.full
 async def test_room_is_made_ahead_of_the_records():
     disk = GrownBy(random.Random(1), sync_delay=0.001)
     records = history(800)

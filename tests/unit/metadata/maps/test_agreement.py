@@ -49,6 +49,7 @@ def test_the_genesis_is_a_function_of_the_first_map():
     assert decode_entry(entries.encode(entries.CONFIG, 0, 2, (1, 2))) is None
 
 
+@pytest.mark.full
 async def test_a_map_is_agreed_once_and_known_everywhere():
     async def body(cluster, client):
         old = cluster.newest
@@ -107,6 +108,7 @@ async def test_racing_proposals_leave_one_map():
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_agreement_needs_a_majority_and_survives_restarts():
     async def body(cluster, client):
         new = relabelled(cluster.newest, "q")
@@ -126,6 +128,7 @@ async def test_agreement_needs_a_majority_and_survives_restarts():
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_old_maps_are_trimmed_and_a_late_voter_is_filled():
     async def body(cluster, client):
         cluster.machines[3].crash()
@@ -142,6 +145,7 @@ async def test_old_maps_are_trimmed_and_a_late_voter_is_filled():
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_volumes_are_not_born_while_their_homes_move():
     async def body(cluster, client):
         old = cluster.newest

@@ -92,6 +92,7 @@ async def test_an_older_copy_of_a_directory_refuses_to_start(checked, monkeypatc
     await run_cluster(body)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("repeated", [True, False])
 async def test_a_copy_is_refused_however_often_it_is_started(repeated, monkeypatch):
     """Supervisors start again what ends; the node itself is started after all that, and serves."""
@@ -172,6 +173,7 @@ async def test_the_first_of_two_processes_stops():
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_a_removed_node_is_told_so():
     async def body(cluster):
         await cluster.start()
@@ -189,6 +191,7 @@ async def test_a_removed_node_is_told_so():
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_numbers_grow_while_a_node_runs():
     async def body(cluster):
         await cluster.start()

@@ -57,6 +57,7 @@ async def reborn(cluster, client, volume):
     return made
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("straggler", [False, True])
 async def test_new_homes_know_what_has_ended(straggler):
     """`straggler`: one home still has the journals, and does not hold the change up."""
@@ -72,6 +73,7 @@ async def _nothing(_):
     await trio.sleep_forever()
 
 
+@pytest.mark.full
 async def test_without_being_told_they_would_not(monkeypatch):
     """The mutant: nobody is told, nor waits for it."""
     monkeypatch.setattr(EndedMoves, "complete", lambda _: True)

@@ -72,6 +72,7 @@ async def reverted():
         n.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_snapshot_that_is_seconds_old_is_refused_and_stays_refused():
     async with reverted() as (one, two, three):
         await start(one, two)
@@ -103,6 +104,7 @@ async def test_restored_files_wait_for_the_peer_that_can_tell_their_age():
         assert "has forgotten votes" in refusal(two)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["all peers answer", "the operator vouches"])
 async def test_a_copy_of_the_newest_state_serves(how):
     async with reverted() as (one, two, three):
@@ -116,6 +118,7 @@ async def test_a_copy_of_the_newest_state_serves(how):
         assert serves(two)
 
 
+@pytest.mark.full
 async def test_a_snapshot_that_has_not_voted_stops_when_the_witness_returns():
     async with reverted() as (one, two, three):
         await start(two, three)
@@ -126,6 +129,7 @@ async def test_a_snapshot_that_has_not_voted_stops_when_the_witness_returns():
         assert stamps(three) == {1, 2, 3}
 
 
+@pytest.mark.full
 async def test_after_a_snapshot_has_voted_the_witness_preserves_its_side():
     async with reverted() as (one, two, three):
         await start(two, three)
@@ -145,6 +149,7 @@ async def test_after_a_snapshot_has_voted_the_witness_preserves_its_side():
             assert machine.node.journals.forks.open() == (Fork(ANY_JOURNAL, 2, 1),)
 
 
+@pytest.mark.full
 async def test_a_daemon_from_before_a_recovery_cannot_reopen_the_fork_that_it_settled():
     async with reverted() as (one, two, three):
         await start(two, three)
@@ -164,6 +169,7 @@ async def test_a_daemon_from_before_a_recovery_cannot_reopen_the_fork_that_it_se
         assert one.node.journals.forks.open() == ()
 
 
+@pytest.mark.full
 async def test_a_genesis_left_by_a_failed_creation_is_no_fork():
     async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
         cluster = MapCluster(1, network, n)
@@ -186,6 +192,7 @@ async def test_a_genesis_left_by_a_failed_creation_is_no_fork():
         n.cancel_scope.cancel()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("writes", [1, 3])
 async def test_different_entries_are_a_fork_and_neither_side_is_overwritten(writes, monkeypatch):
     monkeypatch.setattr(Lineage, "rule_reverted_at", lambda _self, _seen: None)
@@ -205,6 +212,7 @@ async def test_different_entries_are_a_fork_and_neither_side_is_overwritten(writ
         assert stamps(two) == {1, 3, 4}
 
 
+@pytest.mark.full
 async def test_a_machine_that_resumes_from_a_snapshot_of_its_memory_stops():
     async with reverted() as (one, two, _):
         two.disk = two.newest_disk
@@ -217,6 +225,7 @@ async def test_a_machine_that_resumes_from_a_snapshot_of_its_memory_stops():
         assert "has forgotten votes" in refusal(two)
 
 
+@pytest.mark.full
 async def test_state_files_of_format_1_stay_readable():
     async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
         machine = MapCluster(1, network, n).machines[1]

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 import trio
 
 from dfs.clock import SystemClock
@@ -12,6 +13,7 @@ from dfs.testing.network import SimNetwork
 VOLUME = b"v" * 16
 
 
+@pytest.mark.full
 async def test_journals_catch_up_though_no_member_that_they_know_is_left():
     async with SimNetwork(Random(1), SystemClock()) as network, trio.open_nursery() as nursery:
         cluster, operator = MapCluster(1, network, nursery), network.endpoint("operator")

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 import trio
 
 from dfs.clock import SystemClock
@@ -146,6 +147,7 @@ async def test_nothing_is_pushed_before_older_requests_have_ended():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_move_of_empty_partitions_ends_soon_though_messages_are_lost():
     async with SimNetwork(random.Random(3), SystemClock()) as network, trio.open_nursery() as n:
         cluster = MapCluster(1, network, n)

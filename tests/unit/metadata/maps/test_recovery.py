@@ -47,6 +47,7 @@ async def recover(cluster, survivor):
     await survivor.start()
 
 
+@pytest.mark.full
 async def test_what_was_synced_to_the_intent_log_only_is_recovered():
     async with running() as cluster:
         holder = Session(connect(cluster, "holder"), VOLUME, delegate=True)

@@ -112,7 +112,7 @@ async def test_others_take_over_after_the_time_that_is_set_and_give_back():
     await trio.sleep(1)
     assert await cluster.worker.run_once() == 1
     assert cluster.notes == [
-        "n4 (metadata) is away, others take over; n4 (chunk) is away, others take over"
+        "n4 (metadata) is down and marked out; n4 (chunk) is down and marked out"
     ]
     assert cluster.keeper().out(CHUNK) == (4,)
     cluster.gone.clear()

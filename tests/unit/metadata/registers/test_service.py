@@ -201,6 +201,7 @@ async def test_values_are_refused_when_there_is_no_room_and_deletes_are_not():
         await w.call(0, "kv.put", 0, b"k", None, None, {})
 
 
+@pytest.mark.full
 async def test_scans_find_every_key_once_in_pages_and_no_deleted_one():
     async with running(5) as w:
         keys = {b"a/%d" % i for i in range(150)}
@@ -225,6 +226,7 @@ async def test_scans_find_every_key_once_in_pages_and_no_deleted_one():
         assert {k for k, _, _ in items} == expected
 
 
+@pytest.mark.full
 async def test_a_scan_reads_keys_that_differ_with_repair():
     async with running(3) as w:
         first, second, third = w.homes(b"k")

@@ -43,6 +43,7 @@ async def load(store, count, *, size=200, seed=1, each=20):
 # --------------------------------------------------------------------------------------- memory
 
 
+@pytest.mark.full
 async def test_memory_stays_within_the_budget_whatever_the_size():
     options = StoreOptions(
         memtable_bytes=100_000,
@@ -89,6 +90,7 @@ async def test_memory_stays_within_the_budget_whatever_the_size():
     assert store.lsm()["write_amplification"] < 8
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("reopened", [False, True])
 async def test_space_of_deleted_blobs_comes_back_beside_many_small_rows(reopened):
     """They are one entry in ten and most of the bytes."""
@@ -120,6 +122,7 @@ async def test_space_of_deleted_blobs_comes_back_beside_many_small_rows(reopened
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_an_iterator_needs_a_block_per_run_not_the_range():
     options = StoreOptions(memtable_bytes=1 << 20, table_bytes=1 << 20, compression=0)
     store = await Store.open(make_env(), options=options)
@@ -153,6 +156,7 @@ async def test_large_values_are_iterated_one_at_a_time():
     assert peak < 8 << 20
 
 
+@pytest.mark.full
 async def test_a_merge_needs_little_disk_and_is_committed_in_steps():
     options = StoreOptions(memtable_bytes=60_000, table_bytes=40_000, compression=0, fanout=4)
     env = make_env()
@@ -201,6 +205,7 @@ def test_memory_of_filters_is_bounded():
     assert max(allocate([1, 10**9], 1e12)) == MAX_BITS
 
 
+@pytest.mark.full
 async def test_young_levels_have_more_bits_and_fewer_false_positives():
     options = StoreOptions(
         memtable_bytes=30_000, table_bytes=1 << 20, fanout=4, compression=0, cache_bytes=4000
@@ -264,6 +269,7 @@ async def test_what_lsm_shows():
     assert unpack(pack(lsm))["lost"] == tuple(map(tuple, lsm["lost"]))
 
 
+@pytest.mark.full
 async def test_data_in_key_order_is_not_rewritten_again_and_again():
     """Runs that do not overlap are joined, so a sequential load costs two writes of a byte."""
     store = await Store.open(make_env(), options=SMALL)

@@ -248,6 +248,7 @@ async def test_a_read_error_is_damage_too():
     assert store.get(b"00000") is None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(25))
 async def test_any_flipped_bit(seed):
     """Flip bits of tables at random, restart, compact: what is answered is right."""

@@ -64,6 +64,7 @@ async def test_puts_deletes_and_scans():
     assert store.scan(b"b", after=b"c") == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
 async def test_like_a_dict_through_flushes_and_merges(seed):
     random = Random(seed)
@@ -122,6 +123,7 @@ async def test_concurrent_writers_share_syncs():
     assert s["syncs"] < 100
 
 
+@pytest.mark.full
 async def test_deletions_disappear_when_they_are_many():
     store = await Store.open(make_env(), options=SMALL)
     for i in range(3000):
@@ -155,6 +157,7 @@ async def test_snapshot_stays_what_it_was():
     check(store, model)
 
 
+@pytest.mark.full
 async def test_large_values_and_many_indexes():
     random = Random(1)
     options = StoreOptions(memtable_bytes=1 << 20, index_bytes=2000, cache_bytes=1 << 20)
@@ -249,6 +252,7 @@ async def test_jobs_that_die_are_repeated():
     )
 
 
+@pytest.mark.full
 async def test_cancelled_jobs_change_nothing():
     for seed in range(6):
         env = make_env(seed)
@@ -283,6 +287,7 @@ async def test_two_stores_on_one_disk():
     assert (one.get(b"a"), two.get(b"a")) == (b"1", b"2")
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_on_a_real_disk_with_a_real_process(tmp_path):
     disk = RealDisk(tmp_path)

@@ -145,6 +145,7 @@ async def test_bad_ttl_is_refused(ttl):
 # -------------------------------------------------------------------------------- snapshots
 
 
+@pytest.mark.full
 async def test_a_snapshot_keeps_its_tables_until_it_is_closed():
     env = make_env()
     store = await Store.open(env, options=SMALL)

@@ -56,6 +56,7 @@ async def delete_all(store, keys, each=20):
         await store.batch([(k, None) for k in keys[i : i + each]])
 
 
+@pytest.mark.full
 async def test_deletes_and_merges_work_on_a_full_disk():
     env = make_env(capacity=1_000_000)
     store = await Store.open(env, options=SMALL)
@@ -170,6 +171,7 @@ async def test_a_failed_job_holds_no_table_while_it_waits():
         await store._retried(Job(1))
 
 
+@pytest.mark.full
 async def test_without_a_reserve_deletes_on_a_full_disk_fail():
     """What the reserve is for: this is the test above with it switched off."""
     env = make_env(capacity=1_000_000)
@@ -221,6 +223,7 @@ async def test_a_node_may_refuse_puts_before_the_disk_is_full():
     assert store.scan(b"") == [(b"b", b"2")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(5))
 async def test_a_full_disk_and_power_losses(seed):
     """Acknowledged deletes and puts survive whatever was under way on the full disk."""
@@ -326,6 +329,7 @@ def small_disk(tmp_path):
         subprocess.run(["umount", "-l", tmp_path], check=True, timeout=10)
 
 
+@pytest.mark.full
 @pytest.mark.mount
 async def test_on_a_real_full_file_system(small_disk):
     options = StoreOptions(

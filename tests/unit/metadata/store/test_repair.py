@@ -179,6 +179,7 @@ async def test_verify_of_an_empty_store():
     assert await store.verify_step()
 
 
+@pytest.mark.full
 async def test_losses_survive_merges_in_steps():
     """A lost range stays lost, and no further, when the runs around it are merged piece by piece."""
     for seed in range(6):

@@ -68,6 +68,7 @@ def test_both_sides_get_what_they_lack():
     assert again.pulled == again.pushed == again.partitions == 0
 
 
+@pytest.mark.full
 def test_large_partitions_go_page_by_page():
     nodes, _ = make(3)
     one, two = nodes[1], nodes[2]
@@ -316,6 +317,7 @@ def test_when_all_were_restored_nothing_is_dropped():
 # -- damage
 
 
+@pytest.mark.full
 def test_lost_rows_are_pulled_under_a_new_name():
     nodes, _ = make()
     put(nodes[1], *names(0, 400))

@@ -73,6 +73,7 @@ async def moved(*maps, keys=20, blobs=20):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_former_home_lets_go_of_its_rows_and_digests():
     async with moved(MOVING, READING, AFTER) as (cluster, rows, blobs):
         one, two, *_ = cluster.nodes.values()
@@ -117,6 +118,7 @@ async def test_nothing_goes_during_a_transition(worker, maps):
             assert held < 40  # the mutant is seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("worker", [Discard, OneHomeLacksIt])
 async def test_a_blob_stays_until_all_homes_hold_it(worker):
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
@@ -136,6 +138,7 @@ async def test_a_blob_stays_until_all_homes_hold_it(worker):
         assert held == (mine if worker is Discard else [])
 
 
+@pytest.mark.full
 async def test_a_home_that_lacks_blobs_is_given_them():
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one, *_, four = cluster.nodes.values()
@@ -146,6 +149,7 @@ async def test_a_home_that_lacks_blobs_is_given_them():
         assert all(four.sync.blobs.get(digest(b)) == b for b in mine)
 
 
+@pytest.mark.full
 async def test_a_home_that_is_silent_keeps_blobs_here_and_registers_go():
     async with moved(MOVING, READING, AFTER) as (cluster, rows, blobs):
         one, two, *_ = cluster.nodes.values()
@@ -170,6 +174,7 @@ async def test_a_bad_copy_is_not_given_away_and_goes_when_the_homes_have_good_on
         assert one.store.get(b"b" + digest(blob)) is None
 
 
+@pytest.mark.full
 async def test_a_partition_that_is_regained_is_pulled_and_written_under_another_name():
     async with moved(MOVING, READING, AFTER, keys=4) as (cluster, rows, _):
         one, two, *_ = cluster.nodes.values()

@@ -124,6 +124,7 @@ async def test_a_start_beside_a_quarantined_table_takes_no_name():
     assert epochs == {1}
 
 
+@pytest.mark.full
 async def test_version_vectors_do_not_grow_with_restarts_beside_a_quarantined_table():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)

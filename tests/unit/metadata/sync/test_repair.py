@@ -61,6 +61,7 @@ class Trusting(StorageRepair):
         return self.sync.pull_first.partitions()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [None, Sleepy])
 async def test_damage_is_repaired_as_soon_as_a_read_meets_it(mutant):
     async with trio.open_nursery() as nursery:
@@ -79,6 +80,7 @@ async def test_damage_is_repaired_as_soon_as_a_read_meets_it(mutant):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("forgetful", [False, True])
 async def test_a_crash_between_acceptance_and_rebuilt_digests_loses_nothing(forgetful, monkeypatch):
     """The sums still count what is lost: by them the node is equal to those that have it."""
@@ -104,6 +106,7 @@ async def test_a_crash_between_acceptance_and_rebuilt_digests_loses_nothing(forg
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [None, Trusting])
 async def test_digests_that_cannot_be_rebuilt_keep_their_partition_only(mutant, monkeypatch):
     async with trio.open_nursery() as nursery:
@@ -180,6 +183,7 @@ async def all_kinds(cluster):
     return one, name, blocks
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "mutant"),
     [*((bytes([c]), None) for c in b"Hbhmnr"), (b"h", OnlyRows)],
@@ -253,6 +257,7 @@ async def test_without_rows_of_its_own_kept_apart_a_node_is_stopped_by_such_a_bl
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_a_round_that_fails_is_tried_again_soon(monkeypatch):
     async with trio.open_nursery() as nursery:
         one, before = await damaged(Cluster(nursery))

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 import trio
 from synccluster import Cluster
 
@@ -32,6 +33,7 @@ async def damaged(cluster, *, keys=300, flips=3):
     return one, before
 
 
+@pytest.mark.full
 async def test_flipped_bits_are_found_repaired_and_cost_one_name():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
@@ -65,6 +67,7 @@ async def test_flipped_bits_are_found_repaired_and_cost_one_name():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_rows_stay_unreadable_until_they_are_repaired():
     """With the others away nothing is repaired, and no older or missing row is shown."""
     async with trio.open_nursery() as nursery:
@@ -86,6 +89,7 @@ async def test_rows_stay_unreadable_until_they_are_repaired():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_the_scrubber_rests_and_can_be_paused():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)

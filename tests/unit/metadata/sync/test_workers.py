@@ -20,6 +20,7 @@ from dfs.testing.sync_maps import member, transition
 from dfs.testing.sync_nodes import key_row
 
 
+@pytest.mark.full
 async def test_nodes_become_equal():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
@@ -128,6 +129,7 @@ async def test_deleted_registers_disappear_for_good():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_damage_is_repaired_from_the_other_homes():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
@@ -163,6 +165,7 @@ async def test_damage_is_repaired_from_the_other_homes():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 async def test_blobs_from_before_digests_are_counted_before_they_are_compared():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)

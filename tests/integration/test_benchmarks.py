@@ -1,0 +1,50 @@
+"""The benchmarks behind docs/performance.md run, at their smallest size.  No speed is asserted.
+
+The file system workloads drop the caches of the whole machine, so they run only with `--slow`.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+pytestmark = pytest.mark.mount
+
+ONE = "--only readdir_1k --runs 1"
+RESULT = r"\| readdir_1k \|.*\d"
+
+
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("command", "result"),
+    [
+        ("kv.py --seconds 0.5 --depths 1 --no-kill", r"\| get \|.*\d"),
+        soak(f"second_mount.py {ONE}", RESULT),
+        soak(f"compare.py {ONE}", RESULT),
+        soak(f"transports.py {ONE}", RESULT),
+        soak(f"versions.py . {ONE}", RESULT),
+        soak("tails.py --seconds 1 --writers 2", r"killed.*\d"),
+        soak("backup.py --mib 4 --files 10", r"receive.*\d"),
+    ],
+    ids=lambda value: value.split(".py")[0] if ".py" in value else "",
+)
+def test_a_benchmark_prints_its_result(command, result):
+    script, *arguments = command.split()
+    done = subprocess.run(
+        [sys.executable, ROOT / "tests/bench" / script, *arguments],
+        cwd=ROOT,
+        env=os.environ | {"PYTHONPATH": "tests"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(result, done.stdout), done.stdout
