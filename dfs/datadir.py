@@ -22,6 +22,10 @@ AMNESIA = (
     " while a majority of the nodes is running. If most nodes are lost, run `dfs cluster recover`"
     f" on a surviving node ({GUIDE}). Use `dfs node format` only for a node that has never served"
 )
+_EMPTY_CHUNKSERVER = (
+    "If the disk is lost, the chunkserver can start empty and fetch its replicas again: follow"
+    ' "Replacing a failed disk" in docs/operations.md'
+)
 FORMAT = 1
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
 # a file system's own, and what `format_directory` leaves if it is killed
@@ -53,7 +57,7 @@ def read_marker(directory: Path, role: str) -> Marker:
     except FileNotFoundError:
         raise ConfigError(
             f"{directory} is not a dfs data directory (no {MARKER} file): is its disk mounted?"
-            f" {AMNESIA}"
+            f" {AMNESIA if role == METADATA else _EMPTY_CHUNKSERVER}"
         ) from None
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e

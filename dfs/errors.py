@@ -13,6 +13,8 @@ from typing import Any, ClassVar
 # replacing the node.  Messages must use the constants, so that both sides change together.
 LOST_DISK = "treat this data directory as a lost disk"
 MUST_NOT_VOTE = "this node must not vote"
+# How to start daemons, for messages.  A client cannot know how the cluster was installed.
+HOW_TO_START = "`systemctl start` on their machines, or `dfs cluster up` for a test cluster"
 
 
 class DfsError(Exception):

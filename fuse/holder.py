@@ -146,7 +146,10 @@ class Holder:
                 break
             if self._served() < 0:
                 time.sleep(PAUSE)
-            self._say(f"the mount process exited with status {status}; starting a new one")
+            self._say(
+                f"the mount process exited with status {status}, after a failure or for an upgrade;"
+                " starting a new one"
+            )
         self._spare.close()
         left = status != 0 and self._unmount()  # who ends in order has done that
         if status < 0:

@@ -10,7 +10,7 @@ from dfs.client.opening import open_volume, registry
 from dfs.client.paths import path_of
 from dfs.client.registry import CREATED
 from dfs.client.usage import usages
-from dfs.errors import DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
+from dfs.errors import HOW_TO_START, DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
 from dfs.rpc.asking import all_answers
 from dfs.workers import PAUSED
 
@@ -38,7 +38,7 @@ async def _ask_all(cluster: Cluster, method: str, args: tuple[Any, ...] = ()) ->
             raise next(iter(found.values()))
         told = grouped((name, _why(cluster, name, e)) for name, e in found.items())
         raise NoQuorum(
-            f"no metadata node answers ({told}): start them with `dfs cluster up`;"
+            f"no metadata node answers ({told}): start them with {HOW_TO_START};"
             " `dfs cluster status` shows what is down"
         )
     return found

@@ -19,7 +19,7 @@ from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.forks import Fork
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.datadir import PROGRAMS
-from dfs.errors import DfsError
+from dfs.errors import DfsError, Forbidden
 from dfs.ids import SYSTEM_VOLUME
 
 REGISTRY_TIMEOUT = 20.0  # seconds; the registry is only read if a majority of its nodes answers
@@ -71,6 +71,8 @@ async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
     except (DfsError, trio.TooSlowError) as e:
         told = str(e) or f"no answer within {REGISTRY_TIMEOUT:g} s"
         text = f"the registry of volumes cannot be read: {told}"
+        if isinstance(e, Forbidden):
+            text = "volumes are listed only for operators; `dfs volume list` shows your grants"
         report["errors"].append(_error("cluster", METADATA, text, 1))
         return
     for entry in seen.values():

@@ -13,7 +13,7 @@ import click
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option
 from dfs.cli.context import run as run_async
-from dfs.errors import ConfigError, DfsError, leaves
+from dfs.errors import DfsError, leaves
 from dfs.words import printable
 
 
@@ -244,6 +244,7 @@ def fsck(
       dfs fsck --lost
     """
     from dfs.cli.client import registry
+    from dfs.client import fsck as checker
     from dfs.client.diagnosis import known_forks, reached
 
     if lost:
@@ -252,18 +253,13 @@ def fsck(
         ctx.exit(_lost(cluster_file(cluster_path), volume, as_json=as_json))
     if volume is None:
         raise click.UsageError("Missing argument 'VOLUME'.")
-    module: Any
-    try:
-        module = importlib.import_module("dfs.client.fsck")
-    except ModuleNotFoundError as e:
-        raise ConfigError("this installation of dfs has no fsck") from e
 
     async def check() -> Any:
         async with reached(cluster_file(cluster_path)) as cluster:
             try:
                 async with registry(cluster, mode="ro") as volumes:
                     await volumes.find(volume)
-                return await module.fsck(cluster, volume, all_copies=all_copies, repair=repair)
+                return await checker.fsck(cluster, volume, all_copies=all_copies, repair=repair)
             except DfsError:  # a fork may be the cause: its sides form no quorum together
                 for fork in await known_forks(cluster):
                     click.echo(f"dfs: {fork.describe(cluster.get_map())}", err=True)

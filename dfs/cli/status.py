@@ -14,6 +14,7 @@ from dfs.cluster.domains import sharing_warning
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import METADATA
 from dfs.datadir import PROGRAMS
+from dfs.errors import HOW_TO_START
 from dfs.hashing import PARTITIONS
 from dfs.limits import Level
 from dfs.version import describe
@@ -182,7 +183,7 @@ def _problems(report: dict[str, Any]) -> list[str]:
         if not role["up"]
     ]
     if down:
-        lines.append(f"down: {grouped(down)}; `dfs cluster up` starts nodes of this machine")
+        lines.append(f"down: {grouped(down)}; start the daemons with {HOW_TO_START}")
     lines += _redundancy(report)
     if warning := sharing_warning(report["partitions_sharing_a_host"]):
         lines.append(f"warning: {warning}")
@@ -255,6 +256,14 @@ def _redundancy(report: dict[str, Any]) -> list[str]:
     found = report.get("redundancy")
     if found is None:
         return lines
+    answering = {
+        (n["name"], program)
+        for n in report["nodes"]
+        for program, r in n["roles"].items()
+        if r["up"]
+    }
+    if found["away"] and all((x["node"], x["role"]) in answering for x in found["away"]):
+        return lines  # the report dates from before these daemons started
     if found["back"]:
         names = ", ".join(dict.fromkeys(x["node"] for x in found["back"]))
         seconds = max(x["seconds"] for x in found["back"])

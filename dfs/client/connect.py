@@ -20,7 +20,7 @@ from dfs.clock import Clock, SystemClock
 from dfs.cluster.map import METADATA, ClusterMap, Node
 from dfs.compat import moved_names
 from dfs.env import Rpc
-from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
+from dfs.errors import HOW_TO_START, ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
 from dfs.rpc.asking import first_answer
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.credentials import Credential, refuse_banned
@@ -190,8 +190,7 @@ async def load_map(rpc: Rpc, seeds: tuple[str, ...], silence: Silence | None = N
             raise refused
         told = "; ".join(f"{seed}: {why}" for seed, why in failures.items()) or "no seeds given"
         raise Unreachable(
-            f"no node of the cluster answers ({told});"
-            " are the daemons running? try `dfs cluster up`"
+            f"no node of the cluster answers ({told}); start the daemons with {HOW_TO_START}"
         )
     if silence is not None and failures:
         for node in found[1].nodes:

@@ -20,6 +20,7 @@ from dfs.cluster.forks import GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.env import Priority, Rpc
 from dfs.errors import (
+    HOW_TO_START,
     DfsError,
     FsError,
     NoQuorum,
@@ -173,8 +174,8 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
             " addresses in the file, and the dfs releases on both sides"
         )
     return Unreachable(
-        f"no node of the cluster in {file} answers ({told}): start it with `dfs cluster up`;"
-        " `dfs cluster status` shows what is down"
+        f"no node of the cluster in {file} answers ({told}): start the daemons with"
+        f" {HOW_TO_START}; `dfs cluster status` shows what is down"
     )
 
 
@@ -189,7 +190,7 @@ async def explain_silence(
     if failures:
         told = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
         step = (
-            "start them with `dfs cluster up`; `dfs cluster status` shows what is down. If they are"
+            f"start them with {HOW_TO_START}; `dfs cluster status` shows what is down. If they are"
             f" permanently lost, see `dfs cluster recover` ({GUIDE})"
         )
     else:

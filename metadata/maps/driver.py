@@ -166,7 +166,7 @@ def _words(current: ClusterMap, new: ClusterMap, role: str) -> str:
     if new.transition == current.transition:
         return "voters change before nodes leave"
     if role == CHUNK:
-        return "chunks are at their new homes"
+        return "chunks are on their new replicas"
     if current.phase(METADATA) == 1:
-        return "metadata is read from its new homes"
-    return "metadata is at its new homes"
+        return "metadata is read from its new replicas"
+    return "metadata is on its new replicas"

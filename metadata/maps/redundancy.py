@@ -271,7 +271,7 @@ def _words(current: ClusterMap, decision: Decision) -> str:
     parts = []
     for role, out in _by_role(decision):
         before = frozenset(current.out(role))
-        for numbers, what in ((out - before, "away, others take over"), (before - out, "back")):
+        for numbers, what in ((out - before, "down and marked out"), (before - out, "back")):
             if numbers:
                 names = ", ".join(current.node(number).name for number in sorted(numbers))
                 parts.append(f"{names} ({role}) {'is' if len(numbers) == 1 else 'are'} {what}")
