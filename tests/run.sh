@@ -100,9 +100,10 @@ wait_for_lanes() {
 
 if [ -v on_pyfuse3 ]; then
     # Tests on real clusters spend much of their time waiting, so four such lanes run side by side.
-    # Two lanes that only compute have a lower priority and use the CPU time that is left.
-    priority=(nice)
-    tests unit "${tier[@]}" tests/unit
+    # The three lanes that mostly compute have a somewhat lower priority.
+    priority=(nice -n 3)
+    tests unit-1 "${tier[@]}" tests/unit/{admin,chunkserver,cli,client}
+    tests unit-2 "${tier[@]}" tests/unit --ignore=tests/unit/{admin,chunkserver,cli,client}
     tests models "${tier[@]}" tests --ignore=tests/{unit,integration,manual,mount}
     priority=()
     tests mount "${tier[@]}" tests/mount
@@ -110,9 +111,9 @@ if [ -v on_pyfuse3 ]; then
     tests integration-2 "${tier[@]}" tests/integration/test_[e-k]*.py
     tests integration-3 "${tier[@]}" tests/integration --ignore-glob='*/test_[a-k]*.py'
     lane linters linters
-    wait_for_lanes 5
+    wait_for_lanes 6
     DFS_FUSE_TRANSPORT=pyfuse3 tests pyfuse3 "${on_pyfuse3[@]}"
-    wait_for_lanes 5
+    wait_for_lanes 6
     tests manual "${tier[@]}" tests/manual
     wait_for_lanes 0
 else

@@ -64,6 +64,7 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     assert "restored" not in cluster.dfs("volume", "list").stdout
 
 
+@pytest.mark.full
 def test_a_volume_that_has_not_arrived_is_given_up(shared_cluster, photos, tmp_path):
     cluster, stream = shared_cluster, tmp_path / "stream"
     cluster.dfs("send", "photos", "-o", stream)

@@ -81,6 +81,7 @@ def test_an_interrupted_get_leaves_nothing(volume, tmp_path):
             assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.full
 def test_a_killed_put_shows_no_partial_file(volume):
     with started(volume, "put", "-", "v:/never", stdin=subprocess.PIPE) as putting:
         putting.stdin.write(bytes(8 << 20))

@@ -127,11 +127,13 @@ def serving_process(cluster):
     return servers_of(int(pid_file.read_text()))[-1]
 
 
+@pytest.mark.full
 def test_the_wheel_has_every_module_once(wheel):
     with zipfile.ZipFile(wheel) as archive:
         assert sorted(n for n in archive.namelist() if n.endswith(".py")) == sorted(sources())
 
 
+@pytest.mark.full
 def test_the_wheel_records_the_commit(wheel):
     with zipfile.ZipFile(wheel) as archive:
         assert archive.read("dfs/COMMIT").decode() == run("git", "rev-parse", "HEAD", cwd=ROOT)
@@ -147,6 +149,7 @@ def test_no_module_uses_a_name_that_portable_pythons_lack():
     assert not used
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_the_wheel_runs_without_those_names(wheel, tmp_path):
     site = tmp_path / "site"

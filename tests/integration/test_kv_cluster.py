@@ -96,6 +96,7 @@ def test_what_was_refused_in_a_cut_does_not_happen_after_it(net):
         time.sleep(0.5)
 
 
+@pytest.mark.full
 def test_both_sides_write_weakly_and_people_resolve(net):
     major, minor = ["node1", "node2", "node3"], ["node4", "node5"]
     key = key_with(net, lambda homes: sum(h in minor for h in homes) == 1)

@@ -70,6 +70,7 @@ def test_a_bound_file_outlives_its_name(sides, tmp_path, remove, elsewhere):
     wait_until(lambda: used_inodes(remover) == held - 1, what="the bound file to be purged")
 
 
+@pytest.mark.full
 def test_the_room_of_a_removed_file_is_free_at_once(sides):
     where = sides.mount("roomy", params={"quota_bytes": 1 << 20})
     for _ in range(50):

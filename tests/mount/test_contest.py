@@ -94,6 +94,7 @@ def test_what_programs_on_two_mounts_see_can_be_true(history):
     assert len(judge.calls("append")) > 10
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mutant", "words"),
     [

@@ -42,6 +42,7 @@ def test_who_wants_names_gets_names_numbers_and_types(large):
     assert large.unmount() == 0
 
 
+@pytest.mark.full
 @caches_kept()
 def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
     before = lookups(large)

@@ -81,6 +81,7 @@ def test_calls_that_use_the_cached_size_get_the_whole_file(opened, lock, read):
         assert read(reader, spare) == NEW
 
 
+@pytest.mark.full
 def test_a_file_that_neither_a_path_nor_the_locker_leads_to_grows_too(opened, places):
     """Only the notification can give the kernel its size."""
     writer, reader = opened("f", OLD)

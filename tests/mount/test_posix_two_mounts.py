@@ -176,6 +176,7 @@ def test_names_are_pushed(pair):
     assert sorted(waits)[len(waits) // 2] < SOON / 2
 
 
+@pytest.mark.full
 def test_names_are_found_in_a_directory_that_is_replaced_all_the_time(pair):
     """Whichever directory has the name now, the file is in it; nobody is told that there is none.
 
@@ -259,6 +260,7 @@ def inodes(where):
     return found.f_files - found.f_ffree
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["unlink", "replace"])
 def test_what_the_other_mount_removes_is_there_for_who_has_it_open(pair, how):
     """To read, to write, mapped, by a new descriptor of the same file; until the last close."""

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 from localcluster import wait_until
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 SECONDS = 3.0
 CONTENT = "x" * 50
 

@@ -75,6 +75,7 @@ def test_references_into_a_snapshot(mount, opened):
         assert "then" in os.listdir(states)
 
 
+@pytest.mark.full
 def test_locks_in_a_snapshot(mount, opened):
     path = mount.where / ".snapshots/then/d/A"
     mine, theirs = opened(path, os.O_RDONLY), opened(path, os.O_RDONLY)

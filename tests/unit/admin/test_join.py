@@ -74,6 +74,7 @@ def run(cluster, *options, name="far"):
     return CliRunner().invoke(cli, [*words, *options])
 
 
+@pytest.mark.full
 def test_a_machine_becomes_a_node(cluster, machine):
     before = os.umask(0o077)
     try:

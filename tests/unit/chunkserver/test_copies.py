@@ -106,6 +106,7 @@ async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
         assert not misplaced(cluster, ids)
 
 
+@pytest.mark.full
 async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_number():
     async with some_of_each((0,)) as (cluster, _, ids), trio.open_nursery() as nursery:
         writer = cluster.client("later", copies=2)

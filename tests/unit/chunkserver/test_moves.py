@@ -235,6 +235,7 @@ async def test_a_reader_with_a_map_from_before_finds_what_moved_away():
             assert bytes(await reader.read(chunk_id, 0, 2000)) == data
 
 
+@pytest.mark.full
 async def test_moves_keep_to_their_bandwidth():
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 100)
@@ -248,6 +249,7 @@ async def test_moves_keep_to_their_bandwidth():
         assert node.status()["to_move"] > 0
 
 
+@pytest.mark.full
 async def test_a_copy_that_somebody_counts_meanwhile_stays():
     """A put that renews the copy between the homes' answers and the drop: it is not dropped."""
     async with kept_cluster() as (cluster, client):
@@ -278,6 +280,7 @@ async def test_a_copy_that_somebody_counts_meanwhile_stays():
             assert cluster.nodes[home].store.index.get(chunk_id).stamp == renewed[-1] > stamp
 
 
+@pytest.mark.full
 async def test_a_nearly_full_server_takes_clients_chunks_but_no_moved_ones():
     async with kept_cluster(capacity=400_000) as (cluster, client):
         cluster.nodes[5].store.room.limits = replace(
@@ -352,6 +355,7 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
         assert node.catch_up.pulled + pushed <= 20
 
 
+@pytest.mark.full
 async def test_what_has_the_fewest_live_copies_is_pulled_first():
     async with kept_cluster(9) as (cluster, _client):
         node = cluster.nodes[4]

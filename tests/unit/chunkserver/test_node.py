@@ -291,6 +291,7 @@ async def test_whoever_asks_about_a_copy_waits_until_it_was_looked_at():
         assert answers == ["quarantined"] * 3
 
 
+@pytest.mark.full
 async def test_a_home_that_was_down_catches_up_and_the_fallback_hands_over():
     async with chunk_cluster(4) as cluster:
         client = await connected(cluster)

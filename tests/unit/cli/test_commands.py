@@ -167,6 +167,7 @@ def test_choice_of_the_cluster(tmp_path, monkeypatch):
             context.cluster_file("elsewhere")
 
 
+@pytest.mark.full
 def test_init_makes_a_cluster_and_refuses_to_make_it_twice(tmp_path):
     result = run("cluster", "init", "--dir", tmp_path / "c", "--nodes", 4, "--base-port", 9000)
     assert result.exit_code == 0, result.output
@@ -208,6 +209,7 @@ def test_root_is_told_that_another_user_cannot_read_what_it_made(tmp_path):
     assert f"chown -R 12345 {tmp_path}/lib/node1" in run(*made, tmp_path / "lib/node1").stderr
 
 
+@pytest.mark.full
 def test_plan_says_what_is_shared():
     good = local_nodes(3, 3, 7400)
     found = candidates(good, CHUNK)

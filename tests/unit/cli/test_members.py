@@ -275,6 +275,7 @@ def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     assert cluster.map.epoch == 1
 
 
+@pytest.mark.full
 def test_the_plan_counts_copies_that_are_lost_together(cluster):
     node("add", "twin", "--metadata", "tcp://10.0.0.1:1", "--chunk", "tcp://10.0.0.1:2",
          "--zone", "zone1", "--weight", "9")  # fmt: skip
@@ -357,6 +358,7 @@ def test_nothing_moves_to_a_node_that_does_not_answer(cluster):
     assert any(5 in row for row in cluster.map.tables[1])
 
 
+@pytest.mark.full
 def test_a_node_does_not_join_while_its_directory_holds_an_earlier_node(cluster, local):
     (local.path / "node1").rename(local.path / "node5")
     node("add", "node5")

@@ -148,6 +148,7 @@ async def test_a_file_of_something_else_is_named(tmp_path):
         await kinds(tmp_path / "photo")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["send", "receive"])
 def test_a_terminal_is_refused(command, tmp_path):
     ours, theirs = pty.openpty()

@@ -94,6 +94,7 @@ async def test_names_of_a_cold_directory_are_fetched_without_its_inodes():
         assert not any(n.level == 0 and items.inode_key(2) < n.keys[0] < n.keys[-1] for n in held)
 
 
+@pytest.mark.full
 async def test_listing_a_cold_directory_fetches_in_few_rounds():
     home = await home_of_a_thousand()
     async with filesystem(home, seed=1, mode="ro") as cold:

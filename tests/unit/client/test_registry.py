@@ -281,6 +281,7 @@ async def test_the_map_comes_from_any_seed_that_lives(monkeypatch):
         await load_map(rpc, ("dead", "silent"))
 
 
+@pytest.mark.full
 async def test_a_volume_without_a_quorum_is_named_as_people_know_it():
     async def ask(cluster):
         async with registry(cluster, timeout=5) as volumes:

@@ -176,6 +176,7 @@ async def test_what_was_set_on_the_copy_stays():
         assert await site.settings("copy") == NEW._replace(quota_bytes=9 << 20, secret=key(b"own"))
 
 
+@pytest.mark.full
 async def test_a_stream_written_before_a_rekey_does_not_undo_it():
     async with new_site() as site:
         await site.day("d2")

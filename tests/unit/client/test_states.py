@@ -69,6 +69,7 @@ async def test_a_mark_has_all_that_was_committed_and_nothing_later():
         assert [tells for _, tells in second.writers] == [True]
 
 
+@pytest.mark.full
 async def test_a_volume_that_has_only_begun_has_no_state():
     async with make_world(Random(3)) as world:
         with trio.fail_after(1), pytest.raises(VolumeNotFound):

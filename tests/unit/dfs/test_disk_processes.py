@@ -124,6 +124,7 @@ async def test_a_child_that_has_become_large_is_not_kept(tmp_path, monkeypatch):
         assert processes.statistics() == {"jobs": 3, "started": 2, "idle": 1}
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_children_wait_for_the_next_jobs_and_after_a_while_only_one_does(
     tmp_path, monkeypatch

@@ -242,6 +242,7 @@ async def test_a_fault_in_a_beginner_costs_no_worker(kernel, caplog):
     assert len(caplog.records) == 3
 
 
+@pytest.mark.full
 async def test_other_tasks_get_a_turn(kernel):
     k = kernel()
     turns = []

@@ -94,6 +94,7 @@ async def test_a_refused_connection_does_not_open_the_breaker():
         assert client.statistics()["breakers"][nobody]["errors"] == 0
 
 
+@pytest.mark.full
 async def test_urgent_requests_overtake_bulk_in_the_same_connection():
     """Ten bulk requests of 4 MiB wait to be sent; an urgent one that comes last is answered first."""
     order = []

@@ -73,7 +73,7 @@ async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(crede
 
     async with serving(credential(NODE, "a1"), users=SimpleNamespace(find=find)) as (_, at, *made):
         alice = await made[0](credential(USER, "alice/0102"))
-        with pytest.raises(Unreachable, match="cannot read the grants") as caught:
+        with pytest.raises(Unreachable, match="can tell") as caught:
             await load_map(alice, (at,))
         assert UNKNOWN in caught.value.details
 

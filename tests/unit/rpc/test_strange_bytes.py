@@ -73,6 +73,7 @@ def test_records_of_users(data):
     assert grants is None or isinstance(grants, Grants)
 
 
+@pytest.mark.full
 @QUICK
 @given(st.text(max_size=80))
 def test_names_in_certificates_and_invitations(text):

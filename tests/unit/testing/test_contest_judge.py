@@ -1,5 +1,7 @@
 """What the judge of contests makes of lost writes under locks, and of names that are old news."""
 
+import pytest
+
 from tests.contest.judge import MOST, Call, Fault, Judge
 from tests.contest.program import SLOT, packed
 
@@ -32,6 +34,7 @@ def test_each_may_be_lost_or_not():
     assert judged(4, b"x?").wrong
 
 
+@pytest.mark.full
 def test_contents_are_followed_while_they_are_few():
     judge = judged(MOST, b"x?")
     assert judge.unfollowed == 1

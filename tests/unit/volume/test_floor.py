@@ -104,6 +104,7 @@ def compare_stretches(seeds, **options):
             assert (sorted(items), each) == (whole, 1), f"seed {seed}: {low} to {high}"
 
 
+@pytest.mark.full
 def test_a_stretch_is_what_a_scan_finds():
     compare_stretches(range(100))
     compare_stretches(range(40), removed=0.9, ranges=0)

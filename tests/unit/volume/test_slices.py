@@ -70,6 +70,7 @@ def run(seed, size, settle=settle, part=50_000):
     return tidy
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, 7, 100, 10_000])
 def test_slices_make_the_same_tree_and_no_garbage(size):
     assert all(run(seed, size) for seed in range(3))

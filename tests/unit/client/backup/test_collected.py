@@ -132,6 +132,7 @@ async def test_what_arrives_stays_however_slowly():
         assert report.chunks >= 3
 
 
+@pytest.mark.full
 async def test_who_could_not_begin_keeps_nothing(monkeypatch):
     async def read(_session, _op):
         raise FsError("a part of the tree is lost", errno.EIO)
@@ -146,6 +147,7 @@ async def test_who_could_not_begin_keeps_nothing(monkeypatch):
             assert await list_snapshots(volumes, "photos") == []
 
 
+@pytest.mark.full
 async def test_pins_of_the_dead_are_given_up():
     async with make_world(Random(1)) as world:
         await world.create_volume("photos")

@@ -77,6 +77,7 @@ async def test_every_byte_that_changes_is_found():
             await frames(damaged)
 
 
+@pytest.mark.full
 async def test_every_cut_is_found():
     data = two_parts()
     for at in range(1, len(data)):

@@ -55,6 +55,7 @@ async def content(world, volume):
     return found
 
 
+@pytest.mark.full
 async def test_a_received_volume_is_the_one_that_was_sent():
     async with make_world(Random(1)) as world:
         await world.create_volume("photos")
@@ -254,6 +255,7 @@ async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
         assert "delete the file or restore an older version" in str(refused.value)
 
 
+@pytest.mark.full
 async def test_two_receivers_of_one_volume_do_not_mix():
     async with make_world(Random(1)) as world:
         await world.create_volume("photos")
@@ -483,6 +485,7 @@ async def test_a_receiver_goes_on_once_disks_have_room_again():
         assert await content(other, "copy") == files
 
 
+@pytest.mark.full
 async def test_nobody_finishes_a_volume_that_has_not_arrived():
     async with make_world(Random(1)) as world:
         await world.create_volume("photos")

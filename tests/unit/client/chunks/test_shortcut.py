@@ -415,6 +415,7 @@ def _unverified(place, offset, length, _flags):
     return os.pread(place.file.fd, length, place.base + offset)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", ["", "unverified", "never revoked", "never reported"])
 async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
     tmp_path, monkeypatch, mutant

@@ -153,6 +153,7 @@ async def write_here_and_there(fs, seconds, low, high):
     return attr, fh, content, compacted_at
 
 
+@pytest.mark.full
 async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT

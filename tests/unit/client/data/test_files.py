@@ -748,6 +748,7 @@ async def test_many_pieces_are_committed_early(many):
         await fs.release(fh)
 
 
+@pytest.mark.full
 async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
     home = new_home()
     async with filesystem(home) as fs:

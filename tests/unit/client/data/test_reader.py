@@ -85,6 +85,7 @@ async def test_reading_in_order_finds_everything(monkeypatch):
             at += len(data)
 
 
+@pytest.mark.full
 async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatch):
     """4096 extents, all within reach of any lookup: a read must not pay for the others."""
     async with filesystem(new_home()) as fs:

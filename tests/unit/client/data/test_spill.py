@@ -86,6 +86,7 @@ async def test_files_that_are_written_together_share_no_chunk():
         assert not its & theirs
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 2])
 async def test_what_was_spilled_outlives_a_power_cut(count):
     async with writing() as (world, fs, logs):

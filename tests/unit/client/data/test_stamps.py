@@ -285,6 +285,7 @@ async def test_what_restarted_servers_lost_is_put_again_a_few_at_a_time():
             assert len(await client.read(chunk_id, 0, 3000)) == 3000
 
 
+@pytest.mark.full
 async def test_a_barrier_that_fails_keeps_what_is_not_proven_and_tries_it_all_again():
     async with on_chunkservers() as stand:
         client, servers = stand.chunks, stand.servers

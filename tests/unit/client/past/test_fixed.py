@@ -82,6 +82,7 @@ async def test_no_home_is_asked_for_anything():
         assert {method.partition(".")[0] for method in asked} <= {"blob", "chunk"}
 
 
+@pytest.mark.full
 async def test_what_was_given_up_meanwhile_is_stale(monkeypatch):
     async with past() as p:
         async with p.open() as volume:

@@ -158,6 +158,7 @@ async def test_directories_above_are_made_as_they_were():
         assert await sound(p, v) == []
 
 
+@pytest.mark.full
 async def test_chunks_are_renewed_or_put_again_before_they_are_named(monkeypatch):
     async with past() as p, p.open() as v:
         await fill(v)

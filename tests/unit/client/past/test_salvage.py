@@ -273,6 +273,7 @@ async def test_a_silent_home_may_have_the_node_and_nothing_is_repaired():
         assert (await fsck(p.cluster, "v", repair=True)).status == 0
 
 
+@pytest.mark.full
 async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one(monkeypatch):
     monkeypatch.setattr(salvage, "read_backlog", short_backlog)
     async with past() as p:

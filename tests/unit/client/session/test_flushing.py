@@ -66,6 +66,7 @@ async def test_the_holder_of_the_delegation_commits_what_it_acknowledged():
         assert fs.session.here
 
 
+@pytest.mark.full
 async def test_who_does_not_answer_is_named_after_ten_seconds():
     async with volume(3) as (world, volumes):
         info = await volumes.find("v")

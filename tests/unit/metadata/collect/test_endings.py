@@ -89,6 +89,7 @@ async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
             assert session.params["name"] == "v"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("alone", [False, True])
 async def test_who_was_away_forgets_when_it_is_back(alone):
     """It asks the others for what it missed; if none of them answers, the collector tells it."""

@@ -134,6 +134,7 @@ async def test_a_slice_that_needs_more_room_gets_it(monkeypatch):
         await fold(blobs, root, SALT, [data([everything])])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
 async def test_nodes_that_are_not_stored_yet_outlast_the_cache(monkeypatch, seed):
     """Slices of large values make more nodes than fit; the next slice needs the last of them."""

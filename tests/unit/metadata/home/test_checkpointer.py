@@ -55,6 +55,7 @@ async def journal_checkpoints(c):
     return [e for e in (entries.decode(d) for _, d in found) if e.kind == entries.CHECKPOINT]
 
 
+@pytest.mark.full
 async def test_a_checkpoint_is_due_after_five_minutes_and_an_idle_volume_rests():
     async with cluster() as c:
         a = await opened(c)

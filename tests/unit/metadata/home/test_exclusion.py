@@ -133,6 +133,7 @@ async def test_a_silent_session_makes_way_and_is_fenced(there, holds):
             await Client(c, "c").open("rw")
 
 
+@pytest.mark.full
 async def test_a_session_that_beats_keeps_others_out():
     async with cluster() as c, trio.open_nursery() as nursery:
         a = await Client(c, "a").open("rwx")
@@ -143,6 +144,7 @@ async def test_a_session_that_beats_keeps_others_out():
         assert (await a.commit(txn(5)))[2] == (True,)
 
 
+@pytest.mark.full
 async def test_a_new_owner_gives_the_holder_its_time():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")

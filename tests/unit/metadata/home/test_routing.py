@@ -91,6 +91,7 @@ def homes(cluster):
     return cluster.map().volume_homes(VOLUME)
 
 
+@pytest.mark.full
 async def test_open_commit_watch_close():
     async with cluster() as c:
         client = HomeClient(c, "c")

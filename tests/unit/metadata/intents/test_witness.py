@@ -92,6 +92,7 @@ async def stage(*, warm=True):
                 await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.full
 async def test_many_syncs_make_one_entry():
     async with stage() as s:
         seq = s.core.seq
@@ -238,6 +239,7 @@ async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journa
         assert await s.seen() == s.count
 
 
+@pytest.mark.full
 async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
     async with stage() as s:
         assert await s.sync(oldest=s.world.clock.elapsed_ns())

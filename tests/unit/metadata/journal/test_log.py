@@ -134,6 +134,7 @@ def segment_name(disk):
     return f"journals/{disk.listdir('journals')[-1]}"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("idle", [False, True])
 async def test_damage_that_is_no_torn_tail_stops_the_node(idle):
     """Any flipped bit of what a later mark calls synced; the last record is the torn-tail case."""

@@ -63,6 +63,7 @@ def test_a_majority_of_the_metadata_nodes_must_know():
     assert [Boot.rule_needed(None, n) for n in (1, 2, 3, 4, 5)] == [1, 2, 2, 3, 3]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("checked", [True, False])
 async def test_an_older_copy_of_a_directory_refuses_to_start(checked, monkeypatch):
     async def body(cluster):
@@ -226,6 +227,7 @@ async def test_a_twin_that_nobody_talks_to_is_noticed():
     await run_cluster(body)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("told", [True, False])
 async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, monkeypatch):
     """A majority of an old map may be of nodes that are gone, and those that are here say so."""

@@ -85,6 +85,7 @@ async def test_a_snapshot_that_is_seconds_old_is_refused_and_stays_refused():
         assert stamps(three) == {1, 2, 3}
 
 
+@pytest.mark.full
 async def test_two_nodes_serve_after_a_crash_although_one_of_them_missed_writes():
     async with reverted() as (_, two, three):
         two.disk = two.newest_disk
@@ -93,6 +94,7 @@ async def test_two_nodes_serve_after_a_crash_although_one_of_them_missed_writes(
         assert stamps(three) == {1, 2, 3}
 
 
+@pytest.mark.full
 async def test_restored_files_wait_for_the_peer_that_can_tell_their_age():
     async with reverted() as (one, two, three):
         two.disk.inodes += 1

@@ -71,6 +71,7 @@ async def test_what_was_synced_to_the_intent_log_only_is_recovered():
             assert await reader.read(lambda txn: txn.get(KEY)) == value
 
 
+@pytest.mark.full
 async def test_a_client_from_before_the_recovery_stays_refused(caplog):
     async with running() as cluster:
         old = connect(cluster, "old")

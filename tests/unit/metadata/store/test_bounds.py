@@ -141,6 +141,7 @@ async def test_an_iterator_needs_a_block_per_run_not_the_range():
     assert store.statistics()["cache_bytes"] == 0  # a long walk does not empty the cache
 
 
+@pytest.mark.full
 async def test_large_values_are_iterated_one_at_a_time():
     env = make_env()
     store = await Store.open(env, options=StoreOptions(memtable_bytes=4 << 20, compression=0))

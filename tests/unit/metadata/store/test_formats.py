@@ -185,6 +185,7 @@ def test_filter_has_no_false_negatives_and_few_false_positives():
 # ------------------------------------------------------------------------------------ table
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("compression", [0, 1, 3])
 @pytest.mark.parametrize("block_bytes", [1, 100, 16384])
 def test_table_round_trip(compression, block_bytes):

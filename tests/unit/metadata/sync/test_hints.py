@@ -76,6 +76,7 @@ def test_a_hint_on_its_way_to_the_disk_is_counted():
     assert deliver(nodes, 1, 3) == 1
 
 
+@pytest.mark.full
 def test_delivered_when_the_target_is_back():
     nodes, _ = make()
     kept = [register(nodes[1], b"%d" % i, now=NOW + i) for i in range(600)]

@@ -71,6 +71,7 @@ class EveryTime(StorageRepair):
         return self._lost_registers()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mutant", [None, EveryTime])
 async def test_repair_that_fails_again_and_again_takes_one_name(mutant, monkeypatch):
     async with trio.open_nursery() as nursery:
