@@ -100,20 +100,22 @@ wait_for_lanes() {
 
 if [ -v on_pyfuse3 ]; then
     # Tests on real clusters spend much of their time waiting, so four such lanes run side by side.
-    # The three lanes that mostly compute have a somewhat lower priority.
+    # The four lanes that mostly compute have a somewhat lower priority.
     priority=(nice -n 3)
     tests unit-1 "${tier[@]}" tests/unit/{admin,chunkserver,cli,client}
     tests unit-2 "${tier[@]}" tests/unit --ignore=tests/unit/{admin,chunkserver,cli,client}
-    tests models "${tier[@]}" tests --ignore=tests/{unit,integration,manual,mount}
+    tests models-1 "${tier[@]}" tests/sim/test_[m-z]*.py
+    tests models-2 "${tier[@]}" tests --ignore=tests/{unit,integration,manual,mount} \
+        --ignore-glob='*/sim/test_[m-z]*.py'
     priority=()
     tests mount "${tier[@]}" tests/mount
     tests integration-1 "${tier[@]}" tests/integration/test_[a-d]*.py
     tests integration-2 "${tier[@]}" tests/integration/test_[e-k]*.py
     tests integration-3 "${tier[@]}" tests/integration --ignore-glob='*/test_[a-k]*.py'
     lane linters linters
-    wait_for_lanes 6
+    wait_for_lanes 7
     DFS_FUSE_TRANSPORT=pyfuse3 tests pyfuse3 "${on_pyfuse3[@]}"
-    wait_for_lanes 6
+    wait_for_lanes 7
     tests manual "${tier[@]}" tests/manual
     wait_for_lanes 0
 else

@@ -97,7 +97,6 @@ def conditions(folder):
 
 
 async def drive(run, operation, seconds, pids=()):
-    stop = time.perf_counter() + seconds
     times = run.times
 
     async def caller(seed):
@@ -112,6 +111,7 @@ async def drive(run, operation, seconds, pids=()):
     gc.collect()
     gc.freeze()
     begun = time.perf_counter()
+    stop = begun + seconds
     used, own = processor_time(pids), time.process_time()
     async with trio.open_nursery() as nursery:
         for i in range(run.depth):

@@ -32,7 +32,7 @@ def photos(shared_cluster, tmp_path_factory):
 def drill():
     """The manual's commands that verify, restore, check and delete a full backup."""
     commands = re.findall(r"\$ (dfs (?:receive|fsck|volume delete) .*)", MANUAL.read_text())
-    return [command for command in commands if "tuesday" not in command]
+    return [command for command in commands if "photos-2" not in command]
 
 
 @pytest.mark.full

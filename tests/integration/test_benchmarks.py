@@ -1,6 +1,6 @@
 """The benchmarks behind docs/performance.md run, at their smallest size.  No speed is asserted.
 
-The file system workloads drop the caches of the whole machine, so they run only with `--slow`.
+They are expensive, and some drop the caches of the whole machine, so they run only with `--slow`.
 """
 
 import os
@@ -12,27 +12,22 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.slow]
 
 ONE = "--only readdir_1k --runs 1"
 RESULT = r"\| readdir_1k \|.*\d"
 
 
-def soak(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "result"),
     [
         ("kv.py --seconds 0.5 --depths 1 --no-kill", r"\| get \|.*\d"),
-        soak(f"second_mount.py {ONE}", RESULT),
-        soak(f"compare.py {ONE}", RESULT),
-        soak(f"transports.py {ONE}", RESULT),
-        soak(f"versions.py . {ONE}", RESULT),
-        soak("tails.py --seconds 1 --writers 2", r"killed.*\d"),
-        soak("backup.py --mib 4 --files 10", r"receive.*\d"),
+        (f"second_mount.py {ONE}", RESULT),
+        (f"compare.py {ONE}", RESULT),
+        (f"transports.py {ONE}", RESULT),
+        (f"versions.py . {ONE}", RESULT),
+        ("tails.py --seconds 1 --writers 2", r"killed.*\d"),
+        ("backup.py --mib 4 --files 10", r"receive.*\d"),
     ],
     ids=lambda value: value.split(".py")[0] if ".py" in value else "",
 )

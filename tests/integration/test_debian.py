@@ -82,7 +82,7 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
         one.sh("dfs fsck --all-copies photos")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_failed_disks_are_replaced(tmp_path):
     with Machines(tmp_path, ["node1", "node2", "node3"]) as machines:
         one, two, three = machines.values()
@@ -106,7 +106,7 @@ def test_failed_disks_are_replaced(tmp_path):
         assert complete(one)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_cluster_is_recovered_from_one_machine(tmp_path):
     with Machines(tmp_path, ["node1", "node2", "node3", "node4"]) as machines:
         one, two, three, four = machines.values()
