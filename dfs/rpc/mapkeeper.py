@@ -209,7 +209,7 @@ class MapKeeper:
                 try:
                     self._note(text)
                 except (DfsError, OSError) as e:  # it is forked all the same, until a restart
-                    log.error(("cannot record the map fork on disk: %s"), e)  # noqa: TRY400 - no traceback: the disk's fault
+                    log.error("cannot record the map fork on disk: %s", e)  # noqa: TRY400 - no traceback: the disk's fault
 
     # ---------------------------------------------------------------------------------- catching up
 

@@ -146,7 +146,7 @@ class Counts:
         found: dict[bytes, tuple[int, ...]] = {}
         for part in _pages(full):
             marks = ",".join("?" * len(part))
-            rows = self._db.execute((f"SELECT * FROM size WHERE id IN ({marks})"), part)  # noqa: S608 - it is ours
+            rows = self._db.execute(f"SELECT * FROM size WHERE id IN ({marks})", part)  # noqa: S608 - it is ours
             found.update((full[short], tuple(size)) for short, *size in rows)
         return found
 
@@ -183,7 +183,7 @@ class Counts:
         found: set[bytes] = set()
         for part in _pages(names):
             marks = ",".join("?" * len(part))
-            rows = self._db.execute((f"SELECT id FROM {table} WHERE id IN ({marks})"), part)  # noqa: S608 - both are ours
+            rows = self._db.execute(f"SELECT id FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
             found.update(row[0] for row in rows)
         return found
 

@@ -149,7 +149,7 @@ class MapService:
         try:
             found = decode_entry(payload)
         except (DfsError, ValueError, TypeError, KeyError) as e:
-            log.error(("entry %d of the map journal is not usable: %s"), seq, e)  # noqa: TRY400 - damage, not a bug: no traceback
+            log.error("entry %d of the map journal is not usable: %s", seq, e)  # noqa: TRY400 - damage, not a bug: no traceback
             return
         if found is None:
             return
