@@ -8,6 +8,7 @@ is left alone.  Changes of extended attributes are traced like those of names.
 """
 
 import errno
+import logging
 import os
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,8 @@ from dfs.fuse.kernel.protocol import Opcode
 if TYPE_CHECKING:
     from dfs.fuse.kernel.requests import Handler, Head
     from dfs.fuse.operations import Operations
+
+log = logging.getLogger(__name__)
 
 _CREATES = {  # where the name begins
     Opcode.MKNOD: wire.MKNOD_IN.size,
@@ -62,12 +65,14 @@ async def repeat(
         return await _made_for_sure(operations, head, body, minted)
     if done and opcode == Opcode.WRITE:
         return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
+    if done is False and opcode == Opcode.WRITE:
+        return await handler(head, body)
     if done is False and opcode in _REMOVES:  # whoever has taken the name since was somebody else
         return await handler(head, body)
     if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _EXCHANGE:
-        raise FUSEError(errno.EIO)
-    if opcode == Opcode.WRITE and operations.appends.once(wire.WRITE_IN.unpack_from(body)[0]):
-        raise FUSEError(errno.EIO)  # nobody knows whether it is there
+        raise _failure(head, "the names may have been exchanged already")
+    if opcode == Opcode.WRITE and wire.WRITE_IN.unpack_from(body)[5] & os.O_APPEND:
+        raise _failure(head, "the data may have been appended already")
     try:
         if minted and opcode in _REMOVES:
             name = bytes(body[_REMOVES[Opcode(opcode)] :]).split(b"\0")[0]
@@ -79,7 +84,7 @@ async def repeat(
             if (opcode, e.errno) == (Opcode.REMOVEXATTR, errno.ENODATA):
                 return b""
             if (opcode, e.errno) == (Opcode.SETXATTR, errno.EEXIST):
-                raise FUSEError(errno.EIO) from None
+                raise _failure(head, "the request itself may have created the attribute") from None
         if opcode in _CREATES and e.errno in _THERE:
             wanted = wire.LINK_IN.unpack_from(body)[0] if opcode == Opcode.LINK else minted
             answer = await _made(operations, head, body, wanted) if wanted else None
@@ -93,6 +98,17 @@ async def repeat(
             if (await operations.lookup(form.unpack_from(body)[0], name, _caller(head))).st_ino:
                 return b""
         raise
+
+
+def _failure(head: "Head", reason: str) -> FUSEError:
+    """Log why a request cannot be replayed, and return the error for its program."""
+    log.warning(
+        "%s on inode %x was interrupted by the end of the previous mount process and gets EIO: %s",
+        Opcode(head[1]).name,
+        head[3],
+        reason,
+    )
+    return FUSEError(errno.EIO)
 
 
 def _caller(head: "Head") -> Requester:
@@ -113,7 +129,9 @@ async def _made_for_sure(
             return answers.entry(found)
         return answers.entry(found) + await _opened(operations, head, body, ino)
     except FUSEError as e:
-        raise FUSEError(errno.EIO if e.errno in _GONE else e.errno) from None
+        if e.errno in _GONE:
+            raise _failure(head, f"inode {ino:x}, which it created, no longer exists") from None
+        raise
 
 
 async def _opened(operations: "Operations", head: "Head", body: memoryview, ino: int) -> bytes:

@@ -29,7 +29,10 @@ _GONE = (errno.ENOENT, errno.ESTALE)
 
 def errno_through_handle(error: int) -> int:
     """What is told of an error to who does something with an open file: EIO if that is gone."""
-    return errno.EIO if error in _GONE else error
+    if error not in _GONE:
+        return error
+    log.warning("an open file no longer exists (%s): its request gets EIO", errno.errorcode[error])
+    return errno.EIO
 
 
 @contextmanager
@@ -56,6 +59,7 @@ def answering(handler: Handler) -> Handler:
                 log.warning("%s: %s", handler.__name__, e)
             raise FUSEError(errno_through_handle(e.errno) if opened else e.errno) from None
         except trio.Cancelled:  # pyfuse3 is being cancelled; its next checkpoint says so again
+            log.warning("%s was cancelled and gets EIO", handler.__name__)
             raise FUSEError(errno.EIO) from None
         except Exception:
             log.exception("%s%r failed", handler.__name__, _short(args))

@@ -110,10 +110,6 @@ class Appends:
             self._move(ino)
         return len(data)
 
-    def once(self, handle: int) -> bool:
-        """Whether a write by this handle, done again, would be there twice."""
-        return handle in self._handles and self._fs.session.company
-
     def astray(self, handle: int) -> bool:
         """Whether `settle` has something to do."""
         return handle in self._handles and self._handles[handle] in self._moved

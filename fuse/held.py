@@ -172,7 +172,7 @@ class KeptDesk(Desk):
             if no == SURE or (known if no == HERE else no != DOUBT and arrived(outcome, no, index)):
                 self._done.add(unique)
                 self._slate.put(DID, unique, _PAIR.pack(SURE, 0))
-            elif no in (HERE, DOUBT) or not outcome:
+            elif no in (HERE, DOUBT) or not (outcome or no == KEEPING):
                 self._doubted.add(unique)
                 self._slate.put(DID, unique, _PAIR.pack(DOUBT, 0))
             else:
@@ -229,8 +229,9 @@ class KeptDesk(Desk):
             self._slate.drop(REQUEST, unique)
             self._slate.drop(MINTED, unique)
             task = trio.lowlevel.current_task()
-            self._parked.pop(task, None)
-            self._naming.pop(task, None)
+            for requests in (self._parked, self._naming):
+                if requests.get(task) == unique:  # a task may also answer another request's fsync
+                    del requests[task]
             if unique in self._sent or unique in self._done or unique in self._doubted:
                 self._sent.discard(unique)
                 self._slate.drop(DID, unique)
@@ -259,7 +260,7 @@ class KeptDesk(Desk):
         minted = self._minted.get(unique, 0)
         unknown = self._unanswered.pop(mark(unique), 0)
         try:
-            done = self._was_done(unique)
+            done = self._was_done(unique, head[1])
             return await repeat(self.operations, handler, head, body, minted, done=done)
         finally:
             if unknown:
@@ -269,12 +270,15 @@ class KeptDesk(Desk):
                 with contextlib.suppress(FUSEError):
                     await close(unknown)
 
-    def _was_done(self, unique: int) -> bool | None:
-        """Whether the process before has changed the names, or appended; None if nobody knows."""
+    def _was_done(self, unique: int, opcode: int) -> bool | None:
+        """Whether the process before has changed the names, or appended; None if nobody knows.
+
+        Every append is recorded before it can be committed, so one without a record was not done.
+        """
         if unique in self._done:
             return True
-        noted = unique in self._minted and unique not in self._doubted
-        return False if noted else None
+        traced = opcode == Opcode.WRITE or unique in self._minted
+        return False if traced and unique not in self._doubted else None
 
 
 class _Heir(Succession):
@@ -330,12 +334,12 @@ class _Changes(KeptChanges):
         return self.desk.trace()
 
     def wrote(self, ino: int, offset: int, data: Buffer) -> None:
-        if not (self._keeps and self.desk.operations.appends):
+        if not self.desk.operations.appends:
             super().wrote(ino, offset, data)
             return
         self.desk.appends(KEEPING, self.mark() + 1)
         super().wrote(ino, offset, data)
-        self.desk.appends(SURE)
+        self.desk.appends(SURE if self._keeps else DOUBT)  # without a copy, a kill may lose it
 
     def changed(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int

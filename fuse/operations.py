@@ -379,7 +379,7 @@ class Operations(Parts, binding.Operations):
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
         moved, other = inodes.find(old_key, name), inodes.find(new_key, new_name)
-        if moved:
+        if moved or flags & RENAME_EXCHANGE:  # an exchange can be replayed only if it is traced
             self.meant(moved)
         replaced = None
         if other and not flags:

@@ -127,6 +127,8 @@ class RequestLoop:
     def stop(self) -> None:
         """Serve no longer; whoever waits for an answer gets EIO."""
         self._over = True
+        if self._begun:
+            log.warning("the mount stops: %d pending requests get EIO", len(self._begun))
         while self._begun:
             self._refuse(self._begun.pop(), errno.EIO)
         self._idle()
@@ -357,6 +359,7 @@ class RequestLoop:
         except FUSEError as e:
             self._refuse(head[2], e.errno)
         except trio.Cancelled:
+            log.warning("request %s was cancelled and gets EIO", wire.Head(*head))
             self._refuse(head[2], errno.EIO)
             raise
         except Exception:

@@ -6,6 +6,7 @@ memory.  So everything is decoded before anything is awaited, and what is kept i
 
 import errno
 import fcntl
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -25,6 +26,8 @@ from dfs.fuse.validity import Keeps
 
 if TYPE_CHECKING:
     from dfs.fuse.operations import Operations
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Head = tuple[int, ...]  # a `protocol.Head`
@@ -385,6 +388,8 @@ class Requests:
         try:
             answer: T = await first_wait(work, self._operations.waits)
         except DfsError as e:
+            if e.errno == errno.EIO:
+                log.warning("lock request: %s", e)
             raise FUSEError(errno_through_handle(e.errno)) from None
         return answer
 

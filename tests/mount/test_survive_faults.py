@@ -127,7 +127,8 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
     assert mount.server() != server
 
 
-# The process dies with a write whose data says where: before it is kept, just after, or when it is done.
+# The process dies with a write whose data says where: when the request was just read, before the
+# data is kept, just after, or when the write is done.
 DEADLY = """
 import os, sys
 if "fuse" in " ".join(sys.orig_argv):
@@ -145,6 +146,7 @@ if "fuse" in " ".join(sys.orig_argv):
             die("after", parts[-1])
     async def write(self, head, body, write=Requests.write):
         data = bytes(body)
+        die("read", data)
         answer = await write(self, head, body)
         die("done", data)
         return answer
@@ -152,16 +154,20 @@ if "fuse" in " ".join(sys.orig_argv):
 """
 
 
-def test_an_append_that_was_not_answered_is_there_once(sides, tmp_path, monkeypatch):
+@pytest.mark.parametrize("mounts", [1, 2])
+def test_an_append_that_was_not_answered_is_there_once(sides, tmp_path, monkeypatch, mounts):
     (tmp_path / "sitecustomize.py").write_text(DEADLY)
     path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
     monkeypatch.setitem(sides.cluster.env, "PYTHONPATH", path)
-    mount = Mount(sides, "appended-once")
-    moments = ("before", "after", "done")
+    volume = f"appended-once-{mounts}"
+    mount = Mount(sides, volume)
+    if mounts == 2:  # then the commit chooses the offset of an append
+        sides.mount(volume, which=1)
+    moments = ("read", "before", "after", "done")
     with open(mount.where / "log", "ab", buffering=0) as log:
         for when in moments:
             log.write(b"<")
             assert log.write(when.encode()) == len(when)
             assert (tmp_path / when).exists()
             log.write(b">")
-    assert (mount.where / "log").read_text() == "<before><after><done>"
+    assert (mount.where / "log").read_text() == "<read><before><after><done>"

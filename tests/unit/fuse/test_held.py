@@ -15,8 +15,9 @@ from dfs.fuse.kepthandles import KeptHandles
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.protocol import Opcode
 from dfs.fuse.operations import Operations
-from dfs.fuse.slate import Slate
-from tests.unit.client.support import filesystem, new_home, write_file
+from dfs.fuse.slate import Full, Slate
+from dfs.fuse.unsaved import WRITTEN
+from tests.unit.client.support import filesystem, new_home, read_file, write_file
 from tests.unit.fuse.test_adapter import Told
 
 
@@ -73,6 +74,16 @@ async def test_who_makes_an_inode_is_known_after_another_request_was_read(file):
     desk.answered(4)
     desk.minted(100)
     assert [n for n, _ in slate.records(held.MINTED)] == [6]
+
+
+async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
+    desk = held.KeptDesk(Slate(file))
+    arrive(desk, 4, Opcode.WRITE)
+    desk.park(wire.HEAD.size, trio.lowlevel.current_task())
+    arrive(desk, 6, Opcode.FSYNC)
+    desk.park(wire.HEAD.size)
+    desk.answered(6)
+    assert desk.at_hand == 4
 
 
 async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file):
@@ -269,3 +280,90 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
         assert bytes(await operations.read(info.fh, 0, 100)) == b"content"
         await operations.contention.end()
         assert not [*Slate(file).records(held.AWAITED)]
+
+
+class Killed(BaseException):
+    pass
+
+
+APPEND = (
+    wire.Head(0, Opcode.WRITE, 4, 1, 0, 0, 7, 0),
+    memoryview(wire.WRITE_IN.pack(1, 0, 4, 0, 0, os.O_WRONLY | os.O_APPEND, 0) + b"line"),
+)
+
+
+async def appender(operations, ino):
+    """A handler for `APPEND`."""
+    handle = (await operations.open(ino, os.O_WRONLY | os.O_APPEND, CALLER)).fh
+
+    async def handler(*_):
+        return wire.WRITE_OUT.pack(await operations.write(handle, 0, b"line"))
+
+    return handler
+
+
+@pytest.mark.parametrize("moment", ["read", "before the copy", "after the copy", "done"])
+@pytest.mark.parametrize("kills", [1, 2])
+async def test_an_interrupted_append_succeeds_once_beside_another_client(file, moment, kills):
+    def put(slate, kind, *record, put=Slate.put):
+        if (kind, moment) == (WRITTEN, "before the copy"):
+            raise Killed
+        put(slate, kind, *record)
+        if (kind, moment) == (WRITTEN, "after the copy"):
+            raise Killed
+
+    home = new_home()
+    async with filesystem(home, seed=9) as other:
+        ino = await write_file(other, 1, b"f", b"")
+        for seed in range(kills):
+            async with process(home, file, seed) as (desk, operations):
+                handler = await appender(operations, ino)
+                arrive(desk, 4, Opcode.WRITE)
+                with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Killed):
+                    patch.setattr(Slate, "put", put)
+                    if moment != "read":
+                        await (desk.repeat(handler, *APPEND) if seed else handler())
+        async with process(home, file, kills) as (desk, operations):
+            answer = await desk.repeat(await appender(operations, ino), *APPEND)
+            assert answer == wire.WRITE_OUT.pack(4)
+            await operations._fs.shut_down()
+        assert await read_file(other, ino) == b"line"
+
+
+@pytest.mark.parametrize("earlier", [0, 1])
+async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypatch, caplog):
+    """The slate refused this append, or an earlier one, so only a commit can have the data."""
+
+    def put(slate, kind, *record, put=Slate.put):
+        if kind == WRITTEN:
+            raise Full
+        put(slate, kind, *record)
+
+    monkeypatch.setattr(Slate, "put", put)
+    home = new_home()
+    async with process(home, file, 1) as (desk, operations):
+        ino = await write_file(operations._fs, 1, b"f", b"")
+        handler = await appender(operations, ino)
+        for unique in (2, 4)[1 - earlier :]:
+            arrive(desk, unique, Opcode.WRITE)
+            await handler()
+        await operations._fs.files.commit(ino)
+    async with process(home, file, 2) as (desk, operations):
+        with pytest.raises(FUSEError) as e:
+            await desk.repeat(await appender(operations, ino), *APPEND)
+        assert e.value.errno == errno.EIO
+        assert "may have been appended already" in caplog.text
+
+
+async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(file):
+    """The process has not looked these names up, because the kernel still had them."""
+    home = new_home()
+    async with process(home, file, 1) as (desk, operations):
+        for name in (b"a", b"b"):
+            await operations._fs.mkdir(1, name, 0o755)
+        arrive(desk, 4, Opcode.RENAME2)
+        await operations.rename(1, b"a", 1, b"b", 2, CALLER)
+    async with process(home, file, 2) as (desk, operations):
+        head = wire.Head(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
+        body = memoryview(wire.RENAME2_IN.pack(1, 2) + b"a\0b\0")
+        assert await desk.repeat(None, head, body) == b""
