@@ -83,12 +83,12 @@ class Accounts:
             self._charges[chunk_id] = Charge(user.credential, size, self._now())
             self._sums[user.credential] = self._sums.get(user.credential, 0) + size
 
-    def spare(self, chunk_ids: Iterable[bytes]) -> None:
+    def note_spared(self, chunk_ids: Iterable[bytes]) -> None:
         """The collector wanted to delete these, but somebody has touched them lately."""
         if self._used:
             self._spared.update(i for i in chunk_ids if i not in self._charges)
 
-    def take_off(self, chunk_ids: Iterable[bytes]) -> None:
+    def release(self, chunk_ids: Iterable[bytes]) -> None:
         """Something names these, or they are deleted."""
         for chunk_id in chunk_ids:
             self._spared.discard(chunk_id)
@@ -100,7 +100,7 @@ class Accounts:
                 else:
                     del self._sums[charge.owner]
 
-    def show(self, at: int, count: int) -> tuple[int, list[tuple[bytes, bool]]]:
+    def page_for_gc(self, at: int, count: int) -> tuple[int, list[tuple[bytes, bool]]]:
         """Some of what is on accounts, for the collector: (where to go on, [(chunk, hurry)]).
 
         0 begins; the end is where it does not go on.  `hurry`: the owner is near the limit.
@@ -110,7 +110,7 @@ class Accounts:
             old = [
                 i for i, c in self._charges.items() if now - c.since > GONE and not self._held(i)
             ]
-            self.take_off(old)
+            self.release(old)
             self._spared = {i for i in self._spared if self._held(i)}
             self._shown = list(self._charges)
         page = self._shown[at : at + count]

@@ -46,18 +46,18 @@ class ChunkBoot:
         self.nonce = env.random.randbytes(NONCE)
         self.started = False
 
-    def rule_later(self, boot: int, nonce: bytes) -> bool:
+    def is_superseded_by(self, boot: int, nonce: bytes) -> bool:
         """Whether what a metadata node has seen belongs to another process than this one."""
         return boot >= self.boot and nonce != self.nonce
 
     async def run(self) -> None:
         """Until cancelled.  Raises `Usurped` when a later process runs as this server."""
         while True:
-            again = await self.tell()
+            again = await self.register()
             if not again:
                 await trio.sleep(EVERY if self.started else AGAIN)
 
-    async def tell(self) -> bool:
+    async def register(self) -> bool:
         """One round: tell all metadata nodes; whether the number grew and must be told again."""
         seen: list[tuple[int, bytes, str]] = []
         current = self._keeper()
@@ -65,7 +65,7 @@ class ChunkBoot:
             for node in current.nodes:
                 if node.metadata_addr:
                     nursery.start_soon(self._tell, node, seen)
-        later = [answer for answer in seen if self.rule_later(*answer[:2])]
+        later = [answer for answer in seen if self.is_superseded_by(*answer[:2])]
         if not later:
             self.started = self.started or bool(seen)
             return False

@@ -74,13 +74,13 @@ class CatchUp(Worker):
         self._copies: dict[int, int] = {}  # partition that moved here -> live copies it had then
         self._silence = Silence()
         self._silent: set[int] = set()  # in the last round
-        self.seen: Callable[[int], str] = lambda _number: "alive"  # as `Gossip.status`
+        self.peer_status: Callable[[int], str] = lambda _number: "alive"  # as `Gossip.status`
         self._present: dict[int, int] = {}  # server -> change of homes in which it was alive
         self._numbers: set[int] = set()  # of copies that chunks at other servers ask for
 
     def is_up(self, number: int) -> bool:
         """Whether nothing speaks against a server."""
-        return self.seen(number) not in ("suspect", "dead")
+        return self.peer_status(number) not in ("suspect", "dead")
 
     # -------------------------------------------------------------------------------- transitions
 
@@ -89,7 +89,7 @@ class CatchUp(Worker):
         self._see(new)
         up = {node.number for node in new.nodes if self.is_up(node.number)}
         for p in self._incoming(new):
-            self._copies[p] = len(up.intersection(new.old_homes(CHUNK, p)))
+            self._copies[p] = len(up.intersection(new.old_replicas(CHUNK, p)))
         self.wake()
 
     def stages(self) -> list[frozenset[int] | None]:
@@ -123,7 +123,7 @@ class CatchUp(Worker):
             found = [
                 p
                 for p in m.changed(CHUNK)
-                if me in m.homes(CHUNK, p) and me not in m.old_homes(CHUNK, p)
+                if me in m.replicas(CHUNK, p) and me not in m.old_replicas(CHUNK, p)
             ]
             self._moving = (m.epoch, found)
         return self._moving[1]
@@ -137,7 +137,7 @@ class CatchUp(Worker):
             return []
         found = []
         for p in m.changed(CHUNK):
-            old, new = m.old_homes(CHUNK, p), m.homes(CHUNK, p)
+            old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
             stays = self._peers.number in old and self._peers.number in new
             if stays and emptied.intersection(old) and down.intersection(new).difference(old):
                 found.append(p)
@@ -148,8 +148,10 @@ class CatchUp(Worker):
         change, sources = self._sources.get(partition, (0, set()))
         if change != m.last_change(CHUNK, partition):
             sources = set()
-        old = m.old_homes(CHUNK, partition)
-        if self._peers.number not in old and len(sources) < min(self.enough(m), len(old) or m.n):
+        old = m.old_replicas(CHUNK, partition)
+        if self._peers.number not in old and len(sources) < min(
+            self.sources_needed(m), len(old) or m.n
+        ):
             return False
         return not any(x in awaited and x not in sources for x in old)
 
@@ -160,26 +162,26 @@ class CatchUp(Worker):
 
     def _is_waited_for(self, m: ClusterMap, number: int) -> bool:
         """Whether a server that is being emptied will say what it has (`dfs.cluster.givenup`)."""
-        if self.seen(number) == "dead":
-            asked = self._numbers.union(self._store.index.numbers_of_copies())
+        if self.peer_status(number) == "dead":
+            asked = self._numbers.union(self._store.index.replication_factors())
             single = m.copies(CHUNK) == 1 or 1 in asked
             if not single or self._present.get(number) != _began(m):
                 return False
         if m.transition is None or number not in m.transition.leaving:
             return number not in self._silent  # it is a member when it is back
-        return number not in self._silence.given_up(m, CHUNK, self._env.clock.monotonic())
+        return number not in self._silence.lost(m, CHUNK, self._env.clock.monotonic())
 
     def _see(self, m: ClusterMap) -> None:
         """Note who is there while homes move."""
         if began := _began(m):
-            alive = (node.number for node in m.nodes if self.seen(node.number) == "alive")
+            alive = (node.number for node in m.nodes if self.peer_status(node.number) == "alive")
             self._present.update(dict.fromkeys(alive, began))
 
     def _is_emptied(self, m: ClusterMap, number: int) -> bool:
         """Whether a server gives away all it has."""
         return m.node(number).weight(CHUNK) == 0
 
-    def enough(self, m: ClusterMap) -> int:
+    def sources_needed(self, m: ClusterMap) -> int:
         """Members of A of which every W, the copies of a write, have one."""
         return m.params.n - m.params.w + 1
 
@@ -188,7 +190,7 @@ class CatchUp(Worker):
         m = self._peers.map()
         for p in partitions:
             change = m.last_change(CHUNK, p)
-            if number in m.old_homes(CHUNK, p) and self.fence_counts(fenced, change):
+            if number in m.old_replicas(CHUNK, p) and self.fence_counts(fenced, change):
                 known = self._sources.get(p)
                 if known is None or known[0] != change:
                     self._sources[p] = known = (change, set())
@@ -247,7 +249,7 @@ class CatchUp(Worker):
         moving = self._incoming(m)
         if self._is_emptied(m, number):
             moving = [*moving, *self._in_place(m)]
-        wanted = [p for p in moving if number in m.old_homes(CHUNK, p)]
+        wanted = [p for p in moving if number in m.old_replicas(CHUNK, p)]
         awaited = self._awaited(m)
         wanted = [p for p in wanted if not self._is_complete(m, p, awaited)]
         fenced = 0
@@ -265,9 +267,9 @@ class CatchUp(Worker):
             self.fraction = i / len(lacking)
             whole = True
             for chunk_id, stamp in await self._list(number, partition):
-                if partition not in taken and not peers.is_home(chunk_id):
+                if partition not in taken and not peers.is_replica(chunk_id):
                     continue
-                if not store.held(chunk_id) and not store.condemned(chunk_id, stamp):
+                if not store.has(chunk_id) and not store.condemned(chunk_id, stamp):
                     size = await self._pull(number, chunk_id)
                     whole = whole and size > 0
                     await self.rest(size=size, queue=self.waiting, backlog=self.waiting * typical)
@@ -288,7 +290,11 @@ class CatchUp(Worker):
         for copies in more[0] if more else (0,):  # servers of before know of one number only
             if copies:
                 _, data = await self._peers.call(number, "chunk.summary", (copies,))
-            ours, theirs, mine = index.summary(copies), bytes(data), self._peers.mine(copies)
+            ours, theirs, mine = (
+                index.summary(copies),
+                bytes(data),
+                self._peers.own_partitions(copies),
+            )
             for p in different_partitions(ours, theirs):
                 if (mine[p] or p in taken) and (count := count_of(theirs, p)):
                     found[p] = found.get(p, 0) + count - count_of(ours, p)

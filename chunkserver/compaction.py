@@ -119,7 +119,7 @@ class Compaction(Worker):
     def _look(self, spaces: list[Space]) -> list[Space]:
         """Note how much is dead, and how much of a hurry there is."""
         self._dead = sum(s.dead for s in spaces)
-        self._need = self._store.room.level() > Level.OK
+        self._need = self._store.disk_watch.level() > Level.OK
         share, _ = self._bounds()
         much = self._dead / max(1, sum(s.taken for s in spaces)) / share
         self._hurry = 1.0 if self._need else 2 * (much - 1)
@@ -147,13 +147,13 @@ class Compaction(Worker):
         moved = 0
         for part in parts(await store.log_of(number), self._part):
             moved += await self._copy(number, part)
-            moved += await store.write_again(number, [r for r in part if r.type != PUT])
+            moved += await store.rewrite(number, [r for r in part if r.type != PUT])
             holes += self._holes(number, part)
             if moved >= self._part:
                 await self._free(number, holes, moved)
                 holes, moved = [], 0
         self.did(0, moved)
-        return await store.give_up(number)
+        return await store.retire(number)
 
     async def _copy(self, number: int, part: list[Record]) -> int:
         """Append the chunks again that live there; returns the bytes."""
@@ -161,7 +161,7 @@ class Compaction(Worker):
         live = [r for r in part if r.type == PUT and self._store.needed(number, r)]
         for batch in _cut(live, BATCH):
             good, bad = await self._store.read_live(number, batch)
-            moved += await self._store.write_again(
+            moved += await self._store.rewrite(
                 number, [r for r, _ in good], [data for _, data in good]
             )
             for chunk_id, reason in bad:

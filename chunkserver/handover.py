@@ -69,12 +69,12 @@ class HandOver(Worker):
         index = self._store.index
         return sum(
             index.count(p, copies)
-            for copies in index.numbers_of_copies()
-            for p, mine in enumerate(self._peers.mine(copies))
+            for copies in index.replication_factors()
+            for p, mine in enumerate(self._peers.own_partitions(copies))
             if not mine
         )
 
-    def single(self) -> int:
+    def foreign_single_copies(self) -> int:
         """How many chunks that ask for one copy are here, and in partitions of others.
 
         If this server were removed now, no change of homes would save them.
@@ -82,8 +82,8 @@ class HandOver(Worker):
         index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         return sum(
             index.count(p, copies)
-            for copies in numbers.intersection(index.numbers_of_copies())
-            for p, mine in enumerate(self._peers.mine())
+            for copies in numbers.intersection(index.replication_factors())
+            for p, mine in enumerate(self._peers.own_partitions())
             if not mine
         )
 
@@ -94,13 +94,13 @@ class HandOver(Worker):
         left = self.foreign()
         index = self._store.index
         self._closed.clear()
-        for partition, copies in product(range(PARTITIONS), index.numbers_of_copies()):
+        for partition, copies in product(range(PARTITIONS), index.replication_factors()):
             if not left:
                 break
-            homes = self._peers.homes(partition, copies)
+            homes = self._peers.replicas(partition, copies)
             if self._peers.number in homes or not self._closed.isdisjoint(homes):
                 continue
-            old_homes = self._peers.map().old_homes(CHUNK, partition)
+            old_homes = self._peers.map().old_replicas(CHUNK, partition)
             if not index.count(partition, copies) or self._leave_to_others(old_homes):
                 continue
             entries = index.partition(partition, copies)
@@ -128,7 +128,7 @@ class HandOver(Worker):
         self, partition: int, copies: int, entries: list[tuple[bytes, Entry]], queue: int
     ) -> None:
         """Return when every home holds the chunks durably, and they are dropped here."""
-        homes = self._peers.homes(partition, copies)
+        homes = self._peers.replicas(partition, copies)
         asked = dict(entries)
         for home in homes:
             try:
@@ -141,7 +141,7 @@ class HandOver(Worker):
 
         def theirs(chunk_id: bytes, now: Entry | None) -> bool:
             """If the map changed, others must have them now."""
-            same = self._peers.homes(partition, copies) == homes
+            same = self._peers.replicas(partition, copies) == homes
             return same and self.unchanged(asked[chunk_id], now)
 
         done = await self._store.drop(asked, theirs)

@@ -29,7 +29,7 @@ class Entry(NamedTuple):
     stamp: int  # ns; of the put or the last touch
     touched: int  # number of the segment that holds the stamp: the PUT's own or a TOUCH's
 
-    def same(self, other: "Entry | None") -> bool:
+    def same_record(self, other: "Entry | None") -> bool:
         """Whether both are one copy, whatever its stamp."""
         return other is not None and self[:2] == other[:2]
 
@@ -103,7 +103,7 @@ class Index:
         """Number of chunks of one partition that ask for so many copies."""
         return count_of(self._summaries.get(copies, b""), p)
 
-    def numbers_of_copies(self) -> tuple[int, ...]:
+    def replication_factors(self) -> tuple[int, ...]:
         """What chunks here ask for or asked for, 0 first: as many copies as the cluster keeps."""
         return tuple(sorted(self._summaries))
 

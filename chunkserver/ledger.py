@@ -45,7 +45,9 @@ class Ledger:
         self.dead: dict[bytes, int] = {}  # chunk id -> stamp of its tombstone, newest last
         self.segments: dict[int, Usage] = {}
         self.vanished: set[int] = set()  # segments that are gone, but whose chunks are waited for
-        self.spoilt: dict[bytes, int] = {}  # chunk id -> stamp of the copy that was set aside
+        self.quarantined_stamps: dict[
+            bytes, int
+        ] = {}  # chunk id -> stamp of the copy that was set aside
         self.older: dict[bytes, tuple[int, ...]] = {}  # chunk id -> segments with more dead PUTs
         self._remember = remember
 
@@ -56,11 +58,11 @@ class Ledger:
         usage = self.segments[number]
         if kind == PUT:
             self.dead.pop(chunk_id, None)
-            stamp = max(stamp, self.spoilt.pop(chunk_id, 0))
+            stamp = max(stamp, self.quarantined_stamps.pop(chunk_id, 0))
             if old is not None:
                 self._release(old)
                 if old.segment != number:
-                    self.outlive(chunk_id, old.segment)
+                    self.note_dead_put(chunk_id, old.segment)
                 stamp = max(stamp, old.stamp)
             new = Entry(number, record.payload, record.size, record.extra, stamp, number)
             self.index.put(chunk_id, new)
@@ -75,13 +77,13 @@ class Ledger:
                 self.index.put(chunk_id, old._replace(stamp=stamp, touched=number))
             return None
         if old is not None and old.segment != record.extra:  # the one it names is gone
-            self.outlive(chunk_id, old.segment)
+            self.note_dead_put(chunk_id, old.segment)
         elsewhere = [n for n in self.answers(record) if n != number]
         usage.killed.update(elsewhere)
         usage.answers += bool(elsewhere)
         self._forget_older(chunk_id, record.extra)
         if kind == TOMBSTONE:
-            self.spoilt.pop(chunk_id, None)
+            self.quarantined_stamps.pop(chunk_id, None)
             self.dead.pop(chunk_id, None)
             self.dead[chunk_id] = stamp
             if len(self.dead) > self._remember + (self._remember >> 4):
@@ -89,7 +91,7 @@ class Ledger:
                 for oldest in [*islice(self.dead, len(self.dead) - self._remember)]:
                     del self.dead[oldest]
         elif stamp:
-            self.spoilt[chunk_id] = stamp
+            self.quarantined_stamps[chunk_id] = stamp
         return self.discard(chunk_id)
 
     def discard(self, chunk_id: bytes) -> Entry | None:
@@ -99,7 +101,7 @@ class Ledger:
             self._release(old)
         return old
 
-    def go_back(self, chunk_id: bytes, old: Entry) -> None:
+    def revert_to(self, chunk_id: bytes, old: Entry) -> None:
         """Forget the PUT of a held chunk, but not the one before it, which it was a copy of."""
         new = self.index.get(chunk_id)
         if new is None:
@@ -132,13 +134,13 @@ class Ledger:
         """The segments with dead PUTs that a TOMBSTONE or DROP may be the only answer to."""
         return record.extra, *self.older.get(record.chunk_id, ())
 
-    def names(self, chunk_id: bytes) -> tuple[int, ...]:
+    def segments_to_name(self, chunk_id: bytes) -> tuple[int, ...]:
         """The segments that the records which end a chunk have to name; 0 if it is not here."""
         entry = self.index.get(chunk_id)
         last = 0 if entry is None else entry.segment
         return *(n for n in self.older.get(chunk_id, ()) if n != last), last
 
-    def outlive(self, chunk_id: bytes, number: int) -> None:
+    def note_dead_put(self, chunk_id: bytes, number: int) -> None:
         """Remember a dead PUT that is answered by a newer one, or by what names another."""
         older = self.older.get(chunk_id, ())
         if number not in older:
@@ -151,7 +153,7 @@ class Ledger:
         else:
             self.older.pop(chunk_id, None)
 
-    def is_left(self, number: int) -> bool:
+    def is_read_at_start(self, number: int) -> bool:
         """Whether the next start reads a segment, or misses it."""
         return number in self.segments or number in self.vanished
 

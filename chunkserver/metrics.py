@@ -51,13 +51,15 @@ def measure(page: Page, node: "ChunkNode") -> None:
     page.counter("scrub_errors", "Corrupt replicas found by the scrubber", node.scrub.found)
     text = "Chunk writes refused because the user has too many unreferenced chunks"
     page.counter("chunks_refused_to_users", text, node.accounts.refused)
-    page.counter("disk_refused_writes", "Writes refused for lack of space", store.room.refused)
+    page.counter(
+        "disk_refused_writes", "Writes refused for lack of space", store.disk_watch.refused
+    )
     incomplete = node.catch_up.incomplete()
     text = "Partitions that this node is a replica of"
-    page.gauge("partitions", text, sum(node.peers.mine()) - incomplete, state="complete")
+    page.gauge("partitions", text, sum(node.peers.own_partitions()) - incomplete, state="complete")
     page.gauge("partitions", text, incomplete, state="incomplete")
     if node.presence is not None:
         page.table(GOSSIP, node.presence.gossip.statistics())
     page.table(STORE, store.statistics())
     page.workers(node.workers)
-    measure_limit(page, store.room.level().label)
+    measure_limit(page, store.disk_watch.level().label)

@@ -43,7 +43,7 @@ class Peers:
         """The newest map known here."""
         return self._get_map()
 
-    def mine(self, copies: int = 0) -> bytes:
+    def own_partitions(self, copies: int = 0) -> bytes:
         """A flag per partition: 1 if we are a home of its chunks that ask for so many copies."""
         m = self._get_map()
         epoch, flags = self._flags.get(copies, (0, b""))
@@ -52,11 +52,11 @@ class Peers:
             self._flags[copies] = (m.epoch, flags)
         return flags
 
-    def homes(self, partition: int, copies: int) -> tuple[int, ...]:
+    def replicas(self, partition: int, copies: int) -> tuple[int, ...]:
         """The homes of chunks that ask for so many copies, perhaps with ourselves among them."""
         return chunkhomes.homes(self._get_map(), partition, copies)
 
-    def is_home(self, chunk_id: bytes) -> bool:
+    def is_replica(self, chunk_id: bytes) -> bool:
         """Whether a chunk belongs here."""
         return self.number in chunkhomes.homes_of(self._get_map(), chunk_id)
 

@@ -26,7 +26,7 @@ class Presence(presence.Presence):
         """`boot` is higher at every start; `load` counts requests under way."""
         super().__init__(env, number, CHUNK, keeper, boot=boot, load=load)
         self._catch_up = catch_up
-        catch_up.seen = lambda other: self.gossip.status(other, CHUNK)
+        catch_up.peer_status = lambda other: self.gossip.status(other, CHUNK)
 
     def _status(self, member: Snapshot, old: str, new: str) -> None:
         """A server that was away has chunks to give, or lacks some that only we have noticed.

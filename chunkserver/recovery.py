@@ -237,7 +237,7 @@ def _tell_lost(
             continue
         ledger.vanished |= {0, number}  # what ends a chunk that is not here names segment 0
         for chunk_id in [i for i, n in lost.items() if n == number and i not in missing]:
-            ledger.outlive(chunk_id, number)
+            ledger.note_dead_put(chunk_id, number)
         found.errors.append(
             f"{disk.path(segment_name(number))} is gone, {len(missing)} chunks lost"
         )
@@ -273,7 +273,7 @@ def _prove(
         except DfsError as e:
             bad[record.offset] = str(e)
             if (older := _good(record.chunk_id, found)) is not None:
-                ledger.go_back(record.chunk_id, older)
+                ledger.revert_to(record.chunk_id, older)
                 replaced.add(record.offset)
     while is_last and written and written[-1].offset in bad:
         record = written.pop()

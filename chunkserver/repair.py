@@ -54,7 +54,7 @@ class Repair(Worker):
         """The chunks here that a change of members has to wait for."""
         m, now = self._peers.map(), self._env.clock.monotonic()
         leaving = set(m.transition.leaving) if m.transition is not None else set()
-        leaving -= self._silence.given_up(m, CHUNK, now)
+        leaving -= self._silence.lost(m, CHUNK, now)
         return {
             chunk_id
             for chunk_id in self.queue
@@ -118,11 +118,11 @@ class Repair(Worker):
 
     async def _repair(self, chunk_id: bytes) -> bool:
         store = self._store
-        if not store.held(chunk_id) and not store.condemned(chunk_id, 0):
+        if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
             copy = await self._peers.fetch(chunk_id)
             size = len(copy.data)
             place = (chunk_id, [copy.data], size, copy.plain, copy.stamp)
             self.repaired += await store.put(*place, copy=True)
             await store.sync()
-        await store.healed(chunk_id)
+        await store.release_quarantine(chunk_id)
         return True

@@ -25,7 +25,7 @@ class SegmentFiles:
         self._notes = notes
         self._hinting = trio.Lock()  # who writes a hint file
 
-    async def hint(self, segment: Segment, covered: int, entries: int) -> None:
+    async def write_hint(self, segment: Segment, covered: int, entries: int) -> None:
         """Hint the first `covered` bytes, which are synced; a full disk leaves the old hint."""
         async with self._hinting:
             if covered <= segment.covered:
@@ -40,7 +40,7 @@ class SegmentFiles:
                 return
             segment.covered = covered
 
-    async def give_back(self, dead: Iterable[Entry]) -> None:
+    async def free_pages(self, dead: Iterable[Entry]) -> None:
         """Give back the whole pages of chunks that are gone; the rest is for `compaction`."""
         places: dict[int, list[records.Hole]] = {}
         for e in dead:

@@ -96,7 +96,7 @@ class Segments:
         self._listing = trio.Lock()  # who changes the listing of bad copies
         self._group = GroupSync(env.disk, self._active_file)
         self.index: Index = ledger.index
-        self.room = DiskWatch(options.limits, env.disk.usage, env.disk.path())
+        self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
         self.quarantine = Quarantine(env.disk)
         self.recovery = found
         self.failed = ""  # why writes are refused
@@ -127,15 +127,15 @@ class Segments:
                 continue
             if segment.covered < segment.size:
                 await env.disk.run(segment.file.fdatasync)
-                await store._files.hint(segment, segment.size, len(segment.log))
+                await store._files.write_hint(segment, segment.size, len(segment.log))
             segment.log = bytearray()
-        await store._files.give_back(found.garbage)
+        await store._files.free_pages(found.garbage)
         await store.reap()
         return store
 
     # ------------------------------------------------------------------------------------ writing
 
-    def held(self, chunk_id: bytes) -> bool:
+    def has(self, chunk_id: bytes) -> bool:
         """Whether the chunk is here."""
         return self.index.get(chunk_id) is not None
 
@@ -164,9 +164,9 @@ class Segments:
         """
         if self.index.get(chunk_id) is None:
             if moved:
-                self.room.check_move(size)
+                self.disk_watch.check_move(size)
             else:
-                self.room.check_write(size)
+                self.disk_watch.check_write(size)
         write = Write(PUT, chunk_id, plain, stamp, buffers, size, pages, copy)
         new = await self._append([write])
         self._puts += new
@@ -193,7 +193,7 @@ class Segments:
         copies = [self.index.get(i) for i in ids]
         await self.sync()
         now = [self.index.get(i) for i in ids]
-        if any(e and n and not e.same(n) for e, n in zip(copies, now, strict=True)):
+        if any(e and n and not e.same_record(n) for e, n in zip(copies, now, strict=True)):
             await self.sync()  # the first one may have missed a copy that lies elsewhere by now
         self._touches += len(ids)
         return [e is not None and n is not None for e, n in zip(copies, now, strict=True)]
@@ -209,7 +209,7 @@ class Segments:
         ids = list(chunk_ids)
 
         def goes(chunk_id: bytes, entry: Entry | None) -> bool:
-            wanted = entry.stamp if entry else self._ledger.spoilt.get(chunk_id, 0)
+            wanted = entry.stamp if entry else self._ledger.quarantined_stamps.get(chunk_id, 0)
             return not unwanted or wanted <= stamp
 
         gone = set(await self._kill(TOMBSTONE, ids, stamp, goes))
@@ -227,7 +227,7 @@ class Segments:
 
         return await self._kill(DROP, chunk_ids, 0, held)
 
-    async def set_aside(self, chunk_id: bytes, reason: str) -> bool:
+    async def quarantine_chunk(self, chunk_id: bytes, reason: str) -> bool:
         """Quarantine the copy that is held: listed, out of the index; False if there was none."""
         async with self._listing:
             entry = self.index.get(chunk_id)
@@ -235,7 +235,7 @@ class Segments:
                 return False
             with self._segments[entry.segment] as segment:
                 await self._disk.run(self._list_bad, segment, chunk_id, entry, reason)
-            await self._kill(DROP, [chunk_id], None, lambda _, now: entry.same(now))
+            await self._kill(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
             return True
 
     def _list_bad(self, segment: Segment, chunk_id: bytes, entry: Entry, reason: str) -> None:
@@ -245,10 +245,10 @@ class Segments:
             data = b""
         self.quarantine.add(chunk_id, entry.segment, entry.offset, reason, data)
 
-    async def healed(self, chunk_id: bytes) -> None:
+    async def release_quarantine(self, chunk_id: bytes) -> None:
         """A good copy is here again, or none is wanted: take the bad one off the listing."""
         async with self._listing:  # a copy that is being set aside is no good one
-            done = self.held(chunk_id) or self.condemned(chunk_id, 0)
+            done = self.has(chunk_id) or self.condemned(chunk_id, 0)
             if done and chunk_id in self.quarantine.ids:
                 await self._disk.run(self.quarantine.remove, chunk_id)
 
@@ -263,7 +263,7 @@ class Segments:
             self._fail(str(e))
             raise
         if mark - segment.covered >= self.options.hint_every and segment is self._active:
-            await self._files.hint(segment, mark, entries)
+            await self._files.write_hint(segment, mark, entries)
 
     async def close(self) -> None:
         """Sync, write the hint of the active segment, close the files: the next start is quick."""
@@ -272,7 +272,7 @@ class Segments:
                 await self.sync()
                 active = self._active
                 if active.covered < active.size:
-                    await self._files.hint(active, active.size, len(active.log))
+                    await self._files.write_hint(active, active.size, len(active.log))
         for segment in self._segments.values():
             segment.file.close()
 
@@ -371,7 +371,7 @@ class Segments:
             # With the others: the kernel tells of what it could not write once, perhaps to a sync
             # that is under way.  One of our own would then prove nothing.
             await self._group.sync()
-            await self._files.hint(old, old.size, len(old.log))
+            await self._files.write_hint(old, old.size, len(old.log))
             nonce = self._random.randbytes(records.NONCE)
             number = old.number + 1
             new = await self._disk.run(create_segment, self._disk, number, nonce)
@@ -399,7 +399,7 @@ class Segments:
             freed = [e for i in ids if (e := get(i)) is not None]
             writes = []
             for chunk_id in ids:
-                *older, last = self._ledger.names(chunk_id)
+                *older, last = self._ledger.segments_to_name(chunk_id)
                 writes += [Write(DROP, chunk_id, n, 0) for n in older]
                 entry = get(chunk_id)
                 own = entry.stamp if entry else 0
@@ -411,10 +411,10 @@ class Segments:
                 # chunks meanwhile.  A crash now leaves chunks that fail verification, and the
                 # collector condemns them again at the other homes.
                 with trio.CancelScope(shield=True):
-                    await self._files.give_back(freed)
+                    await self._files.free_pages(freed)
                     await self._write(writes)
         await self.sync()
-        await self._files.give_back(freed)
+        await self._files.free_pages(freed)
         await self.reap()
         return ids
 
@@ -482,7 +482,7 @@ class Segments:
         held = {r.chunk_id for r in puts if self.needed(number, r)}  # the others were deleted
         return good, [(i, reason) for i, reason in bad if i in held]
 
-    async def write_again(
+    async def rewrite(
         self, number: int, written: Iterable[Record], data: Iterable[bytes] = ()
     ) -> int:
         """Append what a segment says in records, if the next start has to know it; returns bytes.
@@ -494,13 +494,13 @@ class Segments:
         for r in written:
             buffers = [next(payloads)] if r.type == PUT else []
             writes.append(
-                Write(r.type, r.chunk_id, r.extra, r.stamp, buffers, r.size, leaves=number)
+                Write(r.type, r.chunk_id, r.extra, r.stamp, buffers, r.size, moved_from=number)
             )
         before = self._moved
         await self._append(writes)
         return self._moved - before
 
-    async def give_up(self, number: int) -> bool:
+    async def retire(self, number: int) -> bool:
         """All that a segment says was written again: unlink it; False if a chunk is left there."""
         if number in self._segments:
             self._ledger.segments[number].killed.clear()
@@ -525,10 +525,10 @@ class Segments:
                 try:
                     found = await self._disk.run(read_chunk, segment.file, entry, first, count)
                 except (Corrupt, StoreFailed) as e:
-                    if entry.same(self.index.get(chunk_id)):
+                    if entry.same_record(self.index.get(chunk_id)):
                         raise Corrupt(f"chunk {chunk_id.hex()[:16]} cannot be read: {e}") from e
                 else:
-                    if entry.same(self.index.get(chunk_id)):
+                    if entry.same_record(self.index.get(chunk_id)):
                         return entry.plain, found
             # There may be a hole by now.
 

@@ -94,7 +94,7 @@ class ChunkNode:
         self.health = Health(env.clock)
         self.run_id = env.random.getrandbits(62)
         self.peers = Peers(env, number, get_map)
-        self.rounds = RoundKeeper(env.disk, lambda: self.store.room.level())
+        self.rounds = RoundKeeper(env.disk, lambda: self.store.disk_watch.level())
         self.arrivals: Arrivals
         self.accounts: Accounts
         self.store: Segments
@@ -103,11 +103,11 @@ class ChunkNode:
         self.catch_up: CatchUp
         self.hand_over: HandOver
         self.compaction: Compaction
-        self.door: Door
+        self.short_circuit: Door
         self.workers: tuple[Worker, ...] = ()
         self.metrics_address = ""
         self.presence: Presence | None = None
-        self.life: ChunkBoot | None = None
+        self.boot: ChunkBoot | None = None
 
     async def run(
         self, address: str, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
@@ -119,11 +119,11 @@ class ChunkNode:
         env = self._env
         self._started = env.clock.monotonic()
         store = await self.recover()
-        self.scrub = Scrub(env, store, self.bad)
+        self.scrub = Scrub(env, store, self.handle_corrupt)
         self.catch_up = CatchUp(env, store, self.peers)
         self.hand_over = HandOver(env, store, self.peers, self._look_at)
-        self.door = Door(env, store, lambda: self.run_id)
-        self.compaction = Compaction(env, store, self.bad)
+        self.short_circuit = Door(env, store, lambda: self.run_id)
+        self.compaction = Compaction(env, store, self.handle_corrupt)
         self.workers = (
             self.repair,
             self.catch_up,
@@ -148,11 +148,11 @@ class ChunkNode:
         if isinstance(keeper, MapKeeper) and self.presence_class is not None:
             number = await env.disk.run(next_boot, env.disk)
             node = keeper().node(self._number)
-            self.life = self.boot_class(env, node, keeper, number)
-            while await self.life.tell():  # gossip begins with a number that is new
+            self.boot = self.boot_class(env, node, keeper, number)
+            while await self.boot.register():  # gossip begins with a number that is new
                 pass
             self.presence = self.presence_class(
-                env, self._number, keeper, self.catch_up, boot=self.life.boot, load=self._load
+                env, self._number, keeper, self.catch_up, boot=self.boot.boot, load=self._load
             )
         self._watch_health()
         unsubscribe = self._follow_map()
@@ -162,9 +162,9 @@ class ChunkNode:
                     nursery.start_soon(worker.run)
                 if self.presence is not None:
                     nursery.start_soon(self._gossip_while_writable, self.presence)
-                if self.life is not None:
-                    nursery.start_soon(self.life.run)
-                nursery.start_soon(self.door.run)
+                if self.boot is not None:
+                    nursery.start_soon(self.boot.run)
+                nursery.start_soon(self.short_circuit.run)
                 nursery.start_soon(self._end_when_that_helps)
                 nursery.start_soon(self.rounds.ask, env.rpc, self._metadata_nodes)
                 self.health.starting = ""
@@ -184,7 +184,7 @@ class ChunkNode:
         self.store = store = await self.store_class.open(self._env, self._options)
         store.on_put = self.arrivals.note
         self.accounts = Accounts(
-            self._env.clock.monotonic, store.room.room, store.held, self._hurry_collector
+            self._env.clock.monotonic, store.disk_watch.room, store.has, self._hurry_collector
         )
         self.repair = Repair(self._env, store, self.peers)
         return store
@@ -248,7 +248,7 @@ class ChunkNode:
             "chunk.accounts": self._show_accounts,
             "chunk.fence": self._fence,
             "chunk.progress": self._progress,
-            **self.door.handlers(),
+            **self.short_circuit.handlers(),
             **self.rounds.handlers(),
         }
 
@@ -269,7 +269,7 @@ class ChunkNode:
         if not await store.renew(chunk_id, stamp):
             header, pages = await self._verify(chunk_id, data)
             # whom it is not home to, a nearly full disk leaves to the next fallback
-            moved = copy or not self.peers.is_home(chunk_id)
+            moved = copy or not self.peers.is_replica(chunk_id)
             new = await store.put(
                 *(chunk_id, [data], len(data), header.length, stamp),
                 moved=moved,
@@ -282,7 +282,7 @@ class ChunkNode:
             await store.sync()
         if chunk_id in store.quarantine.ids:
             await store.sync()
-            await store.healed(chunk_id)
+            await store.release_quarantine(chunk_id)
         return (new, self.run_id, known), b""
 
     async def _verify(
@@ -335,7 +335,7 @@ class ChunkNode:
             self._check_epoch(ctx, partition)
             raise
         except Corrupt as e:
-            await self.bad(chunk_id, str(e))
+            await self.handle_corrupt(chunk_id, str(e))
             raise
         return (plain, entry.stamp if entry else 0), buffers
 
@@ -358,11 +358,11 @@ class ChunkNode:
         try:
             await self.store.check(chunk_id)
         except NotFound:
-            if self.peers.is_home(chunk_id):
+            if self.peers.is_replica(chunk_id):
                 self.repair.add(chunk_id, "a reader did not find it on this chunkserver")
             return "quarantined" if chunk_id in self.store.quarantine.ids else "absent"
         except Corrupt as e:
-            await self.bad(chunk_id, f"reported by a reader: {e}")
+            await self.handle_corrupt(chunk_id, f"reported by a reader: {e}")
             return "quarantined"
         return "ok"
 
@@ -375,7 +375,7 @@ class ChunkNode:
     def _summary(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         index = self.store.index
         copies = args[0] if args else 0
-        return (PARTITIONS, index.numbers_of_copies()), index.summary(copies)
+        return (PARTITIONS, index.replication_factors()), index.summary(copies)
 
     async def _delete(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, *more = args
@@ -386,21 +386,21 @@ class ChunkNode:
             await self.store.delete(ids, before - 1, unwanted=True)
         else:
             await self.store.delete(ids, self._env.clock.time_ns())
-        left = tuple(i for i in ids if self.store.held(i))
-        self.accounts.take_off(set(ids).difference(left))
-        self.accounts.spare(left)
+        left = tuple(i for i in ids if self.store.has(i))
+        self.accounts.release(set(ids).difference(left))
+        self.accounts.note_spared(left)
         return (left,), b""
 
     def _show_accounts(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         at, limit, named = args
-        self.accounts.take_off(named)
-        at, found = self.accounts.show(at, max(1, min(limit, LIST_LIMIT)))
+        self.accounts.release(named)
+        at, found = self.accounts.page_for_gc(at, max(1, min(limit, LIST_LIMIT)))
         return (at, tuple(found)), b""
 
     def _stored(self, after: bytes, limit: int) -> list[bytes]:
         """What the collector is to judge: also what should be here and may be garbage by now."""
         held = [chunk_id for chunk_id, _ in self.store.index.after(after, limit)]
-        missing = (i for i in self.repair.queue if i > after and not self.store.held(i))
+        missing = (i for i in self.repair.queue if i > after and not self.store.has(i))
         return sorted((*held, *missing))[:limit]
 
     def _arrived(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
@@ -409,12 +409,12 @@ class ChunkNode:
         get = self.store.index.get
         return (after, tuple((i, e.stored if (e := get(i)) else 0) for i in names)), b""
 
-    async def bad(self, chunk_id: bytes, reason: str) -> None:
+    async def handle_corrupt(self, chunk_id: bytes, reason: str) -> None:
         """The copy here is bad: quarantine it, tell it, fetch a good one."""
         log.error("chunk %s is bad: %s", chunk_id.hex(), reason)
         self._count("a corrupt chunk replica is quarantined until a good replica is fetched")
         try:
-            await self.store.set_aside(chunk_id, reason)
+            await self.store.quarantine_chunk(chunk_id, reason)
         except StoreFailed as e:  # nothing can be written any more; readers verify
             self._count(str(e))
             return
@@ -479,7 +479,7 @@ class ChunkNode:
         """Name every state in which this server cannot do its work."""
         store, keeper, health = self.store, self._get_map, self.health
         health.add(lambda: store.failed and f"writes are refused: {store.failed}")
-        watch_disk(health, self._env.disk, store.room)
+        watch_disk(health, self._env.disk, store.disk_watch)
         health.add(lambda: broken_loops(self.workers))
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
@@ -522,8 +522,8 @@ class ChunkNode:
         node_map = self._get_map()
         store = self.store
         errors = list(self._errors.items())
-        if self.health.last_end:
-            errors.append((self.health.last_end, 1))
+        if self.health.exit_reason:
+            errors.append((self.health.exit_reason, 1))
         if self.repair.lost:
             errors.append(("chunks with no good replica on any chunkserver", len(self.repair.lost)))
         number, silent = self.repair.missing()
@@ -541,8 +541,8 @@ class ChunkNode:
             "uptime": self._env.clock.monotonic() - self._started,
             "disk_total": total,
             "disk_free": free,
-            "disk_level": store.room.level().label,
-            "disk_room": store.room.room(),
+            "disk_level": store.disk_watch.level().label,
+            "disk_room": store.disk_watch.room(),
             "disk_path": self._env.disk.path(),
             "lenient": switching.is_lenient(self._env.rpc),
             "used": store.index.stored_bytes,
@@ -551,11 +551,11 @@ class ChunkNode:
             "metrics": self.metrics_address,
             "workers": lines(self.workers),
             "chunks": len(store.index),
-            "copies": store.index.numbers_of_copies(),
+            "copies": store.index.replication_factors(),
             "seals": True,  # takes chunks of sealed blocks
             "chunk_bytes": store.index.stored_bytes,
             "to_move": self.to_move(),
-            "single": self.hand_over.single(),
+            "single": self.hand_over.foreign_single_copies(),
             "incomplete": self.catch_up.incomplete(),
             "quarantined": len(store.quarantine.ids),
             "repair_queue": len(self.repair.queue),

@@ -22,12 +22,12 @@ class Write(NamedTuple):
     size: int = 0
     pages: memoryview | None = None  # the payload behind room for the header, see `room_for`
     copy: bool = False  # of another server's chunk: not written if that is garbage by now
-    leaves: int = 0  # a segment that is given up, and says this now
+    moved_from: int = 0  # a segment that is given up, and says this now
 
 
 def as_needed(write: Write, ledger: Ledger) -> Write | None:
     """The record that a write comes to, now that it is its turn; None for none at all."""
-    if write.leaves:
+    if write.moved_from:
         return _again(write, ledger)
     if write.kind not in (PUT, TOUCH):
         return write
@@ -46,7 +46,7 @@ def _again(write: Write, ledger: Ledger) -> Write | None:
     A dead PUT that only a tombstone there answers needs another answer: a DROP, which is no
     verdict, or that the chunk is held.
     """
-    number = write.leaves
+    number = write.moved_from
     entry = ledger.index.get(write.chunk_id)
     if write.kind == PUT:
         here = entry is not None and entry.segment == number
@@ -55,9 +55,9 @@ def _again(write: Write, ledger: Ledger) -> Write | None:
         here = entry is not None and entry.touched == number and entry.segment != number
         return write._replace(stamp=entry.stamp) if entry and here else None
     record = Record(write.kind, 0, write.chunk_id, 0, write.extra, 0)
-    left = [n for n in ledger.answers(record) if n != number and ledger.is_left(n)]
+    left = [n for n in ledger.answers(record) if n != number and ledger.is_read_at_start(n)]
     if left and entry is None:
         return write._replace(kind=DROP, extra=left[0], stamp=0)
     for target in left:
-        ledger.outlive(write.chunk_id, target)
+        ledger.note_dead_put(write.chunk_id, target)
     return None

@@ -44,7 +44,7 @@ def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
         return given
     words: dict[str, str] = {}
     for table in (DAEMON, PROGRAMS[role]):
-        found, wrong = file.words(table, OPTIONS)
+        found, wrong = file.as_arguments(table, OPTIONS)
         refuse(wrong)
         words.update(found)
     if os.environ.get(VARIABLE):

@@ -59,32 +59,34 @@ class ConfigFile:
         table = self.content.get(name, {})
         return dict(table.get(volume, {}) if volume else table)
 
-    def where(self, table: str, key: str = "") -> str:
+    def location(self, table: str, key: str = "") -> str:
         """FILE, line N: [table] key; without the line, if the key is written in another way."""
         line = self._lines.get((table, key)) or self._lines.get((table, ""))
         at = f"{self.path}, line {line}" if line else str(self.path)
         return f"{at}: " + (f"[{table}] {key}" if table and key else key or f"[{table}]")
 
-    def misplaced(self) -> list[str]:
+    def table_problems(self) -> list[str]:
         """What is wrong with the tables themselves, whatever their options may be."""
         wrong = []
         for name, value in self.content.items():
             if name not in TABLES:
                 what = "table" if isinstance(value, dict) else "option outside of a table"
-                where = self.where(name) if isinstance(value, dict) else self.where("", name)
+                where = self.location(name) if isinstance(value, dict) else self.location("", name)
                 wrong.append(f"{where}: unknown {what}{nearest(name, TABLES)}")
             elif not isinstance(value, dict):
-                wrong.append(f"{self.where('', name)} is a table: write [{name}] above its options")
+                wrong.append(
+                    f"{self.location('', name)} is a table: write [{name}] above its options"
+                )
             elif name == VOLUME:
                 wrong += [
-                    f"{self.where(VOLUME, volume)}: write [volume.NAME] above the options of a"
+                    f"{self.location(VOLUME, volume)}: write [volume.NAME] above the options of a"
                     " volume"
                     for volume, options in value.items()
                     if not isinstance(options, dict)
                 ]
         return wrong
 
-    def words(
+    def as_arguments(
         self, table: str, known: Mapping[str, Check], volume: str = ""
     ) -> tuple[dict[str, str], list[str]]:
         """(by option the word of a command line that says the same, what is wrong)."""
@@ -92,7 +94,7 @@ class ConfigFile:
         words: dict[str, str] = {}
         wrong = []
         for key, value in self.table(table, volume).items():
-            where = self.where(title, key)
+            where = self.location(title, key)
             if key not in known:
                 wrong.append(f"{where}: there is no such option{nearest(key, known)}")
                 continue
@@ -123,7 +125,7 @@ def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:
         path = None if beside is None else beside.parent / FILE
         file = read(path) if path is not None and path.exists() else None
     if file is not None:
-        refuse(file.misplaced())
+        refuse(file.table_problems())
     return file
 
 

@@ -253,7 +253,7 @@ class _Service:
 
     async def _serve(self, env: Env, disk: RealDisk, keeper: MapKeeper, service: Service) -> None:
         """Run the service and what belongs to it, until cancelled."""
-        service.health.last_end = last_end(disk, env.clock)
+        service.health.exit_reason = last_end(disk, env.clock)
         serving = False
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # first, so that it can tell what a start is waiting for

@@ -36,7 +36,9 @@ class Health:
         self._asks: list[tuple[Ask, float]] = []
         self._since: dict[Ask, float] = {}
         self.starting = "starting: loading data from disk"
-        self.last_end = ""  # see `last_end`: no reason to distrust this process, but to be told
+        self.exit_reason = (
+            ""  # see `exit_reason`: no reason to distrust this process, but to be told
+        )
 
     def add(self, ask: Ask, *, after: float = 0.0) -> None:
         """Ask that, too: it says in words what is wrong, "" for nothing, and is cheap.

@@ -122,7 +122,7 @@ async def _made_for_sure(
     opcode = head[1]
     name = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0]
     if opcode == Opcode.CREATE:
-        operations.contention.hold(ino)
+        operations.contention.pin(ino)
     try:
         found = await operations.made_before(head[3], name, ino)
         if opcode != Opcode.CREATE:

@@ -43,7 +43,7 @@ class Appends:
         self._moved: set[int] = set()  # inodes with pages that are not what the file has there
         fs.files.commits.moved = self._move
 
-    def mark(self, handle: int, flags: int) -> None:
+    def set_flags(self, handle: int, flags: int) -> None:
         """The kernel says how the file is open that is about to be written.
 
         Where it does not, the flags of `open` have to do.
@@ -78,7 +78,7 @@ class Appends:
         """
         return ino in self._ends and self._fs.session.company
 
-    def told(self, ino: int, size: int) -> None:
+    def size_reported(self, ino: int, size: int) -> None:
         """The kernel is given the attributes of an inode."""
         ends = self._ends.get(ino)
         if ends is not None:
@@ -89,7 +89,7 @@ class Appends:
     def _move(self, ino: int) -> None:
         if ino in self._ends:
             self._moved.add(ino)
-        self._invalidator.inode(ino)
+        self._invalidator.queue_inode(ino)
         self._sizes.changed(ino)
 
     async def write(self, handle: int, offset: int, data: Buffer) -> int:
@@ -103,18 +103,18 @@ class Appends:
         # The kernel may have taken in a larger size after it chose this offset.  It keeps that
         # size, so the next append starts there.
         self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
-        right = not (self._fs.session.company or self._sizes.doubtful(ino))
+        right = not (self._fs.session.company or self._sizes.may_be_stale(ino))
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self._move(ino)
         return len(data)
 
-    def astray(self, handle: int) -> bool:
+    def has_misplaced_pages(self, handle: int) -> bool:
         """Whether `settle` has something to do."""
         return handle in self._handles and self._handles[handle] in self._moved
 
-    async def settle(self, handle: int) -> None:
+    async def drop_misplaced_pages(self, handle: int) -> None:
         """What was written is committed: have the kernel drop what it has in the wrong place."""
         ino = self._inodes.inode(handle)
         if ino in self._moved:

@@ -49,7 +49,7 @@ class Barrier:
 
     def is_clear(self, ino: int) -> bool:
         """Whether a lock of this inode has nothing to wait for."""
-        return not (self._sizes.behind or self._busy.locked()) and self._invalidator.settled(ino)
+        return not (self._sizes.behind or self._busy.locked()) and self._invalidator.is_drained(ino)
 
     async def cross(self, ino: int, pid: int) -> None:
         """Wait until the kernel has caught up, for a lock of the process `pid`; or raise EIO."""
@@ -87,7 +87,7 @@ class Barrier:
         """The path inside the mount by which the kernel knows an inode; empty if there is none."""
         path = b""
         while ino != self._inodes.root:
-            place = self._inodes.place(ino)
+            place = self._inodes.name_of(ino)
             # Renames by other clients can leave a cycle in the table, which the length ends.
             if place is None or not place[1] or len(path) > LONGEST_PATH:
                 return b""

@@ -37,7 +37,7 @@ HELD = 1000  # inodes at most; then those that were held first are let go
 class Contention:
     """Holds inodes for opens that are tried again."""
 
-    __slots__ = ("_fs", "_held", "_names", "_until", "_wake", "noted")
+    __slots__ = ("_fs", "_held", "_names", "_until", "_wake", "on_pin")
 
     def __init__(self, fs: FileSystem) -> None:
         """Nothing is held."""
@@ -47,7 +47,7 @@ class Contention:
         self._names: dict[int, tuple[int, bytes]] = {}  # (parent, name) it was found by last
         self._wake = trio.Event()
         # Told of an inode that is held, and with False when it is let go.
-        self.noted: Callable[[int, bool], None] = lambda _ino, _held: None
+        self.on_pin: Callable[[int, bool], None] = lambda _ino, _held: None
 
     @property
     def active(self) -> bool:
@@ -60,7 +60,7 @@ class Contention:
         self._until = 0.0
         return False
 
-    def failed(self) -> None:
+    def open_failed(self) -> None:
         """An open found that what was looked up is gone: it will be tried again."""
         self._until = trio.current_time() + MOMENT
 
@@ -72,21 +72,21 @@ class Contention:
             self._hold(file)
         return attr
 
-    def hold(self, ino: int) -> None:
+    def pin(self, ino: int) -> None:
         """Hold a file for a moment that may have no name any more."""
         self._hold(self._fs.files.open(ino))
 
     def _hold(self, file: "File") -> None:
-        self.noted(file.ino, True)
+        self.on_pin(file.ino, True)
         self._held.append((trio.current_time() + MOMENT, file))
         if len(self._held) in {1, HELD + 1}:
             self._wake.set()
 
-    def holds(self, ino: int) -> int:
+    def pin_count(self, ino: int) -> int:
         """How many times an inode is held."""
         return sum(file.ino == ino for _, file in self._held)
 
-    async def absent(self, ino: int) -> bool:
+    async def name_is_gone(self, ino: int) -> bool:
         """Whether a held inode, which somebody else removed, had a name that is nobody's now.
 
         Then the kernel need not look again, which it would not: the second attempt has failed.
@@ -118,7 +118,7 @@ class Contention:
                     least = now + MOMENT
             await self._let_go()
 
-    async def end(self) -> None:
+    async def unpin_all(self) -> None:
         """Let go everything, before the mount ends."""
         while self._held:
             await self._let_go()
@@ -126,8 +126,8 @@ class Contention:
     async def _let_go(self) -> None:
         _, file = self._held.popleft()
         self._names.pop(file.ino, None)
-        if not self.holds(file.ino):
-            self.noted(file.ino, False)
+        if not self.pin_count(file.ino):
+            self.on_pin(file.ino, False)
         try:
             await self._fs.files.close(file)
         except DfsError as e:  # an orphan that stays is purged by another session

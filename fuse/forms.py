@@ -19,5 +19,5 @@ class Forms(NamedTuple):
     """The forms of one transport."""
 
     attributes: Callable[[], Any]  # a new object for the attributes of an inode
-    listed: Callable[[Any, bytes, Any, int], bool]  # (page, name, entry, cookie): False if full
-    bare: Callable[[], Bare] | None  # None: listings have attributes always
+    add_entry: Callable[[Any, bytes, Any, int], bool]  # (page, name, entry, cookie): False if full
+    name_only: Callable[[], Bare] | None  # None: listings have attributes always

@@ -213,10 +213,10 @@ class KeptDesk(Desk):
     async def hold_again(self, files: Iterable["File"], fs: FileSystem) -> None:
         """Hold what is `awaited` for another moment."""
         contention = self.operations.contention
-        contention.noted = self.awaits
+        contention.on_pin = self.awaits
         for file in files:
-            contention.hold(file.ino)
-            await fs.files.unlinked(file.ino)  # perhaps
+            contention.pin(file.ino)
+            await fs.files.check_unlinked(file.ino)  # perhaps
             await fs.files.close(file)
 
     def answered(self, unique: int) -> None:
@@ -240,7 +240,7 @@ class KeptDesk(Desk):
         """The process before had these open: (`mark` of the request, number)."""
         self._unanswered = dict(handles)
 
-    def left(self) -> Iterable[bytes]:
+    def inherited(self) -> Iterable[bytes]:
         """Those that were parked, and the one that was read last."""
         found = dict(self._slate.records(REQUEST))
         size = wire.HEAD.unpack_from(self.buffer)[0]
@@ -250,7 +250,7 @@ class KeptDesk(Desk):
             self._noted.add(self._header[1])
         return [found[unique] for unique in sorted(found)]
 
-    async def repeat(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:
+    async def replay(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:
         """Handle one of them.
 
         Nobody was told of a handle that it had made, so nobody will close that.
@@ -293,23 +293,23 @@ class _Heir(Succession):
         self._owner = next((nonce for _, nonce in slate.records(OWNER)), b"")
         if self._owner:  # however many have died since, before they came to serve
             own.insert(0, self._owner)
-        self.before = tuple(dict.fromkeys((*reversed(own), *others.before)))[:16]
+        self.predecessors = tuple(dict.fromkeys((*reversed(own), *others.predecessors)))[:16]
         self._nonce = b""
-        self.settled = not self._owner
+        self.recovered = not self._owner
         self.outcome: Outcome = ()  # of the session whose changes are on the slate
 
-    def asking(self, nonce: bytes) -> None:
+    def before_open(self, nonce: bytes) -> None:
         self._asked += 1
         self._nonce = nonce
         self._slate.put(NONCE, self._asked, nonce)
         self._slate.drop(NONCE, self._asked - NAMED)
-        self._others.asking(nonce)
+        self._others.before_open(nonce)
 
-    def opened(self, outcomes: Sequence[Outcome]) -> None:
-        self.outcome = dict(zip(self.before, outcomes, strict=False)).get(self._owner, ())
-        super().opened(outcomes)
-        self._others.opened(outcomes)
-        if self.settled:
+    def after_open(self, outcomes: Sequence[Outcome]) -> None:
+        self.outcome = dict(zip(self.predecessors, outcomes, strict=False)).get(self._owner, ())
+        super().after_open(outcomes)
+        self._others.after_open(outcomes)
+        if self.recovered:
             self.settle()
 
     def own(self) -> None:
@@ -318,7 +318,7 @@ class _Heir(Succession):
 
     def settle(self) -> None:
         """That, and it knows what is open."""
-        self.settled = True
+        self.recovered = True
         self.own()
 
 
@@ -327,24 +327,24 @@ class _Changes(KeptChanges):
 
     desk: KeptDesk
 
-    def minted(self, ino: int) -> None:
+    def inode_allocated(self, ino: int) -> None:
         self.desk.minted(ino)
 
-    def trace(self) -> Sent | None:
+    def trace_next_commit(self) -> Sent | None:
         return self.desk.trace()
 
-    def wrote(self, ino: int, offset: int, data: Buffer) -> None:
+    def data_written(self, ino: int, offset: int, data: Buffer) -> None:
         if not self.desk.operations.appends:
-            super().wrote(ino, offset, data)
+            super().data_written(ino, offset, data)
             return
-        self.desk.appends(KEEPING, self.mark() + 1)
-        super().wrote(ino, offset, data)
+        self.desk.appends(KEEPING, self.position() + 1)
+        super().data_written(ino, offset, data)
         self.desk.appends(SURE if self._keeps else DOUBT)  # without a copy, a kill may lose it
 
-    def changed(
+    def operation_applied(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int
     ) -> None:
-        super().changed(batch, changes, ranges, oldest)
+        super().operation_applied(batch, changes, ranges, oldest)
         self.desk.changed()
 
 
@@ -354,19 +354,19 @@ class Held:
     def __init__(self, turn: Turn) -> None:
         """Nothing is done about what the process before has left."""
         self._turn, self.device = turn, turn.device
-        self._socket = socket.socket(fileno=turn.holder_socket)
-        self.slate = Slate(turn.slate)
-        paths = [Path(os.fsdecode(path)) for _, path in self.slate.records(PATH)]
-        self.trace = (paths[0], turn.trace) if paths else None
-        self.desk = KeptDesk(self.slate)
-        self.changes = _Changes(self.slate)
-        self.changes.desk = self.desk
-        (self._starts,) = [_WORD.unpack(n)[0] for _, n in self.slate.records(STARTS)] or [0]
-        self.slate.put(STARTS, 0, _WORD.pack(self._starts + 1))
-        self.inodes = KeptHandles(self.slate, lambda: self.desk.at_hand, self._starts)
-        self.desk.made((left.request, left.number) for left in self.inodes.left)
-        self.desk.on_answered = self.inodes.answered
-        self._references = KeptInodes(self.slate)
+        self._socket = socket.socket(fileno=turn.supervisor_socket)
+        self.log = Slate(turn.log)
+        paths = [Path(os.fsdecode(path)) for _, path in self.log.records(PATH)]
+        self.session_file = (paths[0], turn.session_file) if paths else None
+        self.requests = KeptDesk(self.log)
+        self.changes = _Changes(self.log)
+        self.changes.desk = self.requests
+        (self._starts,) = [_WORD.unpack(n)[0] for _, n in self.log.records(STARTS)] or [0]
+        self.log.put(STARTS, 0, _WORD.pack(self._starts + 1))
+        self.handles = KeptHandles(self.log, lambda: self.requests.at_hand, self._starts)
+        self.requests.made((left.request, left.number) for left in self.handles.inherited)
+        self.requests.on_answered = self.handles.answered
+        self._references = KeptInodes(self.log)
         self._awaited: list[File] = []
         self._restored = trio.Event()
         self._heir: _Heir
@@ -375,13 +375,13 @@ class Held:
 
     def succession(self, others: Succession) -> Succession:
         """Whose place our session takes."""
-        if self.trace is None and isinstance(others, Lineage):  # it says that we live
-            self.slate.put(PATH, 0, os.fsencode(others.trace[0]))
-            socket.send_fds(self._socket, [TRACE], [others.trace[1]])
-        self._heir = _Heir(self.slate, others)
+        if self.session_file is None and isinstance(others, Lineage):  # it says that we live
+            self.log.put(PATH, 0, os.fsencode(others.own_file[0]))
+            socket.send_fds(self._socket, [TRACE], [others.own_file[1]])
+        self._heir = _Heir(self.log, others)
         return self._heir
 
-    def furnished(self, make: Callable[..., FileSystem]) -> Callable[..., FileSystem]:
+    def wrap_factory(self, make: Callable[..., FileSystem]) -> Callable[..., FileSystem]:
         """Make a `FileSystem` that has open what was open; nothing may purge it before."""
 
         def made(*args: Any, **options: Any) -> FileSystem:
@@ -389,9 +389,9 @@ class Held:
             fs.files.dirty.unsaved = self.changes
             fs.session.keep(self.changes)
             fs.purge_after = self._restored
-            self.inodes.reopen(fs)
+            self.handles.reopen(fs)
             self._references.reopen(fs)
-            self._awaited = self.desk.awaited(fs)
+            self._awaited = self.requests.awaited(fs)
             return fs
 
         return made
@@ -402,7 +402,7 @@ class Held:
         Raises `FsError` and ends the mount if the volume's name belongs to another volume now,
         where the kernel's inode numbers would stand for other files.
         """
-        for _, kept in self.slate.records(ROOT):
+        for _, kept in self.log.records(ROOT):
             if kept[_WORD.size :] != fs.session.volume:
                 self._socket.send(END)
                 raise FsError(
@@ -410,59 +410,59 @@ class Held:
                 )
             return int(_WORD.unpack_from(kept)[0])
         root = await find()
-        self.slate.put(ROOT, 0, _WORD.pack(root), fs.session.volume)
+        self.log.put(ROOT, 0, _WORD.pack(root), fs.session.volume)
         return root
 
     def transport(self) -> KernelTransport:
         """The way to the kernel."""
-        self._transport = KernelTransport(self.desk)
+        self._transport = KernelTransport(self.requests)
         return self._transport
 
     def adopt(self, operations: Operations, mountpoint: str) -> str:
         """Serve what is mounted already; returns its device, as in /proc/self/mountinfo."""
         self._transport.adopt(operations, mountpoint, self.device)
-        return next(at.decode() for _, at in self.slate.records(MOUNT))
+        return next(at.decode() for _, at in self.log.records(MOUNT))
 
     def mounted(self, where: str) -> None:
         """There is a mount, at that device: the holder gets it, too."""
-        self.slate.put(MOUNT, 0, where.encode())
+        self.log.put(MOUNT, 0, where.encode())
         socket.send_fds(self._socket, [MOUNTED + where.encode()], [self._transport.device])
 
     def locks(self, fs: FileSystem, barrier: Barrier) -> KeptLocks:
         """Those of programs, which have them still."""
-        self._locks = KeptLocks(fs, barrier, self.slate)
+        self._locks = KeptLocks(fs, barrier, self.log)
         return self._locks
 
     async def restore(self, fs: FileSystem, operations: Operations) -> None:
         """Go on where the process before has stopped; raises `FsError` if that cannot be."""
-        self.desk.operations = operations
-        operations.expect(self.desk.astray, self.desk.gone)
+        self.requests.operations = operations
+        operations.expect(self.requests.astray, self.requests.gone)
         if not isinstance(operations, SquashedOperations):  # they ask first, and are too late
-            operations.meant = self.desk.minted
+            operations.meant = self.requests.minted
         if self.device >= 0 and fs.session.exclusive and not self._heir.outcome:
             self._socket.send(END)
             raise FsError("the exclusive session was lost with its process: mount again")
-        await self.inodes.reopen_past()
+        await self.handles.reopen_past()
         self._references.restore(fs, operations)
         if self._locks is not None:
-            self._locks.restore({left.number: left.ino for left in self.inodes.left})
+            self._locks.restore({left.number: left.ino for left in self.handles.inherited})
         await self.changes.restore(fs, self._heir.outcome, self._own)
         self._heir.settle()
-        fs.session.locks.stir()
+        fs.session.locks.wake()
         if self.device >= 0:
             operations.succeed()
-        for left in self.inodes.left:
+        for left in self.handles.inherited:
             operations.reopened(left.number, left.ino, left.flags)
             if left.number < PAST_INO and not left.flags & os.O_DIRECTORY:
-                await fs.files.unlinked(left.ino)  # perhaps
-        self.inodes.left.clear()
+                await fs.files.check_unlinked(left.ino)  # perhaps
+        self.handles.inherited.clear()
         await self._references.linger(fs, operations.lingering)
-        await self.desk.hold_again(self._awaited, fs)
+        await self.requests.hold_again(self._awaited, fs)
         self._awaited.clear()
         self._restored.set()
 
     def _own(self, known: bool) -> None:
-        self.desk.judge(self._heir.outcome, known=known, redone=self.changes.redone)
+        self.requests.judge(self._heir.outcome, known=known, redone=self.changes.redone)
         self._heir.own()
 
     def crashed(self) -> None:
@@ -481,8 +481,8 @@ class Held:
 
     def guarded(self, where: str) -> contextlib.AbstractContextManager[None]:
         """Have a guard, as other mounts; it is needed if the holder dies, too."""
-        return guarded(where, self._turn.holder)
+        return guarded(where, self._turn.supervisor)
 
-    async def end_with_holder(self) -> None:
+    async def exit_with_supervisor(self) -> None:
         """Until the kernel sees to that."""
         await end_with(self._turn)

@@ -162,7 +162,7 @@ class InodeTable:
         place = key + name
         return next((ino for ino in self._held(key) if self._places[ino] == place), 0)
 
-    def place(self, ino: int) -> Name | None:
+    def name_of(self, ino: int) -> Name | None:
         """The name by which the kernel knows an inode, None if it does not or for the root."""
         place = self._places.get(ino)
         return None if place is None else (int.from_bytes(place[:8], "big"), place[KEY_SIZE:])
@@ -175,7 +175,7 @@ class InodeTable:
         """All inodes held."""
         return list(self._places)
 
-    def places(self) -> list[Name]:
+    def all_names(self) -> list[Name]:
         """All names the kernel may have cached."""
         return [
             (int.from_bytes(place[:8], "big"), place[KEY_SIZE:]) for place in self._places.values()

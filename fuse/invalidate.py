@@ -78,11 +78,11 @@ class Invalidator:
             "pruned": self._pruned,
         }
 
-    def inode(self, ino: int) -> None:
+    def queue_inode(self, ino: int) -> None:
         """Forget cached attributes and pages of an inode; returns at once."""
         self._put((ino, b""), None)
 
-    def attributes(self, ino: int) -> bool:
+    def expire_attributes(self, ino: int) -> bool:
         """Have the kernel ask for an inode's attributes again; it knows when this returns.
 
         Safe in a handler: it waits for nothing, unlike everything else that is told.  Returns
@@ -95,12 +95,12 @@ class Invalidator:
             return False
         return True
 
-    def entry(self, parent: int, name: bytes) -> None:
+    def queue_entry(self, parent: int, name: bytes) -> None:
         """Forget a name of a directory; returns at once."""
         self._put((parent, name), None)
 
     @property
-    def prunes(self) -> bool:
+    def can_prune(self) -> bool:
         """Whether `prune` has an effect, as far as is known: its first use finds out."""
         return self.device >= 0
 
@@ -130,7 +130,7 @@ class Invalidator:
                 if e.errno == errno.ENODEV:  # unmounted
                     return
             if ino:
-                self.attributes(ino)
+                self.expire_attributes(ino)
 
     async def wait_inode(self, ino: int, timeout: float = 1.0) -> bool:
         """Forget an inode and wait until the kernel did, or `timeout` seconds; whether it did.
@@ -143,7 +143,7 @@ class Invalidator:
             return True
         return False
 
-    def settled(self, ino: int) -> bool:
+    def is_drained(self, ino: int) -> bool:
         """Whether `drain` has nothing to wait for."""
         with self._condition:
             busy = self._pending or self._present or self._late or ino in self._untold
@@ -151,7 +151,7 @@ class Invalidator:
 
     async def drain(self, ino: int) -> None:
         """Wait until the kernel has dropped all that was queued so far, and `knows` the inode."""
-        if self.settled(ino):
+        if self.is_drained(ino):
             return
         with self._condition:
             while self._late:
@@ -199,7 +199,7 @@ class Invalidator:
             return True
         return False
 
-    def knows(self, ino: int) -> bool:
+    def is_current(self, ino: int) -> bool:
         """Whether the kernel forgot what others changed before.
 
         Then it is not to be told again.  That would make it ignore the attributes that it is asking
@@ -210,9 +210,9 @@ class Invalidator:
             told = key not in self._pending and key != self._present and ino not in self._late
             return told and ino not in self._untold
 
-    async def forgotten(self, ino: int, timeout: float = 1.0) -> bool:
+    async def wait_current(self, ino: int, timeout: float = 1.0) -> bool:
         """Wait until the kernel `knows`; whether it does."""
-        return self.knows(ino) or await self.wait_inode(ino, timeout)
+        return self.is_current(ino) or await self.wait_inode(ino, timeout)
 
     def forget(self, ino: int) -> None:
         """The kernel holds an inode no more."""

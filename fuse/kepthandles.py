@@ -67,7 +67,7 @@ def _left(number: int, record: bytes) -> Left:
 class KeptHandles(OpenInodes):
     """`OpenInodes` that are on the slate too; `left` are those of the previous process."""
 
-    __slots__ = ("_after", "_fs", "_request", "_slate", "_untold", "left")
+    __slots__ = ("_after", "_fs", "_request", "_slate", "_untold", "inherited")
 
     def __init__(self, slate: Slate, request: Callable[[], int], starts: int) -> None:
         """`request()` is the request being handled; `starts` counts the earlier processes."""
@@ -75,14 +75,14 @@ class KeptHandles(OpenInodes):
         self._slate, self._request, self._after = slate, request, starts << GENERATION
         self._fs: FileSystem
         self._untold: dict[int, FileHandle | DirHandle] = {}
-        self.left = [_left(number, record) for number, record in slate.records(HANDLE)]
-        self.left += [_left(PAST_INO | n, record) for n, record in slate.records(PAST_HANDLE)]
+        self.inherited = [_left(number, record) for number, record in slate.records(HANDLE)]
+        self.inherited += [_left(PAST_INO | n, record) for n, record in slate.records(PAST_HANDLE)]
 
     def reopen(self, fs: FileSystem) -> None:
         """Open the handles of the volume in `fs`, before it runs and could purge their files."""
         self._fs = fs
         known: dict[int, FileHandle | DirHandle] = {}
-        for left in self.left:
+        for left in self.inherited:
             if left.number >= PAST_INO:
                 continue
             if left.flags & os.O_DIRECTORY:
@@ -96,14 +96,14 @@ class KeptHandles(OpenInodes):
         fs.handles.resume(known, self._after)
         for number, _ in self._slate.records(UNTOLD):
             if number in known:
-                known[number].untold = True
+                known[number].loss_unreported = True
                 self._untold[number] = known[number]
         fs.handles.on_lost = self._lost
 
     async def reopen_past(self) -> None:
         """Open the handles in `.snapshots`, once the file system runs."""
         if isinstance(self._fs, BrowsingFileSystem):
-            for left in self.left:
+            for left in self.inherited:
                 if left.number >= PAST_INO:
                     directory = bool(left.flags & os.O_DIRECTORY)
                     await self._fs.resume(left.number, left.place, directory=directory)
@@ -114,7 +114,7 @@ class KeptHandles(OpenInodes):
         if number > self._after:
             record = _HANDLE.pack(ino, flags | mark(self._request()) << MARK)
             if ino > TOP and isinstance(self._fs, BrowsingFileSystem):
-                record += encode_place(self._fs.numbers.place(ino))
+                record += encode_place(self._fs.numbers.resolve(ino))
             self._slate.put(HANDLE if handle == number else PAST_HANDLE, number, record)
         return super().opened(handle, ino)
 
@@ -133,6 +133,6 @@ class KeptHandles(OpenInodes):
     def answered(self) -> None:
         """A request was answered, perhaps with the error that a handle still owed its program."""
         if self._untold:
-            for number in [n for n, handle in self._untold.items() if not handle.untold]:
+            for number in [n for n, handle in self._untold.items() if not handle.loss_unreported]:
                 del self._untold[number]
                 self._slate.drop(UNTOLD, number)

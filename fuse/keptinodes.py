@@ -44,11 +44,11 @@ class KeptInodes:
 
     async def linger(self, fs: FileSystem, lingering: Lingering) -> None:
         """Hand them to `lingering`, once the volume has all that the previous process did."""
-        lingering.noted = self._note_lingering
+        lingering.on_pin = self._note_lingering
         for file in self._left:
-            lingering.hold(file.ino)
-            await fs.files.unlinked(file.ino)  # perhaps
-            lingering.settle(file.ino)
+            lingering.pin(file.ino)
+            await fs.files.check_unlinked(file.ino)  # perhaps
+            lingering.release_if_linked(file.ino)
             await fs.files.close(file)
         self._left.clear()
 
@@ -62,7 +62,7 @@ class KeptInodes:
         """Take over what the previous process has left, and keep what comes."""
         for ino, data in self._removed.items():
             operations.removed.add(Attr(ino, Inode(*unpack(data))), 0)
-        operations.removed.noted = self._note_removed
+        operations.removed.on_change = self._note_removed
         if not isinstance(fs, BrowsingFileSystem):
             return
         numbers, inodes, past = fs.numbers, operations.inodes, self._past
@@ -73,10 +73,10 @@ class KeptInodes:
             if not held:
                 past.drop(ino)
             elif ino not in past and len(past) < MOST:
-                past.put(ino, encode_place(numbers.place(ino)))
+                past.put(ino, encode_place(numbers.resolve(ino)))
 
         inodes.on_past = note
-        numbers.held = lambda ino: ino in past or inodes.place(ino) is not None
+        numbers.held = lambda ino: ino in past or inodes.name_of(ino) is not None
 
     def _note_removed(self, ino: int, attr: Attr | None) -> None:
         if attr is None:

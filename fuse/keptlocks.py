@@ -54,7 +54,7 @@ class KeptLocks(MountLocks):
             ino = inodes[handles[number]]
             session, handle = self._fs.open_file(handles[number])
             handle.locks = frozenset(unpack(through))
-            handle.lost = self._numbers.get(ino) in lost  # each use checks that again
+            handle.locks_lost = self._numbers.get(ino) in lost  # each use checks that again
             claims |= {(ino, *claim) for claim in handle.locks}
             self._files[ino] = session, handle.file.ino
         held: dict[Session, list[tuple[Place, table.Lock]]] = {self._fs.session: []}
@@ -73,7 +73,7 @@ class KeptLocks(MountLocks):
                 for place, lock in claimed(ino, lost.get(number, ())):
                     self._fs.session.locks.lost.put(place, lock)
         for session, locks in held.items():
-            session.locks.resume(locks)
+            session.locks.adopt(locks)
         for _, data in slate.records(PROCESSES):
             self._pids.update(unpack(data))
 
@@ -87,7 +87,7 @@ class KeptLocks(MountLocks):
         lost: tuple[Kept, ...] = ()
         if ino in self._files:
             session, inner = self._files[ino]
-            held = tuple(_kept(place, lock) for place, lock in session.locks.held(inner))
+            held = tuple(_kept(place, lock) for place, lock in session.locks.locks_on(inner))
             if gone := session.locks.lost:
                 places = Place(inner, flock=False), Place(inner, flock=True)
                 lost = tuple(_kept(place, lock) for place in places for lock in gone.at(place))

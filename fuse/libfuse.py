@@ -47,7 +47,7 @@ class LibfuseTransport(Transport):
             self._listener.answered = self.answered
             await pyfuse3.main(min_tasks=MIN_TASKS, max_tasks=MAX_TASKS)
 
-    def pass_on(self) -> None:
+    def hand_over_listener(self) -> None:
         """Another worker listens."""
         if self._listener is not None:
             self._listener.pass_on()

@@ -48,9 +48,9 @@ class Lineage(Succession):
         directory.mkdir(parents=True, exist_ok=True)
         stem = quote(volume, safe="")
         found = [self._claim(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
-        self.before = tuple(nonce for nonces in found for nonce in nonces[-NAMED:])[-MOST:]
-        self.trace = trace or self._begin(directory / f"{stem}@{secrets.token_hex(4)}.session")
-        self._path, self._file = self.trace
+        self.predecessors = tuple(nonce for nonces in found for nonce in nonces[-NAMED:])[-MOST:]
+        self.own_file = trace or self._begin(directory / f"{stem}@{secrets.token_hex(4)}.session")
+        self._path, self._file = self.own_file
 
     def _begin(self, path: Path) -> tuple[Path, int]:
         new = path.with_suffix(".new")  # nobody looks at it before it is locked
@@ -88,16 +88,16 @@ class Lineage(Succession):
                 log.info("%s has no usable record of the previous mount: %s", path, e)
         return []
 
-    def asking(self, nonce: bytes) -> None:
+    def before_open(self, nonce: bytes) -> None:
         """Leave the nonce to whoever comes next."""
         try:
             os.write(self._file, f"{nonce.hex()}\n".encode())
         except OSError as e:
             log.warning("a mount after a crash will have to wait for 15 s: %s: %s", self._path, e)
 
-    def opened(self, outcomes: Sequence[Outcome]) -> None:
+    def after_open(self, outcomes: Sequence[Outcome]) -> None:
         """The dead have no sessions any more."""
-        super().opened(outcomes)
+        super().after_open(outcomes)
         self._release(forget=True)
 
     def _release(self, *, forget: bool) -> None:

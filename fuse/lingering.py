@@ -54,18 +54,18 @@ class Lingering:
         self._wake = trio.Event()
         self._make_room: Callable[[], Awaitable[bool]] | None = None
         # Called with the file when an inode is held, and with None when it is released.
-        self.noted: Callable[[int, File | None], None] = lambda _ino, _file: None
+        self.on_pin: Callable[[int, File | None], None] = lambda _ino, _file: None
 
     def __contains__(self, ino: object) -> bool:
         """Whether an inode is held."""
         return ino in self._held
 
-    def hold(self, ino: int) -> None:
+    def pin(self, ino: int) -> None:
         """Hold an inode of the kernel that has no name, or is about to lose one on this mount."""
         if ino and ino not in self._held:
             self._add(self._fs.files.open(ino), ours=True)
 
-    def settle(self, ino: int) -> None:
+    def release_if_linked(self, ino: int) -> None:
         """A change of its names has ended: release the inode unless it is a file without any."""
         held = self._held.get(ino)
         if held is not None and not held.file.orphan:
@@ -73,26 +73,26 @@ class Lingering:
 
     def removed_elsewhere(self, ino: int) -> None:
         """Another client has removed the last name of a file."""
-        if ino not in self._held and self._invalidator.prunes and self._in_kernel(ino):
+        if ino not in self._held and self._invalidator.can_prune and self._in_kernel(ino):
             self._add(self._fs.files.open_orphan(ino), ours=False)
             self._invalidator.prune([ino])
 
     def _add(self, file: File, *, ours: bool) -> None:
         self._held[file.ino] = _Held(file, trio.current_time(), ours)
-        self.noted(file.ino, file)
+        self.on_pin(file.ino, file)
         self._wake.set()
 
     def _in_kernel(self, ino: int) -> bool:
         """Whether FORGET will come; only the kernel knows that of an earlier process's inodes."""
-        if self._inodes.place(ino) is not None:
+        if self._inodes.name_of(ino) is not None:
             return True
-        return self._inodes.partial and self._invalidator.attributes(ino)
+        return self._inodes.partial and self._invalidator.expire_attributes(ino)
 
     def release(self, ino: int) -> None:
         """The kernel has forgotten the inode, or it needs no holding."""
         held = self._held.pop(ino, None)
         if held is not None:
-            self.noted(ino, None)
+            self.on_pin(ino, None)
             self._due.append((held.file, held.ours or trio.current_time() > held.since + BRIEF))
             self._wake.set()
 
@@ -116,7 +116,7 @@ class Lingering:
 
     def _ask(self) -> None:
         """Have the kernel drop the inodes that only a stale name in its cache keeps."""
-        prunes = self._invalidator.prunes
+        prunes = self._invalidator.can_prune
         for ino, held in list(self._held.items()):
             if not (held.ours or prunes) or not self._in_kernel(ino):
                 self.release(ino)
@@ -154,7 +154,7 @@ class Lingering:
         freed = self._closed > before
         return (self._make_room is not None and await self._make_room()) or freed
 
-    async def end(self) -> None:
+    async def release_all(self) -> None:
         """Release everything: the kernel sends no FORGET when it unmounts."""
         for ino in list(self._held):
             self.release(ino)

@@ -14,22 +14,22 @@ SHARE = 4  # of the entries of a page one in so many must be looked up
 class Listing:
     """One reader of a large directory."""
 
-    __slots__ = ("_looked", "_probe", "_shown", "bare", "ino")
+    __slots__ = ("_looked", "_probe", "_shown", "names_only", "ino")
 
     def __init__(self, ino: int) -> None:
         """At its beginning."""
         self.ino = ino
-        self.bare = True  # whether the page to come, or being read, has names only
+        self.names_only = True  # whether the page to come, or being read, has names only
         self._probe: bytes | None = None
         self._shown = self._looked = 0
 
-    def turn(self) -> bool:
+    def next_page(self) -> bool:
         """The next page begins; whether it has names only."""
         if self._shown:
-            self.bare = self._looked * SHARE < self._shown
+            self.names_only = self._looked * SHARE < self._shown
         self._probe = None
         self._shown = self._looked = 0
-        return self.bare
+        return self.names_only
 
     def shown(self, count: int, probe: bytes | None = None) -> None:
         """So many bare names were shown; `probe` is the only one if the others have attributes."""

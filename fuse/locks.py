@@ -42,7 +42,7 @@ class MountLocks:
         """A signal ends the wait for a lock, and nothing else."""
         claim = Claim(owner, flock, lock.start, lock.end)
         if lock.kind == fcntl.F_UNLCK:
-            if self._fs.unlock_here(handle, claim):
+            if self._fs.unlock_nowait(handle, claim):
                 return
             with trio.CancelScope(shield=True):
                 await self._fs.unlock(handle, claim)
@@ -61,14 +61,14 @@ class MountLocks:
                 await self._fs.unlock(handle, claim)
                 raise
 
-    def idle(self, handle: int) -> bool:
+    def has_no_locks(self, handle: int) -> bool:
         """Most files are never locked, and each is closed."""
         try:
             session, opened = self._fs.open_file(handle)
         except FsError:  # whoever does the rest says so
             return False
         locks = session.locks
-        return not (opened.locks or (locks and locks.held(opened.file.ino)))
+        return not (opened.locks or (locks and locks.locks_on(opened.file.ino)))
 
     async def closed(self, _ino: int, handle: int, owner: int) -> None:
         """Its range locks end."""

@@ -179,9 +179,9 @@ async def mounted(
         xattrs=options.xattrs,
         acls=options.acls,
         atimes=atimes,
-        waits=transport.pass_on,
+        waits=transport.hand_over_listener,
         forms=transport.forms,
-        open_inodes=None if held is None else held.inodes,
+        open_inodes=None if held is None else held.handles,
     )
     prober = Prober(options.mountpoint)
     if options.transport == KERNEL and not fs.session.exclusive:
@@ -217,7 +217,7 @@ async def mounted(
         operations.push.store = transport.store
     try:
         with guarded(where) if held is None else held.guarded(where):
-            transport.answered = fs.files.begin_expected
+            transport.answered = fs.files.start_predicted_commits
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(operations.contention.run)
                 nursery.start_soon(operations.lingering.run)
@@ -235,8 +235,8 @@ async def mounted(
                 nursery.cancel_scope.cancel()
         # Data comes after and is what an unmount must not lose: it keeps most of the time.
         with trio.move_on_after(TIDY_TIMEOUT) as limit:
-            await operations.contention.end()
-            await operations.lingering.end()
+            await operations.contention.unpin_all()
+            await operations.lingering.release_all()
             if atimes is not None:
                 try:
                     await atimes.commit()
@@ -278,7 +278,7 @@ async def serve(
                 await nursery.start(numbers.run, *options.metrics)
                 log.info("metrics at http://%s/metrics", numbers.address)
             if held is not None:
-                nursery.start_soon(held.end_with_holder)
+                nursery.start_soon(held.exit_with_supervisor)
                 held.serving()
             await transport.serve()
             nursery.cancel_scope.cancel()

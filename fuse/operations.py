@@ -114,7 +114,7 @@ class Operations(Parts, binding.Operations):
             *(fs, self.inodes, self._blank(), self._fill, atimes),
             forms=forms,
             validity=self.validity,
-            uncached=lambda: self._sizes.careful,
+            uncached=lambda: self._sizes.names_uncached,
         )
         self.removed = Removed()
         self._replaced = Replaced(fs, self.inodes, self.removed)
@@ -134,7 +134,7 @@ class Operations(Parts, binding.Operations):
         self.meant: Callable[[int], None] = lambda _ino: None
         if not self._alone:
             fs.session.on_change(self._changed_elsewhere)
-            fs.files.dirty.dropped = invalidator.inode
+            fs.files.dirty.dropped = invalidator.queue_inode
             self.inodes.displaced = self._displaced
 
     @property
@@ -163,7 +163,7 @@ class Operations(Parts, binding.Operations):
 
     def _told(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
         entry = self._blank()
-        valid = self.validity.of(parent, name, attr.ino)
+        valid = self.validity.for_entry(parent, name, attr.ino)
         if attr.holes and self._fs.files.is_dirty(attr.ino):
             valid = SHORT  # what is no hole is known when it is committed
         entry.entry_timeout = entry.attr_timeout = valid
@@ -181,7 +181,7 @@ class Operations(Parts, binding.Operations):
         entry.st_rdev = attr.rdev
         entry.st_size = size = attr.size
         if self.appends:
-            self.appends.told(attr.ino, size)
+            self.appends.size_reported(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
         if not size and self._alone and self._fs.files.is_open(attr.ino):
             # The kernel may hold data of the file, and shows its own size beside this number.
@@ -197,14 +197,14 @@ class Operations(Parts, binding.Operations):
         key = items.entry_key(parent, self._fs.namespace.cookie(name))
         self.inodes.looked_up(attr.ino, key, name)
         entry = self._told(parent, name, attr)
-        if self._sizes.careful and attr.is_file:
+        if self._sizes.names_uncached and attr.is_file:
             entry.entry_timeout = 0.0
         return entry
 
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """To the kernel inode 0 means ENOENT."""
         entry = EntryAttributes()
-        valid = self.validity.of(parent, name, 0)
+        valid = self.validity.for_entry(parent, name, 0)
         entry.entry_timeout = valid if valid > SHORT else 0.0  # others' new names are seen at once
         entry.attr_timeout = 0.0
         return entry
@@ -212,40 +212,40 @@ class Operations(Parts, binding.Operations):
     def _displaced(self, parent: int, name: bytes) -> None:
         """The table keeps one name of an inode, so a change of this one would not be passed on."""
         if not self._fs.session.alone and self.validity.expires():
-            self._invalidator.entry(parent, name)
+            self._invalidator.queue_entry(parent, name)
 
     def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
         """Another session's commit: have the kernel forget what it knows of these items."""
         inodes, invalidator = self.inodes, self._invalidator
         if keys is None:
-            for parent, name in inodes.places():
-                invalidator.entry(parent, name)
+            for parent, name in inodes.all_names():
+                invalidator.queue_entry(parent, name)
             held = inodes.all()
             for ino in held:
-                invalidator.inode(ino)
+                invalidator.queue_inode(ino)
             self._sizes.changed(*held)
             self.push.forget_all()
-            self._privileges.plain.clear()
+            self._privileges.unprivileged.clear()
             return
         for key in keys:
             ino, kind, _ = items.split_key(key)
             if kind == items.ENTRY:
                 for name in inodes.names(key):
-                    invalidator.entry(ino, name)
+                    invalidator.queue_entry(ino, name)
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
             elif kind in (items.INODE, items.EXTENT) and ino in inodes:
-                invalidator.inode(ino)
+                invalidator.queue_inode(ino)
                 self._sizes.changed(ino)
                 self.push.forget(ino)
-                self._privileges.plain.discard(ino)
+                self._privileges.unprivileged.discard(ino)
 
     # ------------------------------------------------------------------ names
 
     def _note_refusal(self, error: FsError, ctx: Any) -> None:
         """Who is told ESTALE has his path looked up again by the kernel, once and no more."""
         if error.errno == errno.ESTALE:
-            self._sizes.led_astray(ctx.pid)
+            self._sizes.expect_retry(ctx.pid)
 
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP."""
@@ -255,7 +255,13 @@ class Operations(Parts, binding.Operations):
         change = self._sizes.last_change if held else 0
         try:
             attr = await self._inside(find(parent, name), parent)
-            if held and attr is not None and attr.is_file and self._sizes.careful and not ctx.pid:
+            if (
+                held
+                and attr is not None
+                and attr.is_file
+                and self._sizes.names_uncached
+                and not ctx.pid
+            ):
                 await self._fs.session.refresh()  # its open will not be sent back
                 attr = await self._inside(find(parent, name), parent)
         except FsError as e:
@@ -314,23 +320,23 @@ class Operations(Parts, binding.Operations):
     async def link(self, ino: int, parent: int, name: bytes, _ctx: Any) -> EntryAttributes:
         """LINK."""
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
-        self.lingering.settle(ino)
+        self.lingering.release_if_linked(ino)
         return self._entry(parent, name, attr)
 
     async def readlink(self, ino: int, _ctx: Any) -> bytes:
         """READLINK."""
         if self._atimes is not None:
-            self._atimes.accessed(await self._fs.getattr(ino))
+            self._atimes.record_access(await self._fs.getattr(ino))
         return await self._fs.readlink(ino)
 
     async def unlink(self, parent: int, name: bytes, _ctx: Any) -> None:
         """UNLINK."""
         ino = self._mean(parent, name) or await self._inherited(parent, name)
-        self.lingering.hold(ino)
+        self.lingering.pin(ino)
         try:
             self._remember(await self._inside(self._fs.unlink(parent, name), parent))
         finally:
-            self.lingering.settle(ino)
+            self.lingering.release_if_linked(ino)
 
     async def rmdir(self, parent: int, name: bytes, _ctx: Any) -> None:
         """RMDIR."""
@@ -385,22 +391,22 @@ class Operations(Parts, binding.Operations):
         if other and not flags:
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
-        back = bool(self._sizes) and self._sizes.is_back(ctx.pid, 0)
+        back = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         known = (0, 0) if back or fs.session.here else (moved, other)
         victim = 0 if flags else other or await self._inherited(new_parent, new_name)
-        self.lingering.hold(victim)
+        self.lingering.pin(victim)
         work = fs.rename(parent, name, new_parent, new_name, flags, known)
         try:
             found = await self._inside(work, parent, new_parent)
         except Misled:
-            self._sizes.led_astray(ctx.pid)
+            self._sizes.expect_retry(ctx.pid)
             raise
         finally:
-            self.lingering.settle(victim)
+            self.lingering.release_if_linked(victim)
         if moved != found[0]:
-            self._invalidator.entry(new_parent, new_name)
+            self._invalidator.queue_entry(new_parent, new_name)
         if flags & RENAME_EXCHANGE and other != found[1]:
-            self._invalidator.entry(parent, name)
+            self._invalidator.queue_entry(parent, name)
         self._remember(replaced)
         if moved:
             inodes.moved(moved, new_key, new_name)
@@ -426,7 +432,7 @@ class Operations(Parts, binding.Operations):
     ) -> EntryAttributes:
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._atimes is not None and fields.update_atime:
-            self._atimes.set(ino)
+            self._atimes.discard(ino)
         if fields.update_mtime and not fields.update_size and ino in self._mappable.values():
             # Pages that were written through a mapping would arrive later and change the time.
             # During a truncation the kernel writes no pages, so this would wait in vain.
@@ -449,13 +455,13 @@ class Operations(Parts, binding.Operations):
                 await self._privileges.drop(ino, ctx, forced=forced)
             elif not (fields.update_mode or fields.update_atime or fields.update_mtime):
                 owner = self._fill(self._blank(), await self._fs.getattr(ino)).st_uid
-                await self._privileges.nothing_set(ino, ctx, owner)
+                await self._privileges.empty_setattr(ino, ctx, owner)
             changed = await self._fs.setattr(ino, **changes, through=fh)
         except FsError as e:
-            changed = self.removed.instead_of(e, ino)
+            changed = self.removed.attributes_or_raise(e, ino)
             self.removed.change(changed, changes, self._time_ns())
         if fields.update_mode:
-            self._privileges.plain.discard(ino)
+            self._privileges.unprivileged.discard(ino)
         return self._attributes(changed)
 
     async def statfs(self, _ctx: Any) -> StatvfsData:
@@ -500,7 +506,7 @@ class Operations(Parts, binding.Operations):
         groups = self._groups_of(ctx) if limited else None
         self.meant(ino)
         await self._fs.setxattr(ino, name, value, flags, groups=groups)
-        self._privileges.plain.discard(ino)
+        self._privileges.unprivileged.discard(ino)
 
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""
@@ -508,7 +514,7 @@ class Operations(Parts, binding.Operations):
             raise _ENOSYS
         self.meant(ino)
         await self._fs.removexattr(ino, name)
-        self._privileges.removed(ino, name)
+        self._privileges.xattr_removed(ino, name)
 
     # ------------------------------------------------------------------ files
 
@@ -519,8 +525,8 @@ class Operations(Parts, binding.Operations):
             self._doubt(ino)
         refreshed = back = False
         if self._sizes:
-            refreshed = self._sizes.has_looked(ctx.pid, ino)  # by the open that sent him back
-            back = self._sizes.is_back(ctx.pid, ino)
+            refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # by the open that sent him back
+            back = self._sizes.take_retry(ctx.pid, ino)
         try:
             if flags & os.O_TRUNC:
                 if not refreshed:  # another mount may just have set the bits
@@ -539,17 +545,17 @@ class Operations(Parts, binding.Operations):
             )
         except FsError as e:
             if e.errno == errno.ESTALE:
-                self.contention.failed()
-                if await self.contention.absent(ino):
+                self.contention.open_failed()
+                if await self.contention.name_is_gone(ino):
                     raise FUSEError(errno.ENOENT) from None
-                self._sizes.led_astray(ctx.pid)
+                self._sizes.expect_retry(ctx.pid)
             raise
         # What others changed was queued for invalidation while the open brought the view up to
         # date; the kernel must have dropped its pages and have the size before it goes on:
         # close-to-open.
         current = True
         if ino in self._sizes:
-            current = await self._invalidator.forgotten(ino)
+            current = await self._invalidator.wait_current(ino)
             if flags & os.O_TRUNC:
                 self._sizes.forget(ino)  # to the kernel it is empty from now on
             elif not back:
@@ -559,7 +565,7 @@ class Operations(Parts, binding.Operations):
                 self._sizes.behind.add(ino)
                 with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                     if size := (await self._fs.getattr(ino)).size:
-                        self.appends.told(ino, size)
+                        self.appends.size_reported(ino, size)
                         # The kernel sets the size, then waits for the last page.  The READ of that
                         # page may get no worker while all of them are waiting here.
                         with trio.move_on_after(EXTEND_WAIT):
@@ -568,21 +574,23 @@ class Operations(Parts, binding.Operations):
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of pages that the kernel has do not arrive here, so this counts as one.
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
-                if self._atimes.accessed(await self._fs.getattr(ino)):
-                    self._invalidator.attributes(ino)
+                if self._atimes.record_access(await self._fs.getattr(ino)):
+                    self._invalidator.expire_attributes(ino)
         if self._alone and mode != os.O_RDONLY:
             with suppress(FsError):  # the handle is open whatever this finds
                 if not (await self._fs.getattr(ino)).size:
-                    self._invalidator.attributes(ino)  # the kernel may have `st_blocks` 0 cached
+                    self._invalidator.expire_attributes(
+                        ino
+                    )  # the kernel may have `st_blocks` 0 cached
         direct = mode == os.O_RDONLY and self.appends.contested(ino)
         if mode == os.O_RDONLY and current and not direct:
-            self.push.opened(ino, handle, self.contention.holds(ino))
+            self.push.opened(ino, handle, self.contention.pin_count(ino))
         return FileInfo(fh=handle, keep_cache=current, direct_io=direct)
 
     def _send_back(self, ctx: Any, ino: int) -> FUSEError:
         """The answer that makes the kernel look up a file again that another client has changed."""
-        self._sizes.led_astray(ctx.pid)  # the name may lead to another one by now
-        self._sizes.send_back(ctx.pid, ino)
+        self._sizes.expect_retry(ctx.pid)  # the name may lead to another one by now
+        self._sizes.expect_reopen(ctx.pid, ino)
         return FUSEError(errno.ESTALE)
 
     def _opened(self, handle: int, ino: int, flags: int) -> None:
@@ -603,7 +611,7 @@ class Operations(Parts, binding.Operations):
         caller may open it is for the kernel to check: ESTALE makes it look again.  It does that
         once, so who was sent back before has it done here.
         """
-        back = bool(self._sizes) and self._sizes.is_back(ctx.pid, 0)
+        back = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         while True:
             work = self._fs.create(
                 *(parent, name, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid)),
@@ -617,10 +625,10 @@ class Operations(Parts, binding.Operations):
             else:
                 self._opened(handle, attr.ino, flags)
                 return FileInfo(fh=handle, keep_cache=True), self._entry(parent, name, attr)
-            self.contention.failed()
+            self.contention.open_failed()
             await self._fs.session.refresh()
             found = await self.contention.look_up(parent, name) if back else None
-            self._sizes.led_astray(ctx.pid)
+            self._sizes.expect_retry(ctx.pid)
             if not back or (found is not None and not self._may_open(found, flags, ctx)):
                 raise FUSEError(errno.ESTALE)
             if found is not None:
@@ -654,7 +662,7 @@ class Operations(Parts, binding.Operations):
         self, fh: int, offset: int, data: bytes, ctx: Any = None, kill_privileges: bool = False
     ) -> int:
         """WRITE; `ctx` is None with pyfuse3, and for pages that the kernel writes back."""
-        if (ino := self.open_inodes.inode(fh)) not in self._privileges.plain:
+        if (ino := self.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         if self.appends:
             return await self.appends.write(fh, offset, data)
@@ -670,16 +678,16 @@ class Operations(Parts, binding.Operations):
             raise _ENOSYS
         await self._fs.flush(fh)
         if self.appends:
-            await self.appends.settle(fh)
+            await self.appends.drop_misplaced_pages(fh)
 
     def fsync_soon(self, fh: int, then: Callable[[bool], None]) -> bool:
-        """`fsync` without a task that waits, see `FileSystem.fsync_soon`; raises nothing."""
+        """`fsync` without a task that waits, see `FileSystem.fsync_with_callback`; raises nothing."""
 
         def settled(done: bool) -> None:
-            then(done and not self.appends.astray(fh))
+            then(done and not self.appends.has_misplaced_pages(fh))
 
         try:
-            return self._fs.fsync_soon(fh, settled)
+            return self._fs.fsync_with_callback(fh, settled)
         except DfsError:
             return False  # `fsync` meets it again
 
@@ -687,7 +695,7 @@ class Operations(Parts, binding.Operations):
         """FSYNC."""
         await self._fs.fsync(fh)
         if self.appends:
-            await self.appends.settle(fh)
+            await self.appends.drop_misplaced_pages(fh)
 
     async def release(self, fh: int) -> None:
         """RELEASE: the last descriptor is closed."""
@@ -713,7 +721,7 @@ class Operations(Parts, binding.Operations):
         """What the kernel may do about listings of a directory that was opened just now."""
         if self._atimes is not None or handle == REMOVED:
             return Keeps.NOTHING
-        return self.validity.keeps(self.open_inodes.inode(handle))
+        return self.validity.listing_cache(self.open_inodes.inode(handle))
 
     def succeed(self) -> None:
         """Another process served the kernel before, and nobody may have since then."""
@@ -728,7 +736,7 @@ class Operations(Parts, binding.Operations):
 
     def expect(self, threads: Iterable[int], gone: Callable[[int, bool], None]) -> None:
         """Another process has sent these threads back; `gone`: told of those that we send back."""
-        self._sizes.gone = gone
+        self._sizes.on_retry = gone
         for thread in threads:
             self._sizes.trust(thread)
 
@@ -745,7 +753,7 @@ class Operations(Parts, binding.Operations):
     def _doubt(self, ino: int) -> None:
         """Others may have changed what the kernel has of a file, while no process served it."""
         if not self._alone and ino not in self._sizes:
-            self._invalidator.inode(ino)
+            self._invalidator.queue_inode(ino)
             self._sizes.changed(ino)
 
     async def readdir(self, fh: int, start: int, token: Any) -> None:

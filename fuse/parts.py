@@ -83,7 +83,7 @@ class Parts:
         )
         attr, handle = await self._inside(work, parent)
         self._opened(handle, attr.ino, flags)
-        self.lingering.hold(attr.ino)
+        self.lingering.pin(attr.ino)
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
     @answering

@@ -41,7 +41,7 @@ class Pidless:
         self._admitted.clear()
         return True
 
-    def sent_back(self) -> None:
+    def expect_retry(self) -> None:
         """A caller gets ESTALE."""
         self._until = trio.current_time() + CAREFUL
 

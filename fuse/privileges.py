@@ -57,7 +57,7 @@ class Privileges:
         xattrs: bool,
     ) -> None:
         """`capable` and `groups_of` describe callers; `xattrs`: whether the mount serves them."""
-        self.plain: set[int] = set()
+        self.unprivileged: set[int] = set()
         self._fs = fs
         self._invalidator = invalidator
         self._capable = capable
@@ -90,7 +90,7 @@ class Privileges:
                     txn, ino, now, set_id=set_id, capability=capability, groups=groups
                 )
             ):
-                self._invalidator.attributes(ino)
+                self._invalidator.expire_attributes(ino)
         return True
 
     async def before_write(self, ino: int, ctx: Any, *, forced: bool) -> None:
@@ -102,7 +102,9 @@ class Privileges:
         if not (forced or self._fs.session.fresh):
             return
         capability = ctx is not None or not self._xattrs
-        self.plain.add(ino)  # before the wait, so that a change during it takes the inode out again
+        self.unprivileged.add(
+            ino
+        )  # before the wait, so that a change during it takes the inode out again
         had = True
         try:
             had = await self.drop(ino, ctx, forced=forced, capability=capability)
@@ -111,9 +113,9 @@ class Privileges:
                 raise
         finally:
             if had:
-                self.plain.discard(ino)
+                self.unprivileged.discard(ino)
 
-    async def nothing_set(self, ino: int, ctx: Any, owner: int) -> None:
+    async def empty_setattr(self, ino: int, ctx: Any, owner: int) -> None:
         """Handle a SETATTR without fields, for a file of the user `owner`.
 
         The kernel sends one for `chown(-1, -1)`, and before a change of content when it has decided
@@ -127,12 +129,12 @@ class Privileges:
         elif 0 < uid_of(ctx) == owner or self._capable(ctx, CAP_FOWNER):
             await self.drop(ino, ctx, forced=True)
 
-    def removed(self, ino: int, name: bytes) -> None:
+    def xattr_removed(self, ino: int, name: bytes) -> None:
         """An extended attribute was removed on this mount."""
         if name == privileges.CAPABILITY and self._fs.files.is_open(ino):
             self._stripped.add(ino)
 
     def released(self, ino: int) -> None:
         """A handle of the file was closed."""
-        self.plain.discard(ino)
+        self.unprivileged.discard(ino)
         self._stripped.discard(ino)

@@ -165,7 +165,7 @@ class Ready:
         """Tell through a file descriptor, or nobody."""
         self._fd = fd
 
-    def tell(self, line: str) -> None:
+    def report(self, line: str) -> None:
         """Write the line; later calls do nothing.  systemd is told as well, if it started us."""
         notify(*([READY] if line == "ready" else []), status(line))
         fd, self._fd = self._fd, None
@@ -174,7 +174,7 @@ class Ready:
                 os.write(fd, os.fsencode(line.replace("\n", " ")) + b"\n")
                 os.close(fd)
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Another process does that."""
         fd, self._fd = self._fd, None
         if fd is not None:
@@ -223,7 +223,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(give_back_often)
-        trace = None if held is None else held.trace
+        trace = None if held is None else held.session_file
         with lineage(remembered, arguments.volume, trace) as succession:
             async with open_volume(
                 *(cluster, arguments.volume),
@@ -234,15 +234,15 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
                 succession=succession if held is None else held.succession(succession),
                 watch=True,
                 require_encryption=arguments.require_encryption,
-                key_cache=None if held is None else KeptKey(held.slate),
+                key_cache=None if held is None else KeptKey(held.log),
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
                 copy_writes=False,  # the transport never reuses the buffer of a write
                 warm=True,
-                make=make if held is None else held.furnished(make),
+                make=make if held is None else held.wrap_factory(make),
             ) as volume:
-                await serve(volume.fs, options, lambda: ready.tell("ready"), held)
+                await serve(volume.fs, options, lambda: ready.report("ready"), held)
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
 
@@ -282,7 +282,7 @@ def main(argv: list[str] | None = None) -> int:
         if getattr(arguments, name) and not (arguments.held and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
     ready = Ready(arguments.ready_fd)
-    turn = wait_turn(arguments.held, ready.leave) if arguments.held else None
+    turn = wait_turn(arguments.held, ready.close) if arguments.held else None
     if arguments.held and turn is None:
         return 0
     if arguments.daemon:
@@ -304,7 +304,7 @@ def main(argv: list[str] | None = None) -> int:
         if not all(isinstance(cause, DfsError) for cause in causes):
             log.exception("mount failed")
         message = "; ".join(str(cause) or type(cause).__name__ for cause in causes)
-        ready.tell(f"error {to_wire(causes[0])[0]}: {message}")
+        ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
         return 1
     return 0

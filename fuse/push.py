@@ -3,7 +3,7 @@
 FUSE_NOTIFY_STORE puts bytes into the kernel's page cache, and marks whole pages as good.  It is a
 fifth of what reading a small file for the first time costs.  Why it is safe in a handler of `open`:
 
-- The handle that is being opened is the only one (`FileSystem.whole_nowait`), so the kernel has no
+- The handle that is being opened is the only one (`FileSystem.read_whole_nowait`), so the kernel has no
   read, write or mapping of the file under way: none of its pages is locked until we answer, which
   would be a deadlock, and none is newer than what we have.  Mounts whose kernel keeps writes back
   are another matter; nothing is pushed there.
@@ -39,12 +39,12 @@ class Push:
     def opened(self, ino: int, handle: int, held: int) -> None:
         """A file was opened for reading; nothing may be awaited from here to the answer.
 
-        `held`: see `FileSystem.whole_nowait`.
+        `held`: see `FileSystem.read_whole_nowait`.
         """
         store = self.store
         if store is None or ino in self._known:
             return
-        data = self._fs.whole_nowait(handle, LIMIT, held)
+        data = self._fs.read_whole_nowait(handle, LIMIT, held)
         if data is None:
             return
         if len(self._known) >= MOST:

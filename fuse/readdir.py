@@ -50,8 +50,8 @@ class Directories:
         self._atimes = atimes
         self._validity = validity
         self._uncached = uncached
-        self._reply = forms.listed
-        self._bare = None if forms.bare is None else forms.bare()
+        self._reply = forms.add_entry
+        self._bare = None if forms.name_only is None else forms.name_only()
         self._page = PAGE_FIRST  # entries that fit in the kernel's buffer, as seen last
         self.listings = Listings()
 
@@ -63,7 +63,7 @@ class Directories:
                 attr = await self._fs.lookup(ino, b"." if ino == self._inodes.root else name)
                 if cookie == 1:
                     if self._atimes is not None:
-                        self._atimes.accessed(attr)
+                        self._atimes.record_access(attr)
                     self.listings.begin(fh, ino, attr.size if self._bare is not None else 0)
                 if not self._reply(token, name, self._fill(self._blank, attr), cookie):
                     return
@@ -71,7 +71,7 @@ class Directories:
         listing = self.listings.get(fh)
         if listing is None or self._bare is None:
             await self._entries(fh, ino, start, token, None)
-        elif listing.turn():
+        elif listing.next_page():
             listing.shown(await self._names(fh, start, token, self._bare))
         else:
             listing.shown(1, await self._entries(fh, ino, start, token, self._bare))
@@ -86,12 +86,12 @@ class Directories:
         while True:
             entries = await fs.readdir(fh, start, limit)
             taken = len(entries)
-            valid = self._validity.of_all(ino, entries)
+            valid = self._validity.for_listing(ino, entries)
             blank.entry_timeout = blank.attr_timeout = valid
             if self._uncached():
                 blank.entry_timeout = 0.0
             if start == 2:
-                self._validity.listing(ino, valid)
+                self._validity.listing_started(ino, valid)
             for n, (name, cookie, attr) in enumerate(entries):
                 if first is not None:
                     if not reply(token, name, first.fill(attr.ino, attr.kind), cookie):

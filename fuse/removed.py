@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 class Removed:
     """Attributes of inodes that are gone, by inode."""
 
-    __slots__ = ("_attributes", "noted")
+    __slots__ = ("_attributes", "on_change")
 
     def __init__(self) -> None:
         """Nothing removed."""
         self._attributes: dict[int, Attr] = {}
         # Called when an inode's attributes are remembered or change, and with None when they go.
-        self.noted: Callable[[int, Attr | None], None] = lambda _ino, _attr: None
+        self.on_change: Callable[[int, Attr | None], None] = lambda _ino, _attr: None
 
     def __len__(self) -> int:
         """Number of inodes remembered."""
@@ -40,14 +40,14 @@ class Removed:
             attr.nlink = 0
             attr.ctime = max(now, attr.ctime)
             self._attributes[attr.ino] = attr
-            self.noted(attr.ino, attr)
+            self.on_change(attr.ino, attr)
 
     def forget(self, ino: int) -> None:
         """The kernel holds the inode no more."""
         if self._attributes.pop(ino, None) is not None:
-            self.noted(ino, None)
+            self.on_change(ino, None)
 
-    def instead_of(self, error: FsError, ino: int) -> Attr:
+    def attributes_or_raise(self, error: FsError, ino: int) -> Attr:
         """The attributes, if the error says that the inode is gone; else raises the error."""
         attr = self._attributes.get(ino)
         if attr is None or error.errno != errno.ESTALE:
@@ -60,5 +60,5 @@ class Removed:
         for field, value in changes.items():
             if value is not None:
                 setattr(attr, field, value)
-        self.noted(attr.ino, attr)
+        self.on_change(attr.ino, attr)
         return attr

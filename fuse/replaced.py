@@ -53,7 +53,7 @@ class Replaced:
             if e.errno == errno.ESTALE and ino not in self._removed:
                 await self._check(ino)
                 raise FsError(f"inode {ino:x} was removed", errno.ENOENT) from None
-            return self._removed.instead_of(e, ino)
+            return self._removed.attributes_or_raise(e, ino)
 
     async def _check(self, ino: int) -> None:
         """Raise ESTALE if the inode is gone and its path leads to something else."""
@@ -64,7 +64,7 @@ class Replaced:
                 raise
 
     async def _has_successor(self, ino: int) -> bool:
-        while (place := self._inodes.place(ino)) is not None:
+        while (place := self._inodes.name_of(ino)) is not None:
             try:
                 return await self._fs.find(*place) is not None
             except FsError as e:

@@ -45,7 +45,7 @@ class Sizes:
     Threads outside our PID namespace all have the number 0: `dfs.fuse.pidless` has their rules.
     """
 
-    __slots__ = ("_astray", "_changes", "_last", "_pidless", "_sent", "_told", "behind", "gone")
+    __slots__ = ("_astray", "_changes", "_last", "_pidless", "_sent", "_told", "behind", "on_retry")
 
     def __init__(self) -> None:
         """The kernel is right about everything."""
@@ -57,13 +57,13 @@ class Sizes:
         self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
         self._pidless = Pidless()
         # Told of threads: with True when one is sent back, with False when it has come.
-        self.gone: Callable[[int, bool], None] = lambda _thread, _gone: None
+        self.on_retry: Callable[[int, bool], None] = lambda _thread, _gone: None
 
     def __contains__(self, ino: object) -> bool:
         """Whether the kernel may have an old size."""
         return ino in self._changes
 
-    def doubtful(self, ino: int) -> bool:
+    def may_be_stale(self, ino: int) -> bool:
         """Whether the kernel may have an old size, or was given the new one only now.
 
         Threads take attributes in by themselves.  If one with old ones is late, the kernel has the
@@ -75,13 +75,13 @@ class Sizes:
 
     def __bool__(self) -> bool:
         """Whether somebody was sent back and is expected."""
-        return bool(self._sent or self._astray) or self.careful
+        return bool(self._sent or self._astray) or self.names_uncached
 
     @property
-    def careful(self) -> bool:
+    def names_uncached(self) -> bool:
         """Whether the kernel must not cache names of files now; see `dfs.fuse.pidless`."""
         if self._pidless.expire():
-            self.gone(0, False)
+            self.on_retry(0, False)
         return bool(self._pidless)
 
     @property
@@ -106,7 +106,7 @@ class Sizes:
         self.behind.discard(ino)
         self._told.pop(ino, None)
 
-    def send_back(self, thread: int, ino: int) -> None:
+    def expect_reopen(self, thread: int, ino: int) -> None:
         """A thread that opens the inode is told to look again."""
         if not thread:  # it may come back without a lookup, by a bind mount or /proc/self/fd
             self._pidless.admit(ino)
@@ -119,11 +119,11 @@ class Sizes:
             del self._sent[next(iter(self._sent))]
         self._sent[thread, ino] = sent
 
-    def led_astray(self, thread: int) -> None:
+    def expect_retry(self, thread: int) -> None:
         """A thread came by a name that was removed or replaced, and is told to look again."""
-        self.gone(thread, True)
+        self.on_retry(thread, True)
         if not thread:
-            self._pidless.sent_back()
+            self._pidless.expect_retry()
             return
         if len(self._astray) >= MOST:
             del self._astray[next(iter(self._astray))]
@@ -131,14 +131,14 @@ class Sizes:
 
     def trust(self, thread: int) -> None:
         """Do not send a thread back from its next open: it has looked its path up again already."""
-        self.led_astray(thread)
+        self.expect_retry(thread)
         if not thread:
             self._pidless.trust()
 
     def expects(self, thread: int) -> bool:
         """Whether a thread was sent back and has not opened anything since, or may have been."""
         if not thread:
-            return self.careful
+            return self.names_uncached
         return trio.current_time() < self._astray.get(thread, 0.0)
 
     def looked_up(self, thread: int, ino: int, change: int = 0) -> None:
@@ -147,7 +147,7 @@ class Sizes:
         `change`: `last_change` when its request arrived, for thread 0.
         """
         if not thread:
-            if ino and self.careful:
+            if ino and self.names_uncached:
                 self._pidless.admit(ino, change)
             return
         if self.expects(thread):
@@ -156,23 +156,23 @@ class Sizes:
         if sent is not None:
             sent.looked = True
 
-    def has_looked(self, thread: int, ino: int) -> bool:
+    def has_looked_up(self, thread: int, ino: int) -> bool:
         """Whether a thread was sent back by this very inode, and has looked it up since."""
         sent = self._sent.get((thread, ino))
         return sent is not None and sent.looked
 
-    def is_back(self, thread: int, ino: int) -> bool:
+    def take_retry(self, thread: int, ino: int) -> bool:
         """Whether a thread that opens the inode was just sent back; to be asked once."""
         if not thread:
-            if not (ino and self.careful):
-                return self.careful
+            if not (ino and self.names_uncached):
+                return self.names_uncached
             if (change := self._pidless.admitted(ino)) is not None:
                 self._learned(ino, change)
             return change is not None
         until = self._astray.pop(thread, None)
         astray = until is not None and trio.current_time() < until
         if until is not None:
-            self.gone(thread, False)
+            self.on_retry(thread, False)
         sent = self._sent.get((thread, ino))
         if sent is None:
             return astray

@@ -124,7 +124,7 @@ class Slate:
                 yield key & (1 << 56) - 1, bytes(self._view[start:end])
 
     @property
-    def crowded(self) -> bool:
+    def half_full(self) -> bool:
         """Whether half of the room is taken."""
         return self._live > self._room >> 1
 

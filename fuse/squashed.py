@@ -68,7 +68,7 @@ class SquashedOperations(MappedOperations):
 
     async def _reach(self, ino: int) -> None:
         """Raise EACCES if he could not search all directories on the way to an inode."""
-        while (place := self.inodes.place(ino)) is not None:
+        while (place := self.inodes.name_of(ino)) is not None:
             ino = place[0]
             if not await self._grants(await self._replaced.attributes(ino), X):
                 raise fs_error(errno.EACCES)
@@ -122,7 +122,7 @@ class SquashedOperations(MappedOperations):
             if is_visitor(ctx.pid):  # the mount's own `Prober`
                 return await super().lookup(parent, name, ctx)
             attr = await self._fs.find(parent, name)
-            if attr is None or not ctx.pid or self.inodes.place(attr.ino) != (parent, name):
+            if attr is None or not ctx.pid or self.inodes.name_of(attr.ino) != (parent, name):
                 raise
             entry = await super().lookup(parent, name, ctx)
             entry.entry_timeout = entry.attr_timeout = 0.0
@@ -317,6 +317,6 @@ class SquashedOperations(MappedOperations):
             try:
                 await self._check(ino, R)
             except FsError:
-                if self.inodes.place(ino) is not None or not is_visitor(ctx.pid):
+                if self.inodes.name_of(ino) is not None or not is_visitor(ctx.pid):
                     raise
         return await super().opendir(ino, ctx)

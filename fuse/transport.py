@@ -41,7 +41,7 @@ class Transport(ABC):
         """Serve until the file system is unmounted, or `stop`."""
 
     @abstractmethod
-    def pass_on(self) -> None:
+    def hand_over_listener(self) -> None:
         """The handler that runs is about to wait."""
 
     @abstractmethod

@@ -30,11 +30,11 @@ _prctl = ctypes.CDLL(None).prctl
 class Turn(NamedTuple):
     """What the holder gives to the process that serves: descriptors, and its own number."""
 
-    slate: int
-    holder_socket: int
+    log: int
+    supervisor_socket: int
     device: int  # -1: nothing is mounted yet
-    trace: int  # -1 then, too
-    holder: int
+    session_file: int  # -1 then, too
+    supervisor: int
 
 
 def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
@@ -52,17 +52,19 @@ def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
     else:
         with socket.socket(fileno=int(calls)) as heard:
             waits = how[0] == "wait"
-            if waits and not readable(found.slate):
+            if waits and not readable(found.log):
                 return None  # whoever serves now had better go on
             while waits or not os.fork():
                 waits = False
                 leave()
                 _prctl(_SET_NAME, b"dfs-spare")
-                os.write(found.holder_socket, b"%b%d %d" % (LOADED, os.getpid(), heard.fileno()))
+                os.write(
+                    found.supervisor_socket, b"%b%d %d" % (LOADED, os.getpid(), heard.fileno())
+                )
                 said, passed, _, _ = socket.recv_fds(heard, 1, 2)
                 if not said:
                     return None
-                found = found._replace(device=passed[0], trace=passed[1])
+                found = found._replace(device=passed[0], session_file=passed[1])
     _prctl(_SET_NAME, NAME)
     if os.getppid() == holder:
         _prctl(_PDEATHSIG, signal.SIGKILL)  # nobody would start the next one
@@ -71,16 +73,16 @@ def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
 
 def _holder_lives(turn: Turn) -> bool:
     poll = select.poll()
-    poll.register(turn.holder_socket, 0)
+    poll.register(turn.supervisor_socket, 0)
     return not poll.poll(0)  # it says only that the other side is closed
 
 
 async def end_with(turn: Turn) -> None:
     """End with the holder, also if it was not our parent yet when our turn came."""
-    while os.getppid() != turn.holder:
+    while os.getppid() != turn.supervisor:
         if not _holder_lives(turn):
             os.kill(os.getpid(), signal.SIGKILL)
         await trio.sleep(LOOK)
     _prctl(_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != turn.holder:
+    if os.getppid() != turn.supervisor:
         os.kill(os.getpid(), signal.SIGKILL)

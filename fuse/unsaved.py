@@ -59,9 +59,9 @@ class KeptChanges(Unsaved):
         self.redone = False  # whether `restore` had to do operations again
 
     @property
-    def crowded(self) -> bool:
+    def backlogged(self) -> bool:
         """What is written over is kept as well, until a commit."""
-        return self._keeps and not self._owed and self._slate.crowded
+        return self._keeps and not self._owed and self._slate.half_full
 
     def _put(self, kind: int, *parts: Buffer) -> int:
         self._last += 1
@@ -75,7 +75,7 @@ class KeptChanges(Unsaved):
 
     # ------------------------------------------------------------------ under the delegation
 
-    def changed(
+    def operation_applied(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int
     ) -> None:
         """Keep an operation."""
@@ -83,35 +83,35 @@ class KeptChanges(Unsaved):
             done = pack((oldest, tuple(ranges), tuple(changes.items())))
             self._batches.setdefault(batch, []).append(self._put(CHANGED, done))
 
-    def sending(self, batch: int, no: int) -> None:
+    def batch_sending(self, batch: int, no: int) -> None:
         """Note by which commit the home would know it."""
         if numbers := self._batches.get(batch):
             self._slate.put(SENT, numbers[-1], _NUMBER.pack(no))
 
-    def witnessed(self, upto: int) -> None:
+    def operations_witnessed(self, upto: int) -> None:
         """Note that they cannot be lost."""
         if self._keeps:
             self._slate.put(SENT, WITNESSED, _NUMBER.pack(upto))
 
-    def saved(self, batch: int) -> None:
+    def batch_committed(self, batch: int) -> None:
         """Forget a batch."""
         if numbers := self._batches.pop(batch, None):
             self._slate.drop(CHANGED, *numbers)
             self._slate.drop(SENT, *numbers)
 
-    def lost(self) -> None:
+    def batches_lost(self) -> None:
         """Forget all of them."""
         for batch in list(self._batches):
-            self.saved(batch)
+            self.batch_committed(batch)
 
     # ------------------------------------------------------------------ data of files
 
-    def mark(self, ino: int = 0) -> int:
+    def position(self, ino: int = 0) -> int:
         """The number of the last record, or the one before the first that the file still lacks."""
         owed = self._owed.get(ino)
         return owed[0] - 1 if owed else self._last
 
-    def wrote(self, ino: int, offset: int, data: Buffer) -> None:
+    def data_written(self, ino: int, offset: int, data: Buffer) -> None:
         """Keep a copy, unless it is being written from one."""
         if owed := self._owed.get(ino):
             owed.popleft()
@@ -119,7 +119,7 @@ class KeptChanges(Unsaved):
             number = self._put(WRITTEN, _PIECE.pack(ino, offset, False), data)
             self._written.setdefault(ino, []).append(number)
 
-    def committing(self, ino: int, upto: int, appended: bool, no: int, index: int) -> None:
+    def data_committing(self, ino: int, upto: int, appended: bool, no: int, index: int) -> None:
         """Note by which commit the home would know it.
 
         Done again, what was appended would be there twice, and the rest would lie over what others
@@ -131,7 +131,7 @@ class KeptChanges(Unsaved):
                 kind = APPENDING if appended else COMMITTING
                 self._committing[ino] = kind, self._put(kind, _COMMIT.pack(ino, upto, no, index))
 
-    def placing(self, ino: int, upto: int) -> None:
+    def append_placing(self, ino: int, upto: int) -> None:
         """Note it: the process may die after that is kept and before the pieces are forgotten."""
         if self._keeps:
             self._arrived(ino)
@@ -142,7 +142,7 @@ class KeptChanges(Unsaved):
         if record is not None:
             self._slate.drop(*record)
 
-    def cut(self, ino: int, size: int) -> int:
+    def data_truncated(self, ino: int, size: int) -> int:
         """Note it, if something is kept that it may cut."""
         if not self._keeps or ino not in self._written:
             return 0
@@ -150,13 +150,13 @@ class KeptChanges(Unsaved):
         self._written[ino].append(number)
         return number
 
-    def restored(self, ino: int, number: int) -> None:
+    def truncation_undone(self, ino: int, number: int) -> None:
         """Forget that it was cut."""
         if number in self._written.get(ino, ()):
             self._written[ino].remove(number)
             self._slate.drop(WRITTEN, number)
 
-    def committed(self, ino: int, upto: int) -> None:
+    def data_committed(self, ino: int, upto: int) -> None:
         """Forget what was written until then."""
         if self._keeps:
             self._forget(ino, upto)
@@ -202,7 +202,7 @@ class KeptChanges(Unsaved):
                 log.warning("cannot replay the operations of the previous mount process: %s", e)
                 known = False
         if unknown:  # what was appended there may be in the file or not
-            fs.files.lose(unknown, dirty=False)
+            fs.files.record_loss(unknown, dirty=False)
         if lacking or pieces:
             log.info(
                 "the previous mount process left %d operations and %d writes uncommitted",
@@ -226,7 +226,7 @@ class KeptChanges(Unsaved):
         if known:
             await self._rewrite(fs, pieces)
         for ino in [ino for ino in self._written if not fs.files.is_dirty(ino)]:
-            self.committed(ino, self._last)
+            self.data_committed(ino, self._last)
         return known
 
     async def _rewrite(self, fs: FileSystem, pieces: Sequence[Piece]) -> None:
@@ -234,7 +234,7 @@ class KeptChanges(Unsaved):
         self._owed = {ino: deque(number for number, _, _ in left) for ino, left in files.items()}
         for ino, left in files.items():
             if await _exists(fs, ino):
-                await fs.files.rewrite(ino, [(offset, data) for _, offset, data in left])
+                await fs.files.replay_writes(ino, [(offset, data) for _, offset, data in left])
             del self._owed[ino]
 
     def _arrivals(self, outcome: Outcome) -> tuple[dict[int, int], set[int]]:

@@ -93,7 +93,7 @@ class Validity:
         self._now = session.cluster.clock.monotonic
         session.on_fenced(lambda _held, _inos: self._wanted.set())
 
-    def of(self, parent: int, name: bytes, ino: int) -> float:
+    def for_entry(self, parent: int, name: bytes, ino: int) -> float:
         """Seconds for the answer to a LOOKUP or the like; `ino` is 0 if there is no such name.
 
         For attributes alone `parent` is the inode, and `name` empty.
@@ -106,7 +106,7 @@ class Validity:
             told.names[parent, name] = ino
         return valid
 
-    def of_all(self, parent: int, entries: Entries) -> float:
+    def for_listing(self, parent: int, entries: Entries) -> float:
         """The same for entries of a directory; see `filling`."""
         valid = self._seconds()
         if valid > SHORT and not self._alone and entries:
@@ -120,14 +120,14 @@ class Validity:
             told.pages[page] = [(name, attr.ino) for name, _, attr in entries]
         return valid
 
-    def listing(self, ino: int, valid: float) -> None:
+    def listing_started(self, ino: int, valid: float) -> None:
         """A listing of a directory begins, whose names are valid for so many seconds."""
         if valid > SHORT:
             if len(self._listed) >= MOST:
                 self._listed.clear()
             self._listed[ino] = self._now() + valid - MARGIN
 
-    def keeps(self, ino: int) -> Keeps:
+    def listing_cache(self, ino: int) -> Keeps:
         """What the kernel may do about listings of a directory that is being opened.
 
         Once names have to be looked up again, another listing is the cheapest way.

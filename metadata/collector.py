@@ -70,7 +70,7 @@ class Collector(Worker):
         self._in_vain = 0  # the last of them, if nothing that it found makes room
         self.report: dict[str, Any] = {}
 
-    def hurry(self, *, dry: bool = False) -> None:
+    def run_urgently(self, *, dry: bool = False) -> None:
         """Somebody wants the space of all garbage now, or to know how much there is (`dry`).
 
         While the worker is paused, nothing happens: who paused it wants nothing deleted.
@@ -79,7 +79,7 @@ class Collector(Worker):
             self._hurried, self._dry = 1 if dry else HURRIED, dry
             self.wake()
 
-    def want(self) -> None:
+    def request_space(self) -> None:
         """Somebody waits for room: begin the next round, but work half of the time at most."""
         rested = self._env.clock.monotonic() - self._ended
         if self.state not in (PAUSED, RUNNING) and rested >= self.report.get("took", 0):
@@ -90,7 +90,7 @@ class Collector(Worker):
         nobody = ""
         if not self._homes.leads(SYSTEM_VOLUME):
             try:  # it may be gone, and on a quiet cluster nobody else would notice
-                await self._homes.see_to_owner(SYSTEM_VOLUME)
+                await self._homes.ensure_leader(SYSTEM_VOLUME)
             except DfsError as e:
                 nobody = f"garbage collection is not running: {e}"
         if not self._homes.leads(SYSTEM_VOLUME):
@@ -147,7 +147,7 @@ class Collector(Worker):
         return False
 
     @property
-    def gives_back(self) -> bool | None:
+    def can_free_space(self) -> bool | None:
         """Whether something would make room on a full disk, as far as is known.
 
         None: another node collects, or nobody for the moment.
@@ -187,11 +187,11 @@ class Collector(Worker):
             return (self._homes.leads(SYSTEM_VOLUME), self.report, self.status()), b""
 
         def run(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
-            self.hurry(dry=bool(args and args[0]))
+            self.run_urgently(dry=bool(args and args[0]))
             return (), b""
 
         def wanted(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-            self.want()
+            self.request_space()
             return (), b""
 
         async def why(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:

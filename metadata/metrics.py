@@ -159,7 +159,7 @@ def measure(
     )
     held = sum(number in homes for homes in m.tables[0])
     text = "Partitions that this node is a replica of"
-    moving = sum(number in m.homes(METADATA, p) for p in m.changed(METADATA))
+    moving = sum(number in m.replicas(METADATA, p) for p in m.changed(METADATA))
     page.gauge("partitions", text, held - moving, state="stable")
     page.gauge("partitions", text, moving, state="moving")
     for role in ROLES:

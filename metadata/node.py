@@ -222,7 +222,7 @@ class MetadataNode:
         recovery = Recovery(env, number, keeper)
         recovery.forget_forks()
         await self.journals.open()
-        boot.trace(self.journals)
+        boot.load_lineage(self.journals)
         entropy, hints, _, _, repair = synchronising
 
         def returned(node: int) -> None:
@@ -232,7 +232,7 @@ class MetadataNode:
 
         self.presence = presence = Presence(
             env, number, keeper, boot=boot.boot, load=self._load,
-            returned=returned, usurped=boot.on_usurped,
+            returned=returned, usurped=boot.on_superseded,
         )  # fmt: skip
         life.driver.is_gone = presence.lacks_chunkserver
         life.rebalance.is_up = presence.is_up
@@ -316,7 +316,7 @@ class MetadataNode:
         measure_limit(page, self._room.level().label)
 
     def _redundancy(self) -> dict[str, Any]:
-        return self.redundancy.told() if self.redundancy is not None else {}
+        return self.redundancy.report() if self.redundancy is not None else {}
 
     def _watch_health(self) -> None:
         """Name every state in which this node cannot do its work, or must not be trusted."""
@@ -356,7 +356,7 @@ class MetadataNode:
     def _status(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         total, free = self._env.disk.usage()
         node_map = self._get_map()
-        errors = [(self.health.last_end, 1)] if self.health.last_end else []
+        errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
         errors += [(f"table {name} is quarantined", 1) for name in self.store.quarantined]
         errors += [(text, 1) for text in (*self.store.errors, *self.blobs.errors)]
         errors += self.journals.errors.items()
@@ -384,7 +384,7 @@ class MetadataNode:
             "disk_level": self._room.level().label,
             "forks": tuple(map(tuple, self.journals.forks.open())),
             "journals_full": self._journals_full(),
-            "gives_back": self.collector.gives_back,
+            "gives_back": self.collector.can_free_space,
             "searched": self.collector.searched,
             "reclaimable": self.collector.reclaimable,
             "disk_room": self._room.room(),

@@ -39,7 +39,7 @@ async def journal_life(env, acknowledged, midway=nothing):
     acknowledged[:] = states
     async with trio.open_nursery() as nursery:
         nursery.start_soon(log.run)
-        nursery.start_soon(log.make_room)
+        nursery.start_soon(log.preallocate)
         for _ in range(5):
             volume = len(acknowledged).to_bytes(16, "big")
             log.append(volume, (ENTRY, 1, (1, 1), NO_HASH, b"accepted" * 700, False))

@@ -260,7 +260,7 @@ class LocalCluster:
             wanted = {}  # node -> rows
             for key in keys:
                 row = row_of(space, key)
-                for home in current.read_homes(METADATA, partition_of_row(row)):
+                for home in current.read_replicas(METADATA, partition_of_row(row)):
                     wanted.setdefault(home, []).append((key, row))
             found = {key: {} for key in keys}
             for home, rows in wanted.items():

@@ -169,7 +169,7 @@ async def serve_here(newest: ClusterMap, node: Node, papers: Papers | None) -> N
 async def _complete(newest: ClusterMap) -> None:
     """Make the system volume of a new cluster if this was the last machine; say who is missing."""
     async with endpoint(newest, ClusterDir(machine.ETC)) as rpc:
-        homes = newest.volume_homes(SYSTEM_VOLUME)
+        homes = newest.volume_replicas(SYSTEM_VOLUME)
         answers = {}
         for number in homes:
             try:

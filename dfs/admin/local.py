@@ -99,7 +99,7 @@ class Process:
             for i in range(len(arguments) - len(wanted) + 1)
         )
 
-    def last_words(self, lines: int = 8) -> str:
+    def log_tail(self, lines: int = 8) -> str:
         """The end of the log."""
         try:
             text = self.log.read_text(errors="replace")

@@ -229,7 +229,7 @@ def system_genesis(cluster: ClusterMap) -> bytes:
         "class": "strict",
         "name": "",
     }
-    homes = tuple(sorted(cluster.volume_homes(SYSTEM_VOLUME)))
+    homes = tuple(sorted(cluster.volume_replicas(SYSTEM_VOLUME)))
     return encode(GENESIS, 1, params, 1, homes)
 
 
@@ -240,7 +240,7 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
     are given the genesis, all of which must answer.  Once a majority has it nothing is written: a
     home that lost its journal must not get an empty one.  Raises `NoQuorum`.
     """
-    homes = cluster.volume_homes(SYSTEM_VOLUME)
+    homes = cluster.volume_replicas(SYSTEM_VOLUME)
     present: dict[int, bool] = {}
     why: dict[int, DfsError] = {}
 

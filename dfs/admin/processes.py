@@ -121,7 +121,7 @@ async def _wait_for_all(
             os.close(ended)
         child.wait()
         # the last line is the daemon's reason, after its own name
-        said = re.sub(r"^ *dfs \w+: ", "", process.last_words(1))
+        said = re.sub(r"^ *dfs \w+: ", "", process.log_tail(1))
         said += after_loss(said, node, role)
         failures.append((process.name, f"ended with status {child.returncode}: {said}"))
         process.pid_file.unlink(missing_ok=True)

@@ -33,10 +33,10 @@ def check(cluster_path: str | None, file: Path | None) -> None:
     from dfs.datadir import PROGRAMS
 
     found = read(file or _used(cluster_path))
-    wrong = found.misplaced()
+    wrong = found.table_problems()
     if not wrong:
         for table in (DAEMON, *PROGRAMS.values()):
-            wrong += found.words(table, OPTIONS)[1]
+            wrong += found.as_arguments(table, OPTIONS)[1]
         wrong += find_mistakes(found, mount)
     if wrong:
         raise ExceptionGroup("config", [ConfigError(text) for text in wrong])

@@ -120,7 +120,7 @@ def _read(
     known = options_of(ctx.command)
     title = f"{table}.{volume}" if volume else table
     for key, value in file.table(table, volume).items():
-        where = file.where(title, key)
+        where = file.location(title, key)
         option = known.get(key)
         try:
             if key in ENVIRONMENT:

@@ -62,14 +62,14 @@ class Download:
         """Their bytes."""
         return self._meter.bytes
 
-    async def pour(self, source: Place, outlet: Outlet) -> None:
+    async def run_to_stream(self, source: Place, outlet: Outlet) -> None:
         """Write one file into what is no file."""
         with self._meter, naming(source):
             attr = await found(self._fs, source)
             if attr.is_dir:
                 raise InvalidArgument(f"{source} is a directory: it cannot be written to {outlet}")
             self._meter.expect(attr.size)
-            await outlet.pour(self._fs, attr.ino, self._meter.done)
+            await outlet.write_file(self._fs, attr.ino, self._meter.done)
             self._meter.files += 1
 
     async def run(self, sources: list[Place], target: bytes) -> None:
@@ -97,13 +97,13 @@ class Download:
             async with send:
                 for source in sources:
                     to = os.path.join(target, source.name) if into and source.name else target
-                    with self._problems.told():
+                    with self._problems.reporting():
                         await self._plan(source, to, send)
 
     def _finish_directories(self) -> None:
         """Set the modes and times that writing into the directories changed, deepest first."""
         for local, attr, mode in reversed(self._directories):
-            with self._problems.told():
+            with self._problems.reporting():
                 if stat.S_IMODE(os.stat(local).st_mode) != mode:
                     os.chmod(local, mode)
                 keep_here(local, attr, preserve=self._preserve)
@@ -134,7 +134,7 @@ class Download:
                         left_out.add(local)
                 elif entry.is_dir:
                     left_out.add(local)
-                    with self._problems.told():
+                    with self._problems.reporting():
                         self._directories.append((local, entry, _make_directory(local, entry)))
                         left_out.remove(local)
                 elif entry.is_file or entry.is_symlink:
@@ -146,10 +146,10 @@ class Download:
     async def _work(self, receive: "trio.MemoryReceiveChannel[tuple[Attr, Place, bytes]]") -> None:
         async with receive:
             async for attr, place, local in receive:
-                with self._problems.told(), naming(place):
+                with self._problems.reporting(), naming(place):
                     await self._fetch_newest(attr, place, local)
                     self._meter.files += 1
-                    self._problems.went_well()
+                    self._problems.note_progress()
 
     async def _fetch_newest(self, attr: Attr, place: Place, local: bytes) -> None:
         """Fetch what the name stands for, if another file took the place of the one we found."""

@@ -70,11 +70,11 @@ def _on_each(
     async def work(name: str, places: list[Place]) -> None:
         async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
             for place in places:
-                with problems.told(), naming(place):
+                with problems.reporting(), naming(place):
                     await fn(fs, place, problems)
 
     for name, group in groupby(places, attrgetter("volume")):
-        with problems.told():
+        with problems.reporting():
             run_async(work, name, list(group))
     return problems
 
@@ -166,7 +166,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[Place, ...]) -> 
     out = standard_output()
 
     async def work(fs: "FileSystem", place: Place, _: "Problems") -> None:
-        await out.pour(fs, (await found(fs, place)).ino)
+        await out.write_file(fs, (await found(fs, place)).ino)
 
     _on_each(cluster_path, places, work, at=at).finish()
 

@@ -300,7 +300,7 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
         async with reached(cluster_file(cluster_path)) as cluster:
             newest = cluster.get_map()
             partition = partition_of_key(key.encode())
-            homes = newest.homes(METADATA, partition)
+            homes = newest.replicas(METADATA, partition)
             rest = [n for n in newest.preference(METADATA, partition) if n not in homes]
             return {
                 "partition": partition,

@@ -36,7 +36,7 @@ class Outlet:
         """Whether nothing else may be printed there."""
         return self._name == STANDARD_OUTPUT
 
-    async def pour(
+    async def write_file(
         self, fs: FileSystem, ino: int, done: Callable[[int], None] = lambda _: None
     ) -> None:
         """Write all of a file; `done` is told of each piece."""

@@ -262,7 +262,7 @@ def restore(
     def unreadable(path: bytes, error: FsError) -> None:
         nonlocal seen
         if done.files > seen:
-            problems.went_well()
+            problems.note_progress()
         seen = done.files
         problems.below(place)(place.path.rstrip(b"/") + path, error)
 
@@ -283,7 +283,7 @@ def restore(
                 try:
                     with naming(into):
                         if target is None:
-                            await job.make_way(into.path)
+                            await job.restore_parents(into.path)
                         await job.run(source, into.path, force=force)
                 except AlreadyExists:
                     raise AlreadyExists(

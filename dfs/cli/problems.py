@@ -31,7 +31,7 @@ class Problems:
         self._silent_since: float | None = None  # since then nobody answered, and nothing went well
 
     @contextlib.contextmanager
-    def told(self) -> Iterator[None]:
+    def reporting(self) -> Iterator[None]:
         """Tell an error of the block instead of raising it, unless it ends the rest as well."""
         try:
             yield
@@ -43,9 +43,9 @@ class Problems:
                 and trio.lowlevel.in_trio_run()
             ):
                 self._check_patience(e)
-            self.tell(e)
+            self.report(e)
 
-    def went_well(self) -> None:
+    def note_progress(self) -> None:
         """Something was copied, so there is hope for the rest."""
         self._silent_since = None
 
@@ -60,7 +60,7 @@ class Problems:
                 f"gave up after {waited:.0f} s without progress; last error: {error}"
             ) from error
 
-    def tell(self, error: Exception) -> None:
+    def report(self, error: Exception) -> None:
         """Say on stderr what is wrong."""
         self.count += 1
         for line in explain(error) or [repr(error)]:
@@ -70,7 +70,7 @@ class Problems:
         """For walks that start at a place: tells of a path and what is wrong with it."""
 
         def tell(path: bytes, error: FsError) -> None:
-            with self.told(), naming(place._replace(path=path)):
+            with self.reporting(), naming(place._replace(path=path)):
                 raise error
 
         return tell

@@ -207,7 +207,7 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
             try:
                 await delete_snapshot(volumes, volume, name)
             except NotFound as e:
-                problems.tell(e)
+                problems.report(e)
             else:
                 click.echo(f"deleted snapshot {name} of volume {volume}")
 

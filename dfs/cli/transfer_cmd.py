@@ -69,7 +69,7 @@ def put(
     problems = Problems()
     there = []
     for source in sources:  # what is wrong here should not be found out only over there
-        with problems.told():
+        with problems.reporting():
             mode = os.stat(source).st_mode if source != "-" else 0  # noqa: PTH116 - minds a slash
             if stat.S_ISDIR(mode) and not recursive:
                 raise InvalidArgument(f"{source} is a directory: use -r")
@@ -159,7 +159,7 @@ def get(
         async with volume(file, sources[0].volume, mode="ro", at=at) as (fs, _):
             download = Download(fs, problems, recursive=recursive, force=force, preserve=preserve)
             if into is not None:
-                await download.pour(sources[0], into)
+                await download.run_to_stream(sources[0], into)
             else:
                 await download.run(list(sources), os.fsencode(target))
         return download

@@ -118,7 +118,7 @@ class Upload:
         named = True  # and so followed; what is met below it is not
         while pending:
             path, to = pending.pop()
-            with self._problems.told():
+            with self._problems.reporting():
                 found = os.stat(path, follow_symlinks=named)
                 if stat.S_ISDIR(found.st_mode):
                     if not self._recursive:
@@ -167,7 +167,7 @@ class Upload:
 
         async def work() -> None:
             for place, ino, kept in left:
-                with self._problems.told(), naming(place):
+                with self._problems.reporting(), naming(place):
                     await keep_in_volume(self._fs, ino, kept)
 
         async with trio.open_nursery() as nursery:
@@ -179,7 +179,7 @@ class Upload:
     ) -> None:
         async with receive:
             async for path, place, found in receive:
-                with self._problems.told():
+                with self._problems.reporting():
                     if stat.S_ISLNK(found.st_mode):
                         kept = kept_of(found, preserve=self._preserve)
                         await self._symlink(os.readlink(path), place, kept)
@@ -242,7 +242,7 @@ class Upload:
                 with _finishing():
                     await self._fs.release(handle)
         self._meter.files += 1
-        self._problems.went_well()
+        self._problems.note_progress()
 
     async def _refuse_existing(self, parent: int, name: bytes, place: Place) -> None:
         try:

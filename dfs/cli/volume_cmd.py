@@ -269,7 +269,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
                 checkpoint=fs.session.view.root_seq,
                 homes=[
                     cluster.get_map().node(n).name
-                    for n in cluster.get_map().volume_homes(bytes.fromhex(found["id"]))
+                    for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
                 ],
             )
             return found

@@ -195,7 +195,7 @@ class ClusterWatch:
         """Tell when it has changed whether things may be added."""
         if not self._volume:
             return
-        homes = known.volume_homes(self._volume)
+        homes = known.volume_replicas(self._volume)
         servers = [n.number for n in known.nodes if n.chunk_addr]
         least = self.copies() // 2 + 1 if self.copies() else known.w
         full = self._full(known, METADATA, homes, len(homes) // 2 + 1)
@@ -297,7 +297,7 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
     Only what the homes say themselves counts, so "" when they do not answer.
     """
     known = cluster.get_map()
-    homes, latencies = known.volume_homes(volume), latencies_of(cluster.rpc, cluster.clock)
+    homes, latencies = known.volume_replicas(volume), latencies_of(cluster.rpc, cluster.clock)
     found: Statuses = {}
     async with trio.open_nursery() as nursery:
         for number in homes:

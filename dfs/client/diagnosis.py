@@ -184,7 +184,7 @@ async def explain_silence(
 ) -> NoQuorum:
     """What to raise when `what` had no quorum for `seconds`: names the homes that are silent."""
     known = cluster.get_map()
-    homes = sorted(known.volume_homes(volume_id))
+    homes = sorted(known.volume_replicas(volume_id))
     names = {known.address(METADATA, n): known.node(n).name for n in homes}
     failures = await ping_all(cluster.rpc, names)
     if failures:

@@ -156,7 +156,7 @@ class FileSystem:
                 try:
                     await self.files.flush_all()
                 finally:
-                    await self.session.settle()
+                    await self.session.commit_pending()
             except FsError as e:
                 self.loss = e
                 if e.errno != errno.ENOSPC or not self.session.full:
@@ -266,7 +266,7 @@ class FileSystem:
         used, inodes = items.decode_usage(value) if value is not None else (0, 0)
         total, free = self._capacity()
         if limits[0]:
-            room = max(0, limits[0] - used - quota.held)
+            room = max(0, limits[0] - used - quota.reserved)
             total, free = limits[0], min(free, room) if total else room
         free_inodes = max(0, (limits[1] or 1 << 40) - inodes)
         if quota.full or quota.full_of_data:
@@ -445,7 +445,7 @@ class FileSystem:
                 lambda txn: unlink(txn, parent, name, now, removal.within(txn))
             )
             self.files.overlay(attr)
-            await self.files.unlinked(attr.ino)
+            await self.files.check_unlinked(attr.ino)
         finally:
             removal.end()
         return attr
@@ -482,7 +482,7 @@ class FileSystem:
                 )
             )
             if other and not flags & namespace.RENAME_EXCHANGE:
-                await self.files.unlinked(other)
+                await self.files.check_unlinked(other)
             return moved, other
         finally:
             removal.end()
@@ -596,20 +596,20 @@ class FileSystem:
         h = self.handles.file(handle)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
-        if h.lost:
+        if h.locks_lost:
             self.locks.check(h)
         data = await self.files.read(h, offset, length)
-        if h.lost:  # meanwhile
+        if h.locks_lost:  # meanwhile
             self.locks.check(h)
         return data
 
-    def whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
+    def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
         """All of a file of up to `limit` bytes, without a wait; None where it is not as simple.
 
         Which is: nobody else has it open here, all is committed, and all of it is at hand.  `held`:
         how often it is by `find_held`, which does not count.
         """
-        return self.files.whole_nowait(self.handles.file(handle), limit, held)
+        return self.files.read_whole_nowait(self.handles.file(handle), limit, held)
 
     async def write(self, handle: int, offset: int, data: Buffer) -> int:
         """Write all of `data`; returns its length in bytes.  The caller may then reuse the buffer.
@@ -619,18 +619,18 @@ class FileSystem:
         h = self.handles.file(handle)
         if not h.writable:
             raise fs_error(errno.EBADF, "not open for writing")
-        if h.lost:
+        if h.locks_lost:
             self.locks.check(h)
-        if h.untold:
+        if h.loss_unreported:
             self._untold.tell(h)
         if self._copy_writes:
             data = immutable(data)
         try:
             written = await self.files.write(h.file, offset, data)
         except FsError:
-            h.untold = False  # that was it, if it has been lost meanwhile
+            h.loss_unreported = False  # that was it, if it has been lost meanwhile
             raise
-        if h.lost:  # meanwhile: others may have written there
+        if h.locks_lost:  # meanwhile: others may have written there
             self.files.give_up(h.file.ino)
             self.locks.check(h)
         return written
@@ -647,9 +647,9 @@ class FileSystem:
         h = self.handles.file(handle)
         if not h.writable:
             raise fs_error(errno.EBADF, "not open for writing")
-        if h.lost:
+        if h.locks_lost:
             self.locks.check(h)
-        if h.untold:
+        if h.loss_unreported:
             self._untold.tell(h)
         if self._copy_writes:
             data = immutable(data)
@@ -657,7 +657,7 @@ class FileSystem:
         try:
             return await self.files.append(h.file, data, at=at, more=more)
         except FsError:
-            h.untold = False  # likewise
+            h.loss_unreported = False  # likewise
             raise
 
     # ------------------------------------------------------------------ parts of files
@@ -681,7 +681,7 @@ class FileSystem:
         h = self.handles.file(source)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
-        if h.lost:
+        if h.locks_lost:
             self.locks.check(h)
         file, check = self._written(handle)
         return await self.ranges.copy(h.file, start, file, at, length, check)
@@ -702,7 +702,7 @@ class FileSystem:
         h = self.handles.file(handle)
         if not h.writable:
             raise fs_error(errno.EBADF, "not open for writing")
-        if h.lost:
+        if h.locks_lost:
             self.locks.check(h)
         return h.file, partial(self.locks.check, h)
 
@@ -717,9 +717,9 @@ class FileSystem:
             await self.locks.descriptor_closed(h, owner)
         file = h.file
         h.finish()
-        if not self.files.commits.flush_here(file):
+        if not self.files.commits.commit_nowait(file):
             await self._untold.during(h, self.files.flush(file))
-        if h.untold and h.writable:
+        if h.loss_unreported and h.writable:
             self._untold.tell(h)
 
     def _flush_here(self, h: FileHandle) -> bool:
@@ -727,9 +727,9 @@ class FileSystem:
         self.locks.check(h)
         h.file.whole()
         self.files.synced(h.file)
-        return self.files.commits.flush_here(h.file, settling=True)
+        return self.files.commits.commit_nowait(h.file, settling=True)
 
-    def fsync_soon(self, handle: int, then: Callable[[bool], None]) -> bool:
+    def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
         """`fsync` without a task that waits; whether it was begun.
 
         If so `then` is called once, perhaps before this returns, in the step in which the outcome
@@ -738,9 +738,9 @@ class FileSystem:
         h = self.handles.file(handle)
 
         def settled(answer: bool | DfsError) -> None:
-            then(answer is True and not (h.untold or self.files.has_loss(h.file.ino)))
+            then(answer is True and not (h.loss_unreported or self.files.has_loss(h.file.ino)))
 
-        return self._flush_here(h) and self.session.sync_soon(settled)
+        return self._flush_here(h) and self.session.sync_with_callback(settled)
 
     async def fsync(self, handle: int) -> None:
         """Commit what was written; on return it is on stable storage of a majority."""
@@ -749,7 +749,7 @@ class FileSystem:
         if not self._flush_here(h):
             await self._untold.during(h, self.files.flush(file))
         await self._untold.during(h, self._untold.settle(file.ino))
-        if h.untold:
+        if h.loss_unreported:
             self._untold.tell(h)
         self.files.raise_loss(file.ino)
 
@@ -767,9 +767,9 @@ class FileSystem:
         """Lock a file or a part of it, on all clients; see `FileLocks.lock`."""
         await self.locks.lock(self.handles.file(handle), claim, shared=shared, wait=wait)
 
-    def unlock_here(self, handle: int, claim: Claim) -> bool:
-        """`unlock` without a wait; see `FileLocks.unlock_here`."""
-        return self.locks.unlock_here(self.handles.file(handle), claim)
+    def unlock_nowait(self, handle: int, claim: Claim) -> bool:
+        """`unlock` without a wait; see `FileLocks.unlock_nowait`."""
+        return self.locks.unlock_nowait(self.handles.file(handle), claim)
 
     async def unlock(self, handle: int, claim: Claim) -> None:
         """Commit what was written and unlock; see `FileLocks.unlock`."""
@@ -796,7 +796,7 @@ class FileSystem:
         Raises EIO, once, when changes of the directory were lost since they were acknowledged.
         """
         h = self.handles.directory(handle)
-        if h.untold:
+        if h.loss_unreported:
             self._untold.tell(h)
         self.files.raise_loss(h.ino)
         await self._untold.during(h, self._untold.settle(h.ino))

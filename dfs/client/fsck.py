@@ -395,7 +395,7 @@ async def _check_chunks(
     node_map = cluster.get_map()
     found = await count(cluster, findings.chunks, progress)
     if repair:
-        poor = {c: copies.good for c, copies in found.items() if copies.good < len(copies.homes)}
+        poor = {c: copies.good for c, copies in found.items() if copies.good < len(copies.replicas)}
         found.update(await wait_repaired(cluster, poor))
         for chunk_id, before in poor.items():
             now = found[chunk_id].good
@@ -404,11 +404,11 @@ async def _check_chunks(
                 report.repaired.append(("C1", text))
     report.copies = sum(copies.good for copies in found.values())
     for chunk_id, copies in sorted(found.items()):
-        wanted = len(copies.homes) if all_copies else quorum(node_map, chunk_id)
+        wanted = len(copies.replicas) if all_copies else quorum(node_map, chunk_id)
         if copies.good < wanted:
             told = ", ".join(
                 f"{node_map.node(n).name} {state}"
-                for n, state in {**copies.homes, **copies.others}.items()
+                for n, state in {**copies.replicas, **copies.others}.items()
             )
             report.problems.append(
                 (
@@ -417,7 +417,7 @@ async def _check_chunks(
                 )
             )
         if copies.lost:
-            silent = [node_map.node(n).name for n in copies.silent()]
+            silent = [node_map.node(n).name for n in copies.unresponsive()]
             why, advice = _explain(chunk_id, copies, silent)
             for where in findings.references[chunk_id]:
                 report.lost.append(_loss(findings, where, why, advice))
@@ -441,7 +441,7 @@ def _explain(chunk_id: bytes, copies: Copies, silent: list[str]) -> tuple[str, s
             f"no reachable chunkserver has a good replica of chunk {short}",
             f"bring back {', '.join(silent)} and check again",
         )
-    bad = sum(state == "quarantined" for state in {**copies.homes, **copies.others}.values())
+    bad = sum(state == "quarantined" for state in {**copies.replicas, **copies.others}.values())
     return (
         f"no chunkserver has a good replica of chunk {short}"
         + (f", {bad} have a corrupt one" if bad else ""),

@@ -278,7 +278,7 @@ class KV:
             self._orders.clear()
         found = self._orders.get(partition)
         if found is None:
-            homes = cluster_map.read_homes(METADATA, partition)
+            homes = cluster_map.read_replicas(METADATA, partition)
             rest = cluster_map.preference(METADATA, partition)
             found = (*homes, *(node for node in rest if node not in homes))
             self._orders[partition] = found

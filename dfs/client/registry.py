@@ -267,7 +267,7 @@ class Registry:
         `VolumeNotFound` when it was deleted meanwhile.
         """
         cluster_map = self.cluster.get_map()
-        homes = tuple(cluster_map.volume_homes(info.volume_id))
+        homes = tuple(cluster_map.volume_replicas(info.volume_id))
         # In 0.1, `dfs volume create` takes what is "creating" for an attempt of its own, and
         # would finish it.  It sends all parameters: the homes find that this is another genesis.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}

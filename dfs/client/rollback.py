@@ -70,7 +70,7 @@ async def roll_back(
         check_there(txn, info)
         if not states.is_kept(txn, info.volume_id, target):
             raise NotFound(f"snapshot {name} of volume {volume} was deleted meanwhile")
-        now = max(volumes.cluster.clock.time_ns(), now_is.stamp)
+        now = max(volumes.cluster.clock.time_ns(), now_is.time_ns)
         called = free_name(txn, info.volume_id, now, BEFORE)
         before = State(now_is.seq, now, now_is.root, called, (by,))
         pinned = target._replace(name=TARGET + name, root=root)

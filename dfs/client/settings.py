@@ -94,7 +94,9 @@ async def read_present(past: FixedSession) -> Present:
     It opens no session, so a mount that holds the delegation keeps it.
     """
     now = await mark(past.cluster, past.volume, deadline=past.deadline)
-    return Present(await past.look(now.root, partial(Settings.read, params=past.params)), now.seq)
+    return Present(
+        await past.read_tree(now.root, partial(Settings.read, params=past.params)), now.seq
+    )
 
 
 async def present_for(past: FixedSession) -> Present | None:

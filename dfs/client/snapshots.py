@@ -81,7 +81,7 @@ async def create_snapshot(
         return made
 
     def write_now(txn: Txn, now_is: Marked) -> State:
-        return write(txn, State(now_is.seq, max(now, now_is.stamp), now_is.root))
+        return write(txn, State(now_is.seq, max(now, now_is.time_ns), now_is.root))
 
     def write_then(txn: Txn, then: State) -> State:
         if not states.names(txn, info.volume_id, then.root):

@@ -61,7 +61,7 @@ async def survey(
     found: dict[bytes, Usage | DfsError] = {}
     current = cluster.get_map()
     # Volume -> its replicas that have not been asked: in the order of the map, silent ones last.
-    left = {v: [current.address(METADATA, n) for n in current.volume_homes(v)] for v in volumes}
+    left = {v: [current.address(METADATA, n) for n in current.volume_replicas(v)] for v in volumes}
     silent = await ping_all(cluster.rpc, dict.fromkeys(chain.from_iterable(left.values())))
     for addresses in left.values():
         addresses.sort(key=silent.__contains__)
@@ -99,7 +99,9 @@ def _explained(
     current: ClusterMap, volume: bytes, silent: dict[str, DfsError], error: DfsError
 ) -> DfsError:
     """An error that names the silent replicas if they are a majority; else `error`."""
-    names = {current.address(METADATA, n): current.name_of(n) for n in current.volume_homes(volume)}
+    names = {
+        current.address(METADATA, n): current.name_of(n) for n in current.volume_replicas(volume)
+    }
     down = [(name, reason(silent[at], at)) for at, name in names.items() if at in silent]
     if 2 * len(down) < len(names):
         return error

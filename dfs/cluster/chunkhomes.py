@@ -24,7 +24,7 @@ def homes(m: ClusterMap, partition: int, copies: int = 0) -> Row:
 
     There are fewer if the cluster has fewer servers.
     """
-    row = m.homes(CHUNK, partition)
+    row = m.replicas(CHUNK, partition)
     if not copies:
         return row
     if copies > len(row):
@@ -34,7 +34,7 @@ def homes(m: ClusterMap, partition: int, copies: int = 0) -> Row:
 
 def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
     """The homes of a partition, then homes of the next ones on the hosts with the fewest copies."""
-    found = list(m.homes(CHUNK, partition))
+    found = list(m.replicas(CHUNK, partition))
     out = m.out(CHUNK)
     free = {x.number: x.host for x in m.nodes if x.weight(CHUNK) > 0 and x.number not in out}
     used = Counter(m.node(number).host for number in found)
@@ -43,7 +43,7 @@ def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
     while len(found) < copies:
         least = min(used[host] for host in free.values())
         following = chain(range(partition + 1, PARTITIONS), range(partition))
-        stream = chain.from_iterable(m.homes(CHUNK, p) for p in following)
+        stream = chain.from_iterable(m.replicas(CHUNK, p) for p in following)
         number = next(x for x in stream if x in free and used[free[x]] == least)
         found.append(number)
         used[free.pop(number)] += 1

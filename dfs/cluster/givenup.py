@@ -24,7 +24,7 @@ class Silence:
         """These nodes do not answer at the moment, all others do; `now` in seconds."""
         self._since = {number: self._since.get(number, now) for number in silent}
 
-    def given_up(self, m: ClusterMap, role: str, now: float) -> set[int]:
+    def lost(self, m: ClusterMap, role: str, now: float) -> set[int]:
         """Numbers of the nodes that are not waited for."""
         if m.transition is None:
             return set()

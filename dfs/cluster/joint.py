@@ -255,7 +255,7 @@ def chunks_missing(
 def _reads_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) -> Lacking:
     waits = _Waits(m)
     for p in m.changed(METADATA):
-        old, new = m.old_homes(METADATA, p), m.homes(METADATA, p)
+        old, new = m.old_replicas(METADATA, p), m.replicas(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
         ready = 0
         gaps: list[tuple[int, int]] = []
@@ -281,7 +281,7 @@ def _reads_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) ->
 def _readers_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) -> Lacking:
     waits = _Waits(m)
     for p in m.changed(METADATA):
-        old = m.old_homes(METADATA, p)
+        old = m.old_replicas(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
         if len(fenced) < min(rules.read_fenced(m), len(old)):
             waits.fence(p, [a for a in old if a not in fenced], reports)
@@ -295,7 +295,7 @@ def _chunks(
     waits = _Waits(m)
     missed = set(away).difference(m.out(CHUNK))
     for p in m.changed(CHUNK):
-        old, new = m.old_homes(CHUNK, p), m.homes(CHUNK, p)
+        old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
         losers = [x for x in old if x not in new]
         if (missed or any(x in away for x in old)) and rules.kept(m, losers):
             continue
@@ -335,10 +335,10 @@ def _journals(
     volumes, reasons = [], []
     for volume in sorted(found):
         partition = partition_of(digest(volume))
-        if not m.old_homes(METADATA, partition):
+        if not m.old_replicas(METADATA, partition):
             continue
         known = found[volume]
-        homes = m.homes(METADATA, partition)
+        homes = m.replicas(METADATA, partition)
         versions = [version for _, version, _ in known.values()]
         holders = [
             b

@@ -450,7 +450,7 @@ class ClusterMap:
             )
         return number
 
-    def homes(self, role: str, partition: int) -> Row:
+    def replicas(self, role: str, partition: int) -> Row:
         """Numbers of the N nodes that hold the partition; during a transition those of B."""
         return self.tables[role == CHUNK][partition]
 
@@ -475,7 +475,7 @@ class ClusterMap:
             found = self._hosts[role] = len({self.node(number).host for number in used})
         return found
 
-    def old_homes(self, role: str, partition: int) -> Row:
+    def old_replicas(self, role: str, partition: int) -> Row:
         """The homes in A while the role is in transition and they differ from B; else ()."""
         left = self._left.get(role)
         if left is None:
@@ -486,8 +486,8 @@ class ClusterMap:
 
     def write_sets(self, role: str, partition: int) -> tuple[Row, ...]:
         """The sets of homes in each of which a write needs its quorum."""
-        homes = self.homes(role, partition)
-        if role == METADATA and (old := self.old_homes(role, partition)):
+        homes = self.replicas(role, partition)
+        if role == METADATA and (old := self.old_replicas(role, partition)):
             return old, homes
         return (homes,)
 
@@ -501,11 +501,11 @@ class ClusterMap:
             if number in row or number in before
         ]
 
-    def read_homes(self, role: str, partition: int) -> Row:
+    def read_replicas(self, role: str, partition: int) -> Row:
         """The homes among which a read needs its quorum."""
-        if self.phase(role) == 1 and (old := self.old_homes(role, partition)):
+        if self.phase(role) == 1 and (old := self.old_replicas(role, partition)):
             return old
-        return self.homes(role, partition)
+        return self.replicas(role, partition)
 
     def phase(self, role: str) -> int:
         """0 = stable; metadata 1 or 2 while it is in transition, chunks 2."""
@@ -545,9 +545,9 @@ class ClusterMap:
         """
         return self.changes[role == CHUNK][partition]
 
-    def volume_homes(self, volume: bytes) -> Row:
+    def volume_replicas(self, volume: bytes) -> Row:
         """The homes of a volume's journal."""
-        return self.homes(METADATA, partition_of(digest(volume)))
+        return self.replicas(METADATA, partition_of(digest(volume)))
 
     def _old(self, role: str) -> Table | None:
         return None if self.transition is None else self.transition.old(role)
@@ -559,8 +559,8 @@ class ClusterMap:
             self._placers[role] = (Placer(candidates(members, role, weights)), members)
         placer, members = self._placers[role]
         index = {node.number: i for i, node in enumerate(members)}
-        homes = self.homes(role, partition)
-        before = [x for x in self.old_homes(role, partition) if x not in homes]
+        homes = self.replicas(role, partition)
+        before = [x for x in self.old_replicas(role, partition) if x not in homes]
         first = [index[number] for number in (*homes, *before)]
         numbers = dict.fromkeys(members[i].number for i in placer.order(partition, first))
         # nodes that are being emptied may still hold something: they come last

@@ -53,7 +53,7 @@ def recovered(
 
 def holders(m: ClusterMap, role: str, partition: int, among: Collection[int]) -> Row:
     """Those of `among` that hold a partition; a new home that is still being filled does not."""
-    homes = (*m.old_homes(role, partition), *m.read_homes(role, partition))
+    homes = (*m.old_replicas(role, partition), *m.read_replicas(role, partition))
     return tuple(number for number in dict.fromkeys(homes) if number in among)[: m.n]
 
 
@@ -87,7 +87,7 @@ def _check(m: ClusterMap, leader: int, serving: dict[str, set[int]]) -> None:
         raise ConfigError("none of the survivors has a chunkserver: name the chunkservers as well")
     system = partition_of(digest(SYSTEM_VOLUME))
     if not holders(m, METADATA, system, serving[METADATA]):
-        names = ", ".join(map(m.name_of, m.read_homes(METADATA, system)))
+        names = ", ".join(map(m.name_of, m.read_replicas(METADATA, system)))
         raise ConfigError(
             f"none of the survivors holds the list of volumes: one of {names} is needed, or a"
             " copy of its data directory. Without that, restore the volumes from their backups"

@@ -16,7 +16,7 @@ async def run(endpoint: str, file: Path, mounts: Path, place: Place) -> None:
     """Serve until cancelled; `file`: of the cluster, `mounts`: the mount service's socket."""
     turns, socket = Turns(), socket_of(endpoint)
     # The socket's directory is the driver's own under kubelet's, and lives as long as the node.
-    place = replace(place, memory=place.memory or Path(f"{socket}.zone"))
+    place = replace(place, zone_file=place.zone_file or Path(f"{socket}.zone"))
     parts = (
         Identity(),
         Volumes(file, turns),

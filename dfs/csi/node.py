@@ -42,7 +42,7 @@ class Place:
 
     node: str
     zone: str = ""
-    memory: Path | None = None
+    zone_file: Path | None = None
 
 
 class Node:
@@ -66,7 +66,7 @@ class Node:
         Kubelet turns the zone into a label and refuses the driver if it ever reports another one,
         but the cluster map changes whenever a dfs pod joins or leaves the machine.
         """
-        memory = self._place.memory
+        memory = self._place.zone_file
         if memory is None:
             return await self._own_zone()
         try:
@@ -103,7 +103,7 @@ class Node:
         access = Access.of(request.volume_capability)
         wanted = VolumeId.parse(request.volume_id)
         secret, key = (request.secrets.get(name, "").encode() for name in (CREDENTIAL, KEY))
-        async with self._turns.of(f"mount of {wanted.name}"):
+        async with self._turns.hold(f"mount of {wanted.name}"):
             async with acting(self._file, request.secrets) as cluster:
                 info, _ = await find_volume(cluster, wanted.name)
             if wanted.id not in ("", info.volume_id.hex()):
@@ -130,7 +130,7 @@ class Node:
         """End that; returns when everything written is in the cluster."""
         needed(request, "volume_id", "staging_target_path")
         name = _name(request)
-        async with self._turns.of(f"mount of {name}"):
+        async with self._turns.hold(f"mount of {name}"):
             staged = await self._staged(request.staging_target_path)
             if staged is not None and staged.volume == name:
                 await self._mounts.detach(request.staging_target_path)
@@ -146,7 +146,7 @@ class Node:
         name, staging = VolumeId.parse(request.volume_id).name, request.staging_target_path
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
-        async with self._turns.of(f"mount of {name}"):
+        async with self._turns.hold(f"mount of {name}"):
             await self._wait_staged(name, staging, access)
             await _in_thread(
                 lambda: binds.bind(
@@ -184,7 +184,7 @@ class Node:
         """End that, and remove the target."""
         needed(request, "volume_id", "target_path")
         name = _name(request)
-        async with self._turns.of(f"mount of {name}"):
+        async with self._turns.hold(f"mount of {name}"):
             await _in_thread(lambda: binds.unbind(request.target_path, name), PATIENCE)
         return {}
 

@@ -81,7 +81,7 @@ class Snapshots:
                 raise invalid(f"snapshots have no parameters: leave out {', '.join(known)}")
         name = own_name(request.name)
         async with (
-            self._turns.of(f"snapshot {name}"),
+            self._turns.hold(f"snapshot {name}"),
             registry(self._file, request.secrets) as volumes,
         ):
             for info, state in await everything(volumes, name):
@@ -103,7 +103,7 @@ class Snapshots:
         if wanted is None:
             return {}
         async with (
-            self._turns.of(f"snapshots of {wanted.volume}"),
+            self._turns.hold(f"snapshots of {wanted.volume}"),
             registry(self._file, request.secrets) as volumes,
         ):
             there = [i for i in await volumes.list() if i.volume_id.hex() == wanted.volume]

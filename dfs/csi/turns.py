@@ -20,7 +20,7 @@ class Turns:
         self._users: Counter[str] = Counter()
 
     @contextlib.asynccontextmanager
-    async def of(self, name: str) -> AsyncIterator[None]:
+    async def hold(self, name: str) -> AsyncIterator[None]:
         """The only call for `name` in the block; raises `Refused` when others take too long."""
         lock = self._locks.setdefault(name, trio.Lock())
         self._users[name] += 1

@@ -182,7 +182,7 @@ class Volumes:
     async def create_volume(self, request: Any) -> dict[str, Any]:
         """Make a volume, empty or from another's content, or find it if that was done before."""
         wanted = Wanted.of(request)
-        async with self._turns.of(wanted.name), registry(self._file, request.secrets) as volumes:
+        async with self._turns.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             if copies := wanted.params.pop("copies", 0):
                 copies = await asked_for(volumes.cluster, copies)
             if copies:
@@ -230,7 +230,7 @@ class Volumes:
             wanted = VolumeId.parse(request.volume_id)
         except VolumeNotFound:
             return {}
-        async with self._turns.of(wanted.name), registry(self._file, request.secrets) as volumes:
+        async with self._turns.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             there = {info.name: info for info in await volumes.list()}.get(wanted.name)
             if there is None or wanted.id not in ("", there.volume_id.hex()):
                 return {}
@@ -305,7 +305,7 @@ class Volumes:
         needed(request, "volume_id", "capacity_range")
         room = Room.of(request)
         name = VolumeId.parse(request.volume_id).name
-        async with self._turns.of(name), registry(self._file, request.secrets) as volumes:
+        async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
             info = await find(volumes, request.volume_id)
             size = info.params.get("quota_bytes", 0)
             if size and room.most and size > room.most:
@@ -318,7 +318,7 @@ class Volumes:
         """Change what may change while a volume is used."""
         needed(request, "volume_id")
         name = VolumeId.parse(request.volume_id).name
-        async with self._turns.of(name), registry(self._file, request.secrets) as volumes:
+        async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
             wanted = parameters(request.mutable_parameters, mutable=True)
             if HISTORY in wanted:

@@ -59,7 +59,7 @@ class Book:
         """Write down, or change, what is wanted at a target; raises `DiskFull`, `DfsError`."""
         self._write({**self.entries, target: entry._replace(mount=entry.mount.without_secret())})
 
-    def strike(self, target: str) -> None:
+    def remove(self, target: str) -> None:
         """Nothing is wanted there any more; raises as `put`."""
         self._write({key: entry for key, entry in self.entries.items() if key != target})
 

@@ -60,7 +60,7 @@ class Containers:
             self._live.pop(target, None)
             self._waiting.pop(target, None)
 
-    def show(self, new: Mount, earlier: Iterable[Mount]) -> None:
+    def replace_dead(self, new: Mount, earlier: Iterable[Mount]) -> None:
         """Put a new mount wherever containers have one of the `earlier` mounts of its target.
 
         Mounts that could not be replaced before are tried again: this one may be nested in them.

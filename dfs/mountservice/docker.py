@@ -275,9 +275,9 @@ class Plugin:
                     await self._keeper.detach(self._target(name), WAIT)
             except InUse as e:
                 log.warning("%s; it will be unmounted when it is no longer in use", e)
-                await self._keeper.give_up(self._target(name))
+                await self._keeper.detach_when_possible(self._target(name))
             except DfsError:
-                await self._keeper.give_up(self._target(name))
+                await self._keeper.detach_when_possible(self._target(name))
                 raise
             finally:
                 known.ids.remove(mount_id)

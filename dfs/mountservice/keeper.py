@@ -118,7 +118,7 @@ class Keeper:
                 await self._leave(target)
                 log.info("detached %s", target)
 
-    async def give_up(self, target: str) -> None:
+    async def detach_when_possible(self, target: str) -> None:
         """End a mount as soon as that is possible, and go on trying until then."""
         target = await self._machine.canonical(target)
         async with self._turn(target):
@@ -162,7 +162,7 @@ class Keeper:
         self._strike(target)
 
     def _strike(self, target: str) -> None:
-        self._book.strike(target)
+        self._book.remove(target)
         self._machine.forget_secret(target)
         self._problems.pop(target, None)
         self._processes.pop(target, None)

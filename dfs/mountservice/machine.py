@@ -199,7 +199,7 @@ class Machine:
         with contextlib.suppress(FileNotFoundError):
             device = last.read_text()
             before.setdefault(device, MountedThere(device, target, KIND, new.source))
-        self._containers.show(new, before.values())
+        self._containers.replace_dead(new, before.values())
         replace_file(last, new.device.encode(), secret=True)
 
     def _call(self, target: str, mount: Mount) -> tuple[Path, str, list[str]]:

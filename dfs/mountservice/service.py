@@ -108,7 +108,7 @@ def end_all(state: Path, secrets: Path = SECRETS) -> None:
 async def _end_all(machine: Machine, book: Book) -> None:
     async def end(target: str) -> None:
         await machine.end(target, lazy=True)
-        book.strike(target)
+        book.remove(target)
         machine.forget_secret(target)
 
     async with trio.open_nursery() as nursery:

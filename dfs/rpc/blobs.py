@@ -359,7 +359,7 @@ class _Get(_Batch):
         """The best node that may be asked now; those that failed lately come last."""
         asked, absent, avoids = self.asked[name], self.absent[name], self.client.avoids
         # The homes come first in the full order too, which takes longer to work out.
-        for node in self.client.get_map().homes(METADATA, partition_of(name)):
+        for node in self.client.get_map().replicas(METADATA, partition_of(name)):
             if node in asked or node in absent or self.retry_at.get(node, 0) > now:
                 continue
             if not avoids(node):

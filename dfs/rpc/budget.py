@@ -101,7 +101,7 @@ class InFlight:
         """Limits in bytes; `patience` in seconds."""
         self.limit = limit
         self.per_peer = per_peer
-        self.patience = patience
+        self.slow_after = patience
         self.used = 0
         self.refused = 0
         self._peers: dict[int, int] = {}  # bytes under way, > 0
@@ -147,7 +147,7 @@ class InFlight:
             return True
         first, last = self._full.get(peer, (now, now))
         # nobody was refused for long: it was not full, or nobody tried
-        self._full[peer] = (first if now - last <= self.patience else now, now)
+        self._full[peer] = (first if now - last <= self.slow_after else now, now)
         return False
 
     def slow(self, peer: int, now: float) -> bool:
@@ -157,7 +157,9 @@ class InFlight:
         """
         full = self._full.get(peer)
         return (
-            full is not None and now - full[0] >= self.patience and now - full[1] <= self.patience
+            full is not None
+            and now - full[0] >= self.slow_after
+            and now - full[1] <= self.slow_after
         )
 
     async def wait_room(self, peer: int, size: int, clock: Clock) -> None:
@@ -168,9 +170,9 @@ class InFlight:
                 self.refused += 1
                 raise Busy(
                     f"node {peer} is slow: {self._peers[peer]} bytes have been queued for it for"
-                    f" {self.patience:g} s"
+                    f" {self.slow_after:g} s"
                 )
-            with trio.move_on_after(self._full[peer][0] + self.patience - now):
+            with trio.move_on_after(self._full[peer][0] + self.slow_after - now):
                 await self._room.park()
 
     def _send(self, peer: int, size: int) -> None:

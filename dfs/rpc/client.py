@@ -412,7 +412,7 @@ class Link:
         self._shown = credential.stamp
         channel = SecureChannel(sock, self._greet(), credential.client, server=False)
         try:
-            await channel.shake_hands()
+            await channel.handshake()
             self._server = credential.check_server(channel.tls)
         except BaseException as e:
             channel.close()
@@ -431,7 +431,7 @@ class Link:
             if why := self._revoked():  # `Unreachable`, so that callers go to other replicas
                 raise Unreachable(f"the certificate of {self.address} is revoked: {why}")
             return
-        if is_local(self.address) and (stranger := await self._trust.find_stranger(channel.sock)):
+        if is_local(self.address) and (stranger := await self._trust.find_untrusted(channel.sock)):
             raise Forbidden(
                 f"the port is served by {stranger}, which is neither root nor your user, so no"
                 " request was sent; another program may have taken the port. If the daemon is"

@@ -122,7 +122,7 @@ class DescriptorServer:
 
     async def _serve(self, sock: socket.socket) -> None:
         try:
-            if await self._trust.find_stranger(sock):
+            if await self._trust.find_untrusted(sock):
                 return
             while True:
                 await trio.lowlevel.wait_readable(sock)

@@ -98,7 +98,7 @@ class Trust:
         """This and more users."""
         return replace(self, users=self.users.union(users))
 
-    async def find_stranger(self, sock: socket.socket) -> str:
+    async def find_untrusted(self, sock: socket.socket) -> str:
         """Who is at the other end, for people, if that is nobody we trust; else "".
 
         Raises `ConnectionError` when nobody is there any more, or yet.

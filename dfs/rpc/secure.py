@@ -28,7 +28,7 @@ class DoesNotEncrypt(Forbidden):
 
 
 class SecureChannel(Channel):
-    """See the module's docstring and `Channel`; call `shake_hands` first."""
+    """See the module's docstring and `Channel`; call `handshake` first."""
 
     __slots__ = ("_incoming", "_more", "_outgoing", "_read", "_rest", "_write", "tls")
 
@@ -45,7 +45,7 @@ class SecureChannel(Channel):
         self._rest: bytes | memoryview = b""  # encrypted, and not with the kernel yet
         self._more = False  # the last record that was decrypted may not have been read to its end
 
-    async def shake_hands(self) -> None:
+    async def handshake(self) -> None:
         """Prove who we are and have the peer do so; raises `Forbidden`, `EOFError`, `OSError`."""
         while True:
             done = False
@@ -149,14 +149,14 @@ class SecureChannel(Channel):
             except BlockingIOError:
                 self._blocked = True
                 try:
-                    with trio.move_on_after(self.patience) as scope:
+                    with trio.move_on_after(self.send_timeout) as scope:
                         await trio.lowlevel.wait_writable(self.sock)
                 finally:
                     self._blocked = False
                 if scope.cancelled_caught:
                     raise DeadlineExceeded(
                         f"{self.connection.queue.size + len(self._rest)} bytes are queued for the"
-                        f" peer, which has accepted none for {self.patience:g} s"
+                        f" peer, which has accepted none for {self.send_timeout:g} s"
                     ) from None
 
     def _encrypt(self) -> bool:

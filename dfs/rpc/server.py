@@ -208,7 +208,7 @@ class _Session:
                         stack.enter_context(server.serving(self, certified))
                     channel = self._channel
                     channel.on_progress = self._progress
-                    channel.patience = STANDSTILL
+                    channel.send_timeout = STANDSTILL
                     events: list[Event] = []
                     while channel.connection.state is State.GREETING:
                         events = await channel.receive()
@@ -248,7 +248,7 @@ class _Session:
         if credential is not None and await peek(sock) == HANDSHAKE:
             channel = SecureChannel(sock, connection, credential.server, server=True)
             self._channel = channel
-            await channel.shake_hands()
+            await channel.handshake()
             peer = Peer.of(channel.tls.getpeercert())
             self._who = str(peer)
             if peer.kind == USER and server.users is not None:
@@ -261,7 +261,7 @@ class _Session:
             return peer
         if server.audit is not None:
             self._who = _of_this_machine(sock)
-        if stranger := await server.trust.find_stranger(sock):
+        if stranger := await server.trust.find_untrusted(sock):
             connection.refusal = _refusal(stranger)
         elif credential is not None and credential.lenient and not is_loopback(sock):
             server.plain.add(self)

@@ -235,7 +235,7 @@ class Channel:
     """
 
     __slots__ = (
-        "_blocked", "_drained", "_low", "_sender", "connection", "on_progress", "patience", "sock",
+        "_blocked", "_drained", "_low", "_sender", "connection", "on_progress", "send_timeout", "sock",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, connection: Connection) -> None:
@@ -244,7 +244,7 @@ class Channel:
         self.connection = connection
         self.on_progress: Callable[[], None] | None = None  # called after bytes left
         self._sender: Task | None = None  # parked: nothing to send
-        self.patience = inf  # seconds for which the peer may take nothing of what waits for it
+        self.send_timeout = inf  # seconds for which the peer may take nothing of what waits for it
         self._drained = False  # the last receive took little
         # SO_RCVLOWAT: bytes that make the socket readable; 0 = cannot be set.
         self._low = 0 if sock.family == socket.AF_UNIX else 1
@@ -333,14 +333,14 @@ class Channel:
                 sends = 0
                 self._blocked = True
                 try:
-                    with trio.move_on_after(self.patience) as scope:
+                    with trio.move_on_after(self.send_timeout) as scope:
                         await trio.lowlevel.wait_writable(sock)
                 finally:
                     self._blocked = False
                 if scope.cancelled_caught:
                     raise DeadlineExceeded(
                         f"{queue.size} bytes are queued for the peer, which has accepted none for"
-                        f" {self.patience:g} s"
+                        f" {self.send_timeout:g} s"
                     ) from None
                 continue
             queue.sent(n)

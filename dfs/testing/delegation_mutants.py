@@ -30,17 +30,17 @@ MUTANTS = {
 
 
 class _NoEpoch(HomeCore):
-    def _refuse(self, session: Any, request: Commit, now: int) -> DfsError | None:
+    def _rejection(self, session: Any, request: Commit, now: int) -> DfsError | None:
         if request.epoch:
             return None
-        return super()._refuse(session, request, now)
+        return super()._rejection(session, request, now)
 
 
 class _EpochKept(HomeCore):
-    def _launch(self, formed: Any, kind: int, now: int, body: Any, answers: Any) -> None:
+    def _start_batch(self, formed: Any, kind: int, now: int, body: Any, answers: Any) -> None:
         if kind == entries.DELEGATION and body[1:] == (0,):
             body = (self.epoch, 0)
-        super()._launch(formed, kind, now, body, answers)
+        super()._start_batch(formed, kind, now, body, answers)
 
 
 class _SurvivesClose(HomeCore):
@@ -52,8 +52,8 @@ class _SurvivesClose(HomeCore):
 
 
 class _CommitsPast(HomeCore):
-    def _refuse(self, session: Any, request: Commit, now: int) -> DfsError | None:
-        answer = super()._refuse(session, request, now)
+    def _rejection(self, session: Any, request: Commit, now: int) -> DfsError | None:
+        answer = super()._rejection(session, request, now)
         return None if isinstance(answer, Delegated) else answer
 
 
@@ -67,12 +67,12 @@ class _OpensPast(HomeCore):
 
 
 class _Impatient(Standing):
-    def due(self, holder: SessionId, progress: int, now: float) -> float:
-        return min(super().due(holder, progress, now), 10.0 - self.silence(holder, now))
+    def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
+        return min(super().revoke_delay(holder, progress, now), 10.0 - self.idle_time(holder, now))
 
 
 class _Unbiased(Standing):
-    def silence(self, sid: SessionId, now: float) -> float:
+    def idle_time(self, sid: SessionId, now: float) -> float:
         return now - self._beats.get(sid, self.since - 100.0)
 
 

@@ -15,7 +15,7 @@ class DuringTransitions(Discard):
 
     def foreign_now(self, cluster: ClusterMap, partition: int) -> bool:
         """Judges by where homes are going."""
-        return self.sync.me not in cluster.homes(METADATA, partition)
+        return self.sync.me not in cluster.replicas(METADATA, partition)
 
 
 class OneHomeLacksIt(Discard):

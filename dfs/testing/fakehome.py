@@ -368,7 +368,7 @@ class FakeHome:
         if self.older:
             raise UnknownMethod("vol.follow")
         if sid in v.sessions:
-            v.holdings.tell(sid, have, held, v.sessions)
+            v.holdings.report(sid, have, held, v.sessions)
         return await self._watch(v, sid, have, wait)
 
     async def _held(self, v: FakeVolume, sid: int, seq: int) -> Any:
@@ -379,7 +379,7 @@ class FakeHome:
         def silence(each: int) -> float:
             return 1e9 if each in self.silent else 0.0
 
-        return *v.holdings.judge(seq, sessions, silence), 1
+        return *v.holdings.usage(seq, sessions, silence), 1
 
     @staticmethod
     def _untold(v: FakeVolume, sid: int) -> bool:

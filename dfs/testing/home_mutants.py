@@ -10,19 +10,19 @@ from dfs.volume.window import Window
 
 
 class _EarlyConflict(HomeCore):
-    def _judge(self, request: Commit, batch: Window) -> Any:
-        verdicts = super()._judge(request, batch)
+    def _validate(self, request: Commit, batch: Window) -> Any:
+        verdicts = super()._validate(request, batch)
         return (False,) * len(request.txns) if verdicts is None else verdicts
 
 
 class _NoIntraBatch(HomeCore):
-    def _judge(self, request: Commit, batch: Window) -> Any:
-        return super()._judge(request, Window(0))
+    def _validate(self, request: Commit, batch: Window) -> Any:
+        return super()._validate(request, Window(0))
 
 
 class _NoIntraRequest(HomeCore):
-    def _judge(self, request: Commit, batch: Window) -> Any:
-        verdicts = super()._judge(request, batch)
+    def _validate(self, request: Commit, batch: Window) -> Any:
+        verdicts = super()._validate(request, batch)
         if verdicts is None:
             return None
         return tuple(not self._changed(request.base, txn[0], txn[1]) for txn in request.txns)
@@ -34,16 +34,16 @@ class _FloorIgnored(HomeCore):
 
 
 class _BareCheckpoint(HomeCore):
-    def control(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
+    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
         kept = self.sessions
         self.sessions = {s.sid: Session(s.sid, s.mode, s.nonce, s.name) for s in kept.values()}
-        bare = super().control(tree_bytes, timeline)
+        bare = super().control_state(tree_bytes, timeline)
         self.sessions = kept
         return bare
 
 
 class _DedupAtArrival(HomeCore):
-    def _recall(self, session: Session, request: Commit) -> Answer:
+    def _known_result(self, session: Session, request: Commit) -> Answer:
         return None
 
 
@@ -55,9 +55,9 @@ class _NonceIgnored(HomeCore):
 
 
 class _WallStamps(HomeCore):
-    def form(self, now: int) -> Any:
+    def form_batch(self, now: int) -> Any:
         self.stamp = 0
-        return super().form(now)
+        return super().form_batch(now)
 
 
 CORES: dict[str, type[HomeCore]] = {

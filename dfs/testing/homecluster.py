@@ -127,7 +127,7 @@ class HomeCluster:
     def genesis(self, volume: bytes) -> bytes:
         """Genesis entry of a volume."""
         params = {"salt": SALT, "name": "test"}
-        return entries.encode(entries.GENESIS, 1, params, 1, self._map.volume_homes(volume))
+        return entries.encode(entries.GENESIS, 1, params, 1, self._map.volume_replicas(volume))
 
     async def create(self, volume: bytes) -> None:
         """Make a volume at a majority of its homes."""
@@ -141,7 +141,7 @@ class HomeCluster:
         found = []
         for node in self.nodes.values():
             journal = node.node.journals.get(volume) if node.node is not None else None
-            if journal is not None and journal.owned:
+            if journal is not None and journal.is_leader:
                 found.append(node.number)
         return found
 
@@ -166,7 +166,7 @@ class HomeClient:
 
     async def ask(self, method: str, volume: bytes, *args: Any, within: float = 30.0) -> Any:
         """Ask the homes, one after the other and again, until one answers with an outcome."""
-        clock, homes = self.cluster.clock, self.cluster.map().volume_homes(volume)
+        clock, homes = self.cluster.clock, self.cluster.map().volume_replicas(volume)
         deadline = clock.monotonic() + within
         turn = 0
         while True:

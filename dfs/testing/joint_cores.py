@@ -117,8 +117,8 @@ class World:
         self.maps = epochs(shape)
         self.rules = rules
         self.params = SHAPES[shape].params
-        self.old = self.maps[0].homes(METADATA, PARTITION)
-        self.new = self.maps[3].homes(METADATA, PARTITION)
+        self.old = self.maps[0].replicas(METADATA, PARTITION)
+        self.new = self.maps[3].replicas(METADATA, PARTITION)
         self.numbers = sorted({*self.old, *self.new})
         self.replicas = {x: _Replica() for x in self.numbers}
         self.present = 0  # index of the newest map
@@ -411,7 +411,7 @@ class World:
 
     def rule_read_homes(self, m: ClusterMap) -> Row:
         """Where a client reads."""
-        return m.read_homes(METADATA, PARTITION)
+        return m.read_replicas(METADATA, PARTITION)
 
     def rule_last_change(self, m: ClusterMap) -> int:
         """The epoch of which a request must be at least."""

@@ -101,12 +101,12 @@ class _OnlyNew(World):
 
 class _EarlyRead(World):
     def rule_read_homes(self, m: ClusterMap) -> Row:
-        return m.homes(METADATA, PARTITION)
+        return m.replicas(METADATA, PARTITION)
 
 
 class _LateRead(World):
     def rule_read_homes(self, m: ClusterMap) -> Row:
-        return m.old_homes(METADATA, PARTITION) or m.homes(METADATA, PARTITION)
+        return m.old_replicas(METADATA, PARTITION) or m.replicas(METADATA, PARTITION)
 
 
 # name -> (what is broken, world, rules, shapes in which it must be seen, invariant that sees it)

@@ -98,9 +98,9 @@ class World:
         for j in self.journals:
             nodes = [self.nodes[j, i] for i in self.new if (j, i) in self.nodes]
             for node in nodes:
-                if node.replica.held.head != self.heads[j][node.replica.held.chosen]:
+                if node.replica.state.head != self.heads[j][node.replica.state.chosen]:
                     raise ViolationError(f"node {node.me} has another chain")
-            best = max(nodes, key=lambda n: n.replica.held.chosen)
+            best = max(nodes, key=lambda n: n.replica.state.chosen)
             mine = []
             for number, (ended, place) in self.results.items():
                 if number % len(self.journals) == j:
@@ -289,13 +289,13 @@ class World:
         if random.random() < self.p_power:
             for node in nodes:
                 node.crash(0)
-        owning = [n for n in nodes if n.replica.owned]
+        owning = [n for n in nodes if n.replica.is_leader]
         if owning and random.random() < 0.2:
             random.choice(owning).confirm()
         node = random.choice(nodes)
-        if random.random() < 0.01 and node.replica.held.chosen > node.replica.held.base.seq + 3:
+        if random.random() < 0.01 and node.replica.state.chosen > node.replica.state.base.seq + 3:
             self.trims += 1
-            seq = random.randint(node.replica.held.base.seq + 1, node.replica.held.chosen)
+            seq = random.randint(node.replica.state.base.seq + 1, node.replica.state.chosen)
             node.run(node.replica.trim(seq, self.now))
 
     def _calm(self, steps: int) -> None:

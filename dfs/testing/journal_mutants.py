@@ -43,8 +43,8 @@ MUTANTS = {
 
 class _NoPrepare(Proposer):
     def rule_members_changed(self) -> None:
-        members = self.held.members
-        if self.held.me not in members:
+        members = self.state.members
+        if self.state.me not in members:
             super().rule_members_changed()
             return
         self.learner.inform(members)
@@ -67,8 +67,8 @@ class _Later(Proposer):
 class _Alpha(Quorum):
     def rule_deciders(self) -> tuple[int, ...]:
         members: tuple[int, ...] = ()
-        for at, (seq, _, later) in enumerate(self.held.configs):
-            if at == 0 or seq <= self.held.chosen - 2:
+        for at, (seq, _, later) in enumerate(self.state.configs):
+            if at == 0 or seq <= self.state.chosen - 2:
                 members = later
         return members
 
@@ -86,7 +86,7 @@ class _Learned(Proposer):
 
 class _NoCatchUp(Acceptor):
     def rule_on_top(self, seq: int, prev_hash: bytes) -> bool:
-        held = self.held
+        held = self.state
         if seq > held.chosen + 1:
             held.chosen, held.head, held.pending = seq - 1, prev_hash, None
             held.tail.clear()
@@ -100,24 +100,24 @@ class _Anybody(Quorum):
 
 class _AskAnybody(Proposer):
     def _strangers(self) -> list[int]:
-        known = {m for _, _, members in self.held.configs for m in members}
+        known = {m for _, _, members in self.state.configs for m in members}
         return sorted(known - set(self.quorum.asked))
 
     def _start(self) -> None:
         super()._start()
-        message = (PREPARE, self.ballot, self.held.chosen)
+        message = (PREPARE, self.ballot, self.state.chosen)
         if self.role:
-            self.turn.out.extend((REPLY, m, message) for m in self._strangers())
+            self.step.out.extend((REPLY, m, message) for m in self._strangers())
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
         super()._accept(payload, ticket)
-        message = (ACCEPT, self.ballot, self.held.chosen + 1, self.held.head, payload)
-        self.turn.out.extend((SEND, m, message) for m in self._strangers())
+        message = (ACCEPT, self.ballot, self.state.chosen + 1, self.state.head, payload)
+        self.step.out.extend((SEND, m, message) for m in self._strangers())
 
 
 class _OldSize(Quorum):
     def rule_majority(self, who: Collection[int], members: tuple[int, ...]) -> bool:
-        configs = self.held.configs
+        configs = self.state.configs
         n = len(configs[-2][2]) if len(configs) > 1 else len(members)
         return sum(m in who for m in members) > n // 2
 

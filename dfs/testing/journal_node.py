@@ -163,11 +163,11 @@ class Node:
     def submit(self, item: Any) -> None:
         """A client or operator asks this node for an operation or a config."""
         world = self.world
-        if world.mutant == "genesis" and self.replica.held.blank:
+        if world.mutant == "genesis" and self.replica.state.blank:
             self.run(self.replica.genesis(genesis(world.new), world.now))
         if item not in self.todo and item not in self.flying:
             self.todo.append(item)
-        if self.replica.owned:
+        if self.replica.is_leader:
             self.work()
         elif not any(w[0] == "acquire" for w in self.waiting.values()):
             self.run(self.replica.acquire(*self.ticket("acquire")))
@@ -185,9 +185,9 @@ class Node:
             else:
                 version, members = item[1:]
                 if self.world.mutant == "nocas":
-                    if members == replica.held.members:
+                    if members == replica.state.members:
                         continue
-                    version = replica.held.configs[-1][1] + 1
+                    version = replica.state.configs[-1][1] + 1
                 payload = entries.encode(entries.CONFIG, 0, version, tuple(members))
             self.flying.append(item)
             ticket, deadline, now = self.ticket("propose", item)
@@ -195,7 +195,7 @@ class Node:
 
     def confirm(self) -> None:
         """Ask whether this node still owns the journal."""
-        if self.replica.owned:
+        if self.replica.is_leader:
             known = max(self.world.answered[self.journal], default=0)
             self.run(self.replica.confirm(*self.ticket("confirm", known)))
 
@@ -211,9 +211,9 @@ class Node:
                     self.world.moved(item, result.details)
                 self.todo = []
         elif what == "confirm":
-            if not failed and self.replica.held.chosen < value:
+            if not failed and self.replica.state.chosen < value:
                 raise ViolationError(
-                    f"node {self.me} confirmed at {self.replica.held.chosen}, {value} was answered"
+                    f"node {self.me} confirmed at {self.replica.state.chosen}, {value} was answered"
                 )
         else:
             self.flying.remove(value)

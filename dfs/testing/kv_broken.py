@@ -221,7 +221,7 @@ def one_home(cluster: ClusterMap, me: int) -> Any:
 
 class _NotAll(Tombstones):
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
-        return cluster.phase(METADATA) == 0 and cluster.homes(METADATA, partition)[0] == self.me
+        return cluster.phase(METADATA) == 0 and cluster.replicas(METADATA, partition)[0] == self.me
 
     def _confirm(self, cluster: Any, partition: int, items: Any, now: int) -> Any:
         try:
@@ -252,7 +252,7 @@ class _PurgeEarly(Tombstones):
     settle = -(1 << 62)
 
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
-        return cluster.phase(METADATA) == 0 and cluster.homes(METADATA, partition)[0] == self.me
+        return cluster.phase(METADATA) == 0 and cluster.replicas(METADATA, partition)[0] == self.me
 
     def _confirm(self, cluster: Any, partition: int, items: Any, now: int) -> Any:
         doomed = [(row, value_digest(REGISTERS, row, value)) for row, value in items]
@@ -268,7 +268,7 @@ class _PurgeMoving(Tombstones):
     settle = 0
 
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
-        return cluster.homes(METADATA, partition)[0] == self.me
+        return cluster.replicas(METADATA, partition)[0] == self.me
 
     def purge(self, now: int) -> Generator[Any, Any, int]:
         for batch in self.batches:
@@ -373,7 +373,7 @@ class _ReadB(Plan):
 
     def __init__(self, cluster_map: ClusterMap, me: int, partition: int, *rest: Any) -> None:
         super().__init__(cluster_map, me, partition, *rest)
-        homes = cluster_map.homes(METADATA, partition)
+        homes = cluster_map.replicas(METADATA, partition)
         if me in homes and len(self.reads) == 1:
             self.readers = homes
             self.reads = tuple((homes, r, pr) for _, r, pr in self.reads)

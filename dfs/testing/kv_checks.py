@@ -75,7 +75,7 @@ def check_quorums(world: "World", row: bytes) -> None:
     partition = int.from_bytes(row[1:3], "big")
     for epoch in range(world.committed, max(0, world.committed - 3), -1):
         m = world.chain.at(epoch)
-        homes = m.read_homes(METADATA, partition)
+        homes = m.read_replicas(METADATA, partition)
         able = [n for n in homes if _serves(world, n, epoch, partition)]
         missed = world.oracle.missed(row, able, majority(len(homes)))
         if missed:
@@ -119,7 +119,7 @@ def differing(world: "World") -> str:
     """What keeps the homes from being alike, in words; "" if they are."""
     m = world.chain.at(world.committed)
     for row in world.rows:
-        homes = m.homes(METADATA, int.from_bytes(row[1:3], "big"))
+        homes = m.replicas(METADATA, int.from_bytes(row[1:3], "big"))
         if len({world.nodes[n].store.get(row) for n in homes}) > 1:
             return f"{row!r} differs between homes {homes}"
         for n in homes:
@@ -134,7 +134,7 @@ def verify(world: "World") -> None:
     m = world.chain.at(world.committed)
     for row in world.rows:
         partition = int.from_bytes(row[1:3], "big")
-        homes = m.homes(METADATA, partition)
+        homes = m.replicas(METADATA, partition)
         data = world.nodes[homes[0]].store.get(row)
         register = world.oracle.decode(data) if data else versions.EMPTY
         world.oracle.final(row, register)

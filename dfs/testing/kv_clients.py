@@ -170,7 +170,7 @@ class Client:
         self.count += 1
         self.world.operations[token] = operation
         m = self.world.chain.at(self.world.committed)
-        home = m.read_homes(METADATA, int.from_bytes(row[1:3], "big"))[0]
+        home = m.read_replicas(METADATA, int.from_bytes(row[1:3], "big"))[0]
         operation.tried[home] = None
         self.world.network.send(-1 - self.number, home, ("kv", (token, 1), operation, m.epoch))
 
@@ -182,7 +182,7 @@ class Client:
         m = world.chain.at(random.randint(1, world.committed))
         if world.calm or random.random() >= world.theme.old_maps:
             m = world.chain.at(world.committed)
-        homes = m.read_homes(METADATA, int.from_bytes(operation.row[1:3], "big"))
+        homes = m.read_replicas(METADATA, int.from_bytes(operation.row[1:3], "big"))
         if to is None:
             to = random.choice(homes if random.random() < 0.9 else list(world.nodes))
             behind = [n for n in world.laggards if n in homes]

@@ -197,7 +197,7 @@ class World:
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
         actor = process.registers.actors.actor(partition)
-        homes = process.map.read_homes(METADATA, partition)
+        homes = process.map.read_replicas(METADATA, partition)
         if actor is None or process.number not in homes:
             raise ViolationError(f"actors: node {process.number} minted and is none of {homes}")
         self.names.setdefault(partition, set()).add(actor)
@@ -266,7 +266,7 @@ class World:
         m = self.chain.at(self.committed)
         found = []
         for partition in self.touched:
-            process = self.nodes[m.homes(METADATA, partition)[0]].process
+            process = self.nodes[m.replicas(METADATA, partition)[0]].process
             if process is not None and not self.network.stopped(process.number):
                 found.append((partition, process))
         return found
@@ -374,9 +374,9 @@ class World:
         m = self.chain.at(self.committed)
         for partition in self.touched:
             if m.last_change(METADATA, partition) == self.committed:
-                homes = before.read_homes(METADATA, partition)
+                homes = before.read_replicas(METADATA, partition)
                 self.handoffs[partition] += len(
-                    {*homes, *m.read_homes(METADATA, partition)}
+                    {*homes, *m.read_replicas(METADATA, partition)}
                 )  # those that skip an epoch come to be homes anew
         present = [n.number for n in m.nodes if n.metadata_addr]
         for number in present:

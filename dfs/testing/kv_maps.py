@@ -121,8 +121,8 @@ def _temperatures(maps: list[ClusterMap]) -> tuple[tuple[int, ...], tuple[int, .
     for m in maps:
         if m.phase(METADATA) == 1:
             for partition in m.changed(METADATA):
-                old = m.old_homes(METADATA, partition)
-                counts[partition] += sum(n not in old for n in m.homes(METADATA, partition))
+                old = m.old_replicas(METADATA, partition)
+                counts[partition] += sum(n not in old for n in m.replicas(METADATA, partition))
     order = sorted(range(len(counts)), key=lambda p: (-counts[p], p))
     return tuple(order[:8]), tuple(order[-8:])
 

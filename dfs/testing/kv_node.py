@@ -174,10 +174,10 @@ class Process(Shell):
             node.pushed, node.pushed_in = {}, self._transition()
         todo = []
         for partition in m.changed(METADATA):
-            if self.number in m.old_homes(METADATA, partition):
+            if self.number in m.old_replicas(METADATA, partition):
                 todo += [
                     (partition, b)
-                    for b in m.homes(METADATA, partition)
+                    for b in m.replicas(METADATA, partition)
                     if b != self.number and partition not in node.pushed.get(b, {})
                 ]
         quiet = [x for x in todo if not self.world.used(x[0])]
@@ -216,7 +216,7 @@ class Process(Shell):
         if m.phase(METADATA):
             return
         for partition in range(self.world.partitions):
-            if self.number in m.homes(METADATA, partition) or not self.world.used(partition):
+            if self.number in m.replicas(METADATA, partition) or not self.world.used(partition):
                 continue
             for row, value in digests.rows_of(self.node.store, REGISTERS, partition)[0]:
                 self.enqueue((registers.DISCARD, row, digest(value)), lambda _: None)

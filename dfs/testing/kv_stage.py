@@ -202,7 +202,7 @@ class Stage(World):
         for _ in range(2):
             m = self.chain.at(self.committed)
             self.tell(self.nodes)
-            self.push(m.old_homes(METADATA, self.partition))
+            self.push(m.old_replicas(METADATA, self.partition))
             for number in self.nodes:
                 self.reports[number] = self.process(number).report()
             assert self.advance()  # everything was reported

@@ -210,8 +210,8 @@ class MapCluster:
         """Make a volume at all its homes."""
         current = self.newest
         params = {"salt": SALT, "name": "test"}
-        entry = entries.encode(entries.GENESIS, 1, params, 1, current.volume_homes(volume))
-        for home in current.volume_homes(volume):
+        entry = entries.encode(entries.GENESIS, 1, params, 1, current.volume_replicas(volume))
+        for home in current.volume_replicas(volume):
             address = current.address("metadata", home)
             await client.call(
                 address, "jrnl.genesis", (volume, entry), timeout=60, epoch=current.epoch

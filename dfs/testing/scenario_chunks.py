@@ -438,7 +438,7 @@ class _Scenario:
             except DfsError as e:
                 self.violations.append(f"C1b: {e}")
         for number, chunk_id in sorted(self.deleted):
-            if self.cluster.nodes[number].store.held(chunk_id):
+            if self.cluster.nodes[number].store.has(chunk_id):
                 self.violations.append(f"C4: chunk {chunk_id.hex()[:16]} came back at {number}")
 
 

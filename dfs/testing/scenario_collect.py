@@ -170,7 +170,7 @@ async def _step(
         with suppress(FileNotFoundError):
             if await fs.find(ROOT_INO, path) is not None:
                 await fs.unlink(ROOT_INO, path)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         if before == history.counts["asked_back"]:
             files[path] = None
         return
@@ -303,7 +303,7 @@ async def _below_quorum(world: World, cluster: Cluster, history: _History) -> li
     return [
         f"C4: {what} names chunk {chunk_id.hex()[:16]}, and {held} disks have it"
         for chunk_id, what in named.items()
-        if what in after and (held := sum(store.held(chunk_id) for store in stores)) + down < 2
+        if what in after and (held := sum(store.has(chunk_id) for store in stores)) + down < 2
     ]
 
 

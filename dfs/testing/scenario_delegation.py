@@ -146,7 +146,7 @@ class DelegationWorld(World):
         before = core.epoch
         super().absorb(home, core, payload)
         if core.epoch != before:
-            self.standing(home).ended(self.now(home))
+            self.standing(home).lease_changed(self.now(home))
 
     def standing(self, home: Home) -> Standing:
         """What a home remembers."""
@@ -194,14 +194,14 @@ class DelegationWorld(World):
     def serve(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
         """A message arrives at a home that believes that it owns the ballot."""
         now, standing, sid = self.now(home), self.standing(home), m["sid"]
-        m = {**m, "mark": core.launched}
+        m = {**m, "mark": core.batches_proposed}
         if sid:
-            standing.heard(sid, now)
+            standing.touch(sid, now)
         if m["k"] == "delegate":
             if sid not in core.sessions or core.claimant == sid:
                 self.confirm(home, ("watch", m))
             elif self.mutant == "grant_at_once" or (
-                not core.claimant and not standing.wait(sid, core.sessions, now)
+                not core.claimant and not standing.grant_delay(sid, core.sessions, now)
             ):
                 request: Request = Delegate(sid)
                 request.token = m
@@ -221,8 +221,12 @@ class DelegationWorld(World):
         if core is not None and core.holder:
             standing = self.standing(home)
             session = core.sessions.get(core.holder)
-            due = standing.due(core.holder, session.no if session else 0, self.now(home))
-            if standing.wanted_at is not None and due <= 0 and not core.losing(core.holder):
+            due = standing.revoke_delay(core.holder, session.no if session else 0, self.now(home))
+            if (
+                standing.recalled_at is not None
+                and due <= 0
+                and not core.is_being_fenced(core.holder)
+            ):
                 core.submit(Revoke(core.epoch))
         for _ in range(3):  # who owns nothing has nothing to do
             owners = [h for h in self.homes if h.core is not None]
@@ -234,17 +238,17 @@ class DelegationWorld(World):
         if claimant not in (0, sid):
             self.want(home, core)
             return self.mutant != past
-        return core.losing(sid)
+        return core.is_being_fenced(sid)
 
     def want(self, home: Home, core: HomeCore) -> None:
         """Another session needs the volume."""
         if core.holder:
             session = core.sessions.get(core.holder)
-            self.standing(home).want(session.no if session else 0, self.now(home))
+            self.standing(home).begin_recall(session.no if session else 0, self.now(home))
 
     def state(self, home: Home, core: HomeCore) -> tuple[int, int, bool]:
         """What an answer says of the delegation."""
-        return core.epoch, core.holder, self.standing(home).wanted_at is not None
+        return core.epoch, core.holder, self.standing(home).recalled_at is not None
 
     def watched(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
         """Answer a watch, or the delegate request of a session that has it."""
@@ -256,7 +260,7 @@ class DelegationWorld(World):
         elif self.blocked(home, core, sid, "watches_past"):
             self.send(~m["client"], {**m, "k": "busy", "watch": True})
         else:
-            self.standing(home).heard(sid, self.now(home))
+            self.standing(home).touch(sid, self.now(home))
             kind = "granted" if m["k"] == "delegate" else "watched"
             self.speak(m, kind, core.seq, self.state(home, core))
 
@@ -282,7 +286,7 @@ class DelegationWorld(World):
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit) and isinstance(answer, tuple):
             self.ledger.check_final(request.sid, request.no, answer[1])
-            if core.proved <= m["mark"] and self.mutant != "resend_beats":
+            if core.batches_chosen <= m["mark"] and self.mutant != "resend_beats":
                 self.confirm(home, ("told", (request, answer)))
             else:
                 self.tell(home, core, request, answer)
@@ -297,18 +301,18 @@ class DelegationWorld(World):
             if self.blocked(home, core, answer, "opens_past"):
                 self.reply(request, {"k": "busy"})
             else:
-                self.standing(home).heard(answer, self.now(home))
+                self.standing(home).touch(answer, self.now(home))
                 self.speak(m, "opened", core.seq, self.state(home, core), new=answer)
         else:
             super().answer(home, request, answer)
 
     def tell(self, home: Home, core: HomeCore, request: Commit, answer: Answer) -> None:
         """Answer a commit, unless its session is about to lose the delegation."""
-        told = True in answer[1] or core.losing(request.sid)
+        told = True in answer[1] or core.is_being_fenced(request.sid)
         if told and self.blocked(home, core, request.sid, "memory_past"):
             self.reply(request, {"k": "busy"})
             return
-        self.standing(home).heard(request.sid, self.now(home))
+        self.standing(home).touch(request.sid, self.now(home))
         message = {"k": "done", "seq": answer[0], "verdicts": answer[1]}
         self.reply(request, {**message, "state": self.state(home, core)})
 

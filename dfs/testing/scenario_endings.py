@@ -114,7 +114,7 @@ async def _user(world: World, name: str, history: History) -> None:
             ino = random.randrange(ROOT_INO + 1, 1 << 30)
             async with open_session(cluster, info.volume_id, deadline=DEADLINE) as session:
                 await session.transact(partial(_write, ino=ino))
-                await session.settle()
+                await session.commit_pending()
             history.alive[info.volume_id] = ino
             await trio.sleep(random.uniform(0, 3))
             if random.random() < 0.8:
@@ -139,13 +139,13 @@ async def _ghost(world: World, history: History) -> None:
 
 
 async def _genesis(world: World, info: VolumeInfo, random: Random, history: History) -> None:
-    homes = world.map.volume_homes(info.volume_id)
+    homes = world.map.volume_replicas(info.volume_id)
     entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
     await _send(world, random.choice(homes), "jrnl.genesis", (info.volume_id, entry), history)
 
 
 async def _prepare(world: World, info: VolumeInfo, random: Random, history: History) -> None:
-    homes = list(world.map.volume_homes(info.volume_id))
+    homes = list(world.map.volume_replicas(info.volume_id))
     random.shuffle(homes)
     message = PREPARE, (random.randrange(1, 9), homes[1]), 0
     await _send(world, homes[0], "jrnl", (info.volume_id, homes[1], message), history)
@@ -153,7 +153,7 @@ async def _prepare(world: World, info: VolumeInfo, random: Random, history: Hist
 
 async def _open(world: World, info: VolumeInfo, random: Random, history: History) -> None:
     args = (info.volume_id, "rw", random.randbytes(16), "a ghost")
-    home = random.choice(world.map.volume_homes(info.volume_id))
+    home = random.choice(world.map.volume_replicas(info.volume_id))
     if await _send(world, home, "vol.open", args, history):
         history.fail(f"E1: {info.name} was deleted, and can be opened")
 
@@ -236,8 +236,8 @@ def _look(world: World, history: History, when: str) -> None:
         for number, host in hosts.items():
             if volume in host._journals:
                 history.fail(f"E3: {when} node {number} has a journal of {info.name}")
-        homes = world.map.volume_homes(volume)
-        if sum(volume in hosts[home].ended for home in homes) <= len(homes) // 2:
+        homes = world.map.volume_replicas(volume)
+        if sum(volume in hosts[home].deleted for home in homes) <= len(homes) // 2:
             history.fail(f"E3: {when} most homes do not know that {info.name} has ended")
 
 
@@ -264,13 +264,13 @@ class _Stranger(_Small):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(super().run)
-            self.ended = ()
+            self.deleted = ()
             task_status.started()
 
 
 def _volatile(self: JournalLog, volume: bytes) -> None:
     self._abandon(volume)
-    self.ended[volume] = 0
+    self.deleted[volume] = 0
 
 
 async def _names_first(cluster: Cluster, names: Registry) -> int:

@@ -36,33 +36,33 @@ MUTANTS = {
 
 
 class _AdmitsWriters(HomeCore):
-    def rivals(self, request: Open) -> tuple[Session, ...]:
-        return super().rivals(request) if request.mode == EXCLUSIVE else ()
+    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+        return super().conflicting_sessions(request) if request.mode == EXCLUSIVE else ()
 
 
 class _JoinsWriters(HomeCore):
-    def rivals(self, request: Open) -> tuple[Session, ...]:
-        return tuple(s for s in super().rivals(request) if s.mode == EXCLUSIVE)
+    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+        return tuple(s for s in super().conflicting_sessions(request) if s.mode == EXCLUSIVE)
 
 
 class _JudgedOnArrival(HomeCore):
     def submit(self, request: Request) -> None:
         if isinstance(request, Open) and request.token.get("excluded") is None:
-            request.token["excluded"] = super().rivals(request)
+            request.token["excluded"] = super().conflicting_sessions(request)
         super().submit(request)
 
-    def rivals(self, request: Open) -> tuple[Session, ...]:
+    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
         found: tuple[Session, ...] = request.token["excluded"]
         return found
 
 
 class _ToldToTheEnd(HomeCore):
-    def losing(self, sid: SessionId) -> bool:
-        return sid == self.holder and super().losing(sid)
+    def is_being_fenced(self, sid: SessionId) -> bool:
+        return sid == self.holder and super().is_being_fenced(sid)
 
 
 class _Unbiased(Standing):
-    def silence(self, sid: SessionId, now: float) -> float:
+    def idle_time(self, sid: SessionId, now: float) -> float:
         return now - self._beats.get(sid, self.since - 100.0)
 
 
@@ -141,7 +141,7 @@ class ExclusionWorld(DelegationWorld):
         mine = Random(f"{self.seed}/{m['no']}").random() < self.share
         mode = EXCLUSIVE if mine else READ_WRITE
         opening = Open(self.sids, mode, m["no"], "", m.get("before", ()))
-        opening.token = {**m, "mark": core.launched}
+        opening.token = {**m, "mark": core.batches_proposed}
         core.submit(opening)
 
     def answer(self, home: Home, request: Request, answer: Answer) -> None:
@@ -160,14 +160,14 @@ class ExclusionWorld(DelegationWorld):
         others = (s for s in core.sessions.values() if s.nonce not in request.before)
         found = rivals(request.mode, others)
         patience = 5.0 if self.mutant == "hasty_way" else SILENCE
-        if any(standing.silence(s.sid, now) <= patience for s in found):
+        if any(standing.idle_time(s.sid, now) <= patience for s in found):
             self.counts["refused"] += 1
             return
         sids = tuple(s.sid for s in found)
         self.way.update(sids)
         closing = Close(sids)
         closing.token = None
-        if sids and not any(core.losing(sid) for sid in sids):
+        if sids and not any(core.is_being_fenced(sid) for sid in sids):
             core.submit(closing)
 
 

@@ -138,7 +138,7 @@ class World:
         start = self.random.choice(self.ledger.checkpoints)[1]
         core = self.core_class()(start)
         for seq in range(start + 1, len(self.ledger.log) + 1):
-            core.absorb(seq, self.ledger.log[seq - 1])
+            core.apply_entry(seq, self.ledger.log[seq - 1])
         if not core.complete:
             raise Violation("a core without control state")
         if self.mutant == "empty_window":
@@ -173,7 +173,7 @@ class World:
 
     def absorb(self, home: Home, core: HomeCore, payload: bytes) -> None:
         """The proposer of an entry that was chosen learns it."""
-        for request, answer in core.absorb(len(self.ledger.log), payload):
+        for request, answer in core.apply_entry(len(self.ledger.log), payload):
             self.answer(home, request, answer)
 
     # -------------------------------------------------------------------------------- a home
@@ -232,7 +232,7 @@ class World:
             request.token = m
             if self.mutant == "dedup_at_arrival":
                 session = core.sessions.get(request.sid)
-                known = session and HomeCore._recall(core, session, request)
+                known = session and HomeCore._known_result(core, session, request)
                 if known:
                     self.answer(home, request, known)
                     return
@@ -256,7 +256,7 @@ class World:
         if kind == "watch":
             self.watched(home, core, what)
             return
-        answer = core.settle(what)
+        answer = core.answer_confirmed(what)
         if answer is not None:
             self.answer(home, what, answer)
 
@@ -286,7 +286,7 @@ class World:
         elif x < 0.03 and self.dead:
             core.submit(Close((r.choice(sorted(self.dead)),)))
         if home.proposing is None and not core.idle:
-            formed = core.form(self.time + r.randint(-20, 20))
+            formed = core.form_batch(self.time + r.randint(-20, 20))
             for request, answer in formed.answers:
                 self.answer(home, request, answer)
             for request in formed.confirm:
@@ -456,7 +456,7 @@ class World:
             if core is None or core.seq != len(self.ledger.log):
                 continue
             other = self.rebuild()
-            if core.control(0) != other.control(0) or core.covered != other.covered:
+            if core.control_state(0) != other.control_state(0) or core.covered != other.covered:
                 raise Violation("control state is no function of the journal")
 
 

@@ -53,8 +53,8 @@ MUTANTS = {
 
 
 class _Volatile(HomeCore):
-    def absorb(self, seq: int, entry: bytes) -> Answers:
-        answers = super().absorb(seq, entry)
+    def apply_entry(self, seq: int, entry: bytes) -> Answers:
+        answers = super().apply_entry(seq, entry)
         if not answers:  # learned, not proposed here
             for session in self.sessions.values():
                 session.no = 0
@@ -62,8 +62,8 @@ class _Volatile(HomeCore):
 
 
 class _Empty(HomeCore):
-    def absorb(self, seq: int, entry: bytes) -> Answers:
-        answers = super().absorb(seq, entry)
+    def apply_entry(self, seq: int, entry: bytes) -> Answers:
+        answers = super().apply_entry(seq, entry)
         if not answers:
             self._window = type(self._window)(0)
         return answers
@@ -82,7 +82,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
     saved = [
         (checkpointer, "CHECKPOINT_BYTES", checkpointer.CHECKPOINT_BYTES),
         (VolumeHome, "core_class", VolumeHome.core_class),
-        (Term, "confirm", Term.confirm),
+        (Term, "confirm", Term.confirm_leadership),
         (Term, "end", Term.end),
         (Term, "submit", Term.submit),
     ]
@@ -104,12 +104,12 @@ def _apply_mutant(mutant: str | None) -> None:
         async def confirm(_self: Term) -> None:
             await trio.lowlevel.checkpoint()
 
-        setattr(Term, "confirm", confirm)  # noqa: B010 - mypy refuses assignments to methods
+        setattr(Term, "confirm_leadership", confirm)  # noqa: B010 - mypy refuses assignments to methods
     elif mutant == "lost_is_conflict":
         end = Term.end
 
         def refuse(self: Term, reason: str) -> None:
-            for request in self.core.give_up():
+            for request in self.core.take_pending():
                 txns = getattr(request, "txns", None)
                 if txns is not None:
                     request.token.set((self.core.seq, (False,) * len(txns)))

@@ -79,7 +79,7 @@ class _Lineage(Succession):
 
     nonce = b""
 
-    def asking(self, nonce: bytes) -> None:
+    def before_open(self, nonce: bytes) -> None:
         self.nonce = nonce
 
 
@@ -112,7 +112,7 @@ class Volume:
                 self._writers += 1
                 name = f"writer{self.volume[0]}-{self._writers}"
                 lineage = _Lineage()
-                lineage.before = tuple(before)
+                lineage.predecessors = tuple(before)
                 cluster = self._connect(name)
                 session = Session(cluster, self.volume, delegate=True, succession=lineage)
                 life, synced = trio.CancelScope(), trio.lowlevel.ParkingLot()
@@ -299,7 +299,7 @@ class Run(scenario_maps.Run):
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
-    holds_back, seal, sync = Generations.holds_back, Witness._seal, SimFile.fdatasync
+    holds_back, seal, sync = Generations.needs_replay, Witness._seal, SimFile.fdatasync
 
     def but(kind: type[Request]) -> tuple[Any, str, Any]:
         def broken(self: Generations, core: HomeCore, request: Request) -> bool:

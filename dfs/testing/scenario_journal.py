@@ -181,7 +181,7 @@ class Machine:
     async def _op(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, number = args
         journal = self.journal(volume)
-        if not journal.owned:
+        if not journal.is_leader:
             await journal.acquire(1.0)
         self.world.collect(self, journal)
         if number not in self.places[volume]:
@@ -191,7 +191,7 @@ class Machine:
 
     async def _read(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         journal = self.journal(args[0])
-        if not journal.owned:
+        if not journal.is_leader:
             raise NotFound("not the owner")
         await journal.confirm(1.0)
         return (journal.chosen,), b""
@@ -278,7 +278,7 @@ class World:
 
     async def _ask(self, rpc: SimEndpoint, random: Random, method: str, *args: Any) -> Any:
         homes = self.map.homes[args[0]]
-        owners = {j.owner for m in self.machines for j in m.journals() if j.volume == args[0]}
+        owners = {j.leader for m in self.machines for j in m.journals() if j.volume == args[0]}
         known = sorted(o for o in owners if o is not None)
         to = random.choice(known) if known and random.random() < 0.8 else random.choice(homes)
         answer, _ = await rpc.call(f"tcp://n{to}:1", method, args, timeout=2.5)
@@ -369,7 +369,7 @@ class World:
         """Swap a member by the owner, when there is one; the map follows the journal."""
         for machine in self.machines:
             for journal in machine.journals():
-                if journal.volume == volume and journal.owned:
+                if journal.volume == volume and journal.is_leader:
                     members = list(journal.members)
                     others = [i for i in range(NODES) if i not in members]
                     members[self.random.randrange(3)] = self.random.choice(others)
@@ -461,12 +461,12 @@ class World:
     def _check_informed(self, volume: bytes, last: int) -> None:
         """Idle members know the last entry, and on one chain."""
         found = [j for m in self.machines for j in m.journals() if j.volume == volume]
-        owners = [j for j in found if j.owned and j.chosen == last]
+        owners = [j for j in found if j.is_leader and j.chosen == last]
         for journal in found:
             at_end = owners and journal.volume == volume
             if at_end and journal._host.number in owners[0].members and journal.chosen < last:
                 self.fail(f"a member stayed at {journal.chosen} while {last} is chosen")
-        if len({j.replica.held.head for j in found if j.chosen == last}) > 1:
+        if len({j.replica.state.head for j in found if j.chosen == last}) > 1:
             self.fail("replicas at one seq have different chains")
 
 

@@ -131,7 +131,7 @@ class Program:
             if patience.cancelled_caught:
                 self.history.counts["interrupted"] += 1
                 return
-            self.history.counts["local"] += fs.session.locks.alone
+            self.history.counts["local"] += fs.session.locks.answers_locally
             await self.use(record, handle, claim, shared=shared)
         finally:
             await fs.release(handle)

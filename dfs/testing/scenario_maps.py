@@ -119,7 +119,7 @@ class Client:
         hint: int | None = None
         while True:
             current = self.keeper()
-            homes = current.volume_homes(self.volume)
+            homes = current.volume_replicas(self.volume)
             to = homes[turn % len(homes)] if hint is None else hint
             hint = None
             turn += 1
@@ -394,7 +394,7 @@ class Run:
             if machine.keeper.forked:
                 return machine.keeper.alarm
         for volume in VOLUMES:
-            homes = newest.volume_homes(volume)
+            homes = newest.volume_replicas(volume)
             for home in homes:
                 node = self.cluster.machines[home].node
                 journal = node.journals.get(volume) if node is not None else None
@@ -432,13 +432,13 @@ class Run:
         The last entry may be accepted there and not known to be chosen yet.
         """
         acked = {seq: key for c in self.clients if c.volume == volume for seq, key in c.acked}
-        homes = self.cluster.newest.volume_homes(volume)
+        homes = self.cluster.newest.volume_replicas(volume)
         good = dict.fromkeys(acked, 0)
         for node in self.nodes_of(homes):
             journal = node.journals.get(volume)
             if journal is None:
                 continue
-            base, chosen, pending = journal.base, journal.chosen, journal.replica.held.pending
+            base, chosen, pending = journal.base, journal.chosen, journal.replica.state.pending
             for seq, key in acked.items():
                 if seq <= base:
                     good[seq] += 1  # covered by a checkpoint
@@ -459,12 +459,12 @@ class Run:
             return
         for client in self.clients:
             for name in client.stored:
-                homes = new.homes(METADATA, partition_of(name))
+                homes = new.replicas(METADATA, partition_of(name))
                 without = [n for n in self.nodes_of(homes) if n.blobs.get(name) is None]
                 if len(without) >= new.params.r:
                     raise Violation(f"epoch {new.epoch}: a blob is missing at most of {homes}")
         for volume in VOLUMES:
-            homes = new.volume_homes(volume)
+            homes = new.volume_replicas(volume)
             found = [n.journals.get(volume) for n in self.nodes_of(homes)]
             wrong = [j for j in found if j is None or set(j.members) != set(homes)]
             if len(wrong) > len(homes) // 2:
@@ -480,7 +480,7 @@ class Run:
         """Each blob is on W homes, so that any R of them find it."""
         newest = self.cluster.newest
         for name in names:
-            homes = newest.homes(METADATA, partition_of(name))
+            homes = newest.replicas(METADATA, partition_of(name))
             nodes = [self.cluster.machines[home].node for home in homes]
             held = sum(node is not None and node.blobs.get(name) is not None for node in nodes)
             if held < newest.w:

@@ -201,7 +201,7 @@ def _hurried() -> Iterator[None]:
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    judge = Holdings.judge
+    judge = Holdings.usage
 
     def deaf(self: Holdings, _seq: int, *args: Any) -> Held:
         return judge(self, 0, *args)

@@ -246,7 +246,7 @@ class Run:
             if forks := _node(machine).journals.forks.all:
                 raise Violation(f"{machine.name} has seen forks: {sorted(forks)}")
         for volume, seq, key in self.commits:
-            for home in self.cluster.newest.volume_homes(volume):
+            for home in self.cluster.newest.volume_replicas(volume):
                 journal = _node(self.cluster.machines[home]).journals.get(volume)
                 if journal is None or key not in _entry(journal, seq):
                     raise Violation(f"node {home} has lost commit {seq} of {volume[:1]!r}")
@@ -277,7 +277,7 @@ def _entry(journal: Journal, seq: int) -> bytes:
     """What a replica has chosen or accepted at `seq`."""
     if seq <= journal.chosen:
         return journal.entries(seq - 1, 1)[0][1]
-    pending = journal.replica.held.pending
+    pending = journal.replica.state.pending
     return pending.payload if pending and seq == journal.chosen + 1 else b""
 
 

@@ -33,8 +33,8 @@ class _Broken(HomeCore):
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         session = self.sessions.get(request.sid) if isinstance(request, Rollback) else None
         if isinstance(request, Rollback) and session is not None and self._may(session.mode):
-            body = (self.seq, request.root, self.control(0, timeline=self.seq + 1))
-            self._launch(formed, entries.CHECKPOINT, now, body, [(request, ())])
+            body = (self.seq, request.root, self.control_state(0, timeline=self.seq + 1))
+            self._start_batch(formed, entries.CHECKPOINT, now, body, [(request, ())])
         else:
             super()._form_control(request, now, formed)
 
@@ -53,9 +53,9 @@ class _BesideOthers(_Broken):
 
 
 class _OldReads(HomeCore):
-    def _absorb_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
+    def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
         window, self._window = self._window, Window(0)
-        super()._absorb_checkpoint(covered, root, control)
+        super()._apply_checkpoint(covered, root, control)
         self._window = window
         window.forget(covered)
 

@@ -26,18 +26,18 @@ MUTANTS = {
 
 
 class _Unread(HomeCore):
-    def _absorb_mark(self, seq: int, number: int) -> None:
+    def _apply_mark(self, seq: int, number: int) -> None:
         window, self._window = self._window, Window(0)
-        super()._absorb_mark(seq, number)
+        super()._apply_mark(seq, number)
         self._window = window
 
 
 class _TakenOver(_Unread):
-    def _absorb_mark(self, seq: int, number: int) -> None:
+    def _apply_mark(self, seq: int, number: int) -> None:
         if self.complete:
-            HomeCore._absorb_mark(self, seq, number)
+            HomeCore._apply_mark(self, seq, number)
         else:
-            super()._absorb_mark(seq, number)
+            super()._apply_mark(seq, number)
 
 
 CORES: dict[str, type[HomeCore]] = {"unread": _Unread, "taken_over": _TakenOver}

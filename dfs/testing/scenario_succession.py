@@ -44,15 +44,15 @@ class _PastHolders(HomeCore):
 
 
 class _PastWriters(HomeCore):
-    def rivals(self, request: Open) -> tuple[Session, ...]:
-        return () if request.before else super().rivals(request)
+    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+        return () if request.before else super().conflicting_sessions(request)
 
 
 class _OldEpoch(HomeCore):
-    def _launch(self, formed: Formed, kind: int, now: int, body: Any, answers: Any) -> None:
+    def _start_batch(self, formed: Formed, kind: int, now: int, body: Any, answers: Any) -> None:
         if kind == entries.DELEGATION and len(body) > 2 and body[1]:
             body = (self.epoch, *body[1:])
-        super()._launch(formed, kind, now, body, answers)
+        super()._start_batch(formed, kind, now, body, answers)
 
 
 class _TakenOver(HomeCore):
@@ -70,10 +70,10 @@ class _OutcomeEarly(HomeCore):
         self.early = getattr(self, "early", {})
         self.early[session.sid] = {s.nonce: s.outcome for s in self.sessions.values()}
 
-    def _proved(self, flight: Any) -> Answers:
+    def _answers_of(self, flight: Any) -> Answers:
         return [
             (r, self.early[r.sid].get(r.nonce, answer) if isinstance(r, Succeed) else answer)
-            for r, answer in super()._proved(flight)
+            for r, answer in super()._answers_of(flight)
         ]
 
 
@@ -161,7 +161,7 @@ class SuccessionWorld(ExclusionWorld):
     def answer(self, home: Home, request: Request, answer: Answer) -> None:
         """Turn an outcome of the core into a message; an open goes on until all have ended."""
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
-            self.standing(home).heard(answer, self.now(home))
+            self.standing(home).touch(answer, self.now(home))
             self.succeed(home, request, answer, ())
         elif isinstance(request, Succeed) and isinstance(answer, tuple):
             opening, outcomes = request.token["opening"], request.token["outcomes"]

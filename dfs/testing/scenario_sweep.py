@@ -307,7 +307,7 @@ class World:
         async with self.homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
             registry = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
             for info in await registry.list():
-                if info.volume_id in volumes and volumes[info.volume_id].core.end:
+                if info.volume_id in volumes and volumes[info.volume_id].core.deletion:
                     await registry.delete(info.name, force=True)
                     self.counts["deleted again"] += 1
 

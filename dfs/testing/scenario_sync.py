@@ -49,7 +49,7 @@ class _NotAll(Tombstones):
             return (yield from super()._confirm(alone, partition, items, now))
 
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
-        return cluster.phase(METADATA) == 0 and cluster.homes(METADATA, partition)[0] == self.me
+        return cluster.phase(METADATA) == 0 and cluster.replicas(METADATA, partition)[0] == self.me
 
     def _purge(self, cluster: ClusterMap, batch: Any) -> Any:
         try:
@@ -60,7 +60,7 @@ class _NotAll(Tombstones):
 
 class _Moving(Tombstones):
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
-        return cluster.homes(METADATA, partition)[0] == self.me
+        return cluster.replicas(METADATA, partition)[0] == self.me
 
     def _check(self, *_args: Any) -> None:
         pass
@@ -213,7 +213,7 @@ class Scenario:
                 for target in node.hints.waiting():
                     self.drive(number, node.hints.deliver(target, self.now))
             elif event in {"prepare", "purge"}:
-                leader = self.maps[self.stage].homes(METADATA, self.partition)[0]
+                leader = self.maps[self.stage].replicas(METADATA, self.partition)[0]
                 if leader not in self.down:
                     tombstones = self.nodes[leader].tombstones
                     if event == "prepare":
@@ -233,7 +233,7 @@ class Scenario:
         homes = [n for n in self.homes() if n not in self.down]
         cluster = self.maps[self.stage]
         sets = cluster.write_sets(METADATA, self.partition)
-        readers = [n for n in homes if n in cluster.read_homes(METADATA, self.partition)]
+        readers = [n for n in homes if n in cluster.read_replicas(METADATA, self.partition)]
         if len(readers) < 2 or any(len([n for n in row if n in homes]) < 2 for row in sets):
             return
         first = readers[0]
@@ -276,8 +276,8 @@ class Scenario:
         if self.stage == 1:
             if self.down:
                 return
-            for old in cluster.old_homes(METADATA, self.partition):
-                for new in cluster.homes(METADATA, self.partition):
+            for old in cluster.old_replicas(METADATA, self.partition):
+                for new in cluster.replicas(METADATA, self.partition):
                     if new != old:
                         steps = self.nodes[old].sync.push_partition(self.partition, new, self.now)
                         self.drive(old, steps)

@@ -124,7 +124,7 @@ class Server:
     def holds(self, name: bytes) -> bool:
         """Whether that is stored here."""
         if self.role == CHUNK:
-            return self.chunks.store.held(name)
+            return self.chunks.store.has(name)
         return PREFIX + name in self.rows.rows
 
 
@@ -360,7 +360,7 @@ class SweepCluster:
             node = server.chunks
             parts = {partition_of(i) for i in server.names() if self._foreign(server, i)}
             for partition in sorted(parts) if server.up else ():
-                if server.number not in self.map.old_homes(CHUNK, partition):
+                if server.number not in self.map.old_replicas(CHUNK, partition):
                     entries = node.store.index.partition(partition, 0)
                     await server.hand_over._hand_over(partition, 0, entries, 0)
         up = [server for server in self.metadata if server.up]

@@ -124,10 +124,10 @@ class VolumeState:
         core, found = self.core, []
         core.submit(request)
         while not core.idle:
-            formed = core.form(self.clock.time_ns())
+            formed = core.form_batch(self.clock.time_ns())
             found += formed.answers
             for doubtful in formed.confirm:
-                if (answer := core.settle(doubtful)) is not None:
+                if (answer := core.answer_confirmed(doubtful)) is not None:
                     found.append((doubtful, answer))
             if formed.payload is not None:
                 found += self._absorb(formed.payload)
@@ -139,7 +139,7 @@ class VolumeState:
     def _absorb(self, entry: bytes) -> Any:
         self.log.append(entry)
         seq = len(self.log)
-        answers = self.core.absorb(seq, entry)
+        answers = self.core.apply_entry(seq, entry)
         decoded = entries.decode(entry)
         if decoded.kind == entries.CHECKPOINT:
             self.checkpoint_at = self.homes.loop.now
@@ -153,7 +153,7 @@ class VolumeState:
         """Another home goes on: it knows what the journal says since the last checkpoint."""
         core = HomeCore(self.core.covered)
         for seq, entry in self.entries(self.core.covered, 0):
-            core.absorb(seq, entry)
+            core.apply_entry(seq, entry)
         self.core = core
 
     # ------------------------------------------------------------------------------ what is asked
@@ -183,7 +183,9 @@ class VolumeState:
             await sleep(pause)
             pause *= 2
         core = self.core
-        writers = tuple((s.name, s.tells_rounds) for s in users(core.sessions.values()) if s.writes)
+        writers = tuple(
+            (s.name, s.reports_gc_cycle) for s in users(core.sessions.values()) if s.writes
+        )
         return number, marked, core.covered, core.root, core.stamp, writers, -1
 
     def delete(self, name: str) -> None:
@@ -382,8 +384,8 @@ class SweepSession:
 
     @property
     def least_stamp(self) -> int:
-        """See `Standing.least_stamp`."""
-        return int(cast("Any", Standing.least_stamp).fget(self))
+        """See `Standing.min_gc_epoch`."""
+        return int(cast("Any", Standing.min_gc_epoch).fget(self))
 
     async def _way(self) -> None:
         cluster = self.homes.cluster
@@ -454,14 +456,14 @@ class SweepSession:
         txns = ((*reads, tuple(wanted)),)
         args = (self.volume, self.sid, self.no, base or self.home.core.seq, 0, txns, oldest, 0)
         current = self.cluster.get_map()
-        node = self.homes.cluster.random.choice(current.volume_homes(self.volume))
+        node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
         while True:
             try:
                 (_, verdicts), _ = await self.cluster.rpc.call(
                     current.address(METADATA, node), "vol.commit", args, timeout=ASK
                 )
             except (DeadlineExceeded, Unreachable):
-                node = self.homes.cluster.random.choice(current.volume_homes(self.volume))
+                node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
                 await sleep(0.5)
             else:
                 return bool(verdicts[0])

@@ -93,7 +93,7 @@ class Writer(Program):
         while True:
             await self.rest(0.5)
             volume = random.choice([*volumes])
-            if volume == SYSTEM_VOLUME or volumes[volume].core.end:
+            if volume == SYSTEM_VOLUME or volumes[volume].core.deletion:
                 continue
             with suppress(DfsError):
                 async with self.homes.open_session(self.cluster, volume) as session:

@@ -55,6 +55,6 @@ def moved_row(moving: ClusterMap, after: ClusterMap) -> bytes:
     for i in range(100_000):
         row = key_row(b"%d" % i)
         p = partition_of_row(REGISTERS, row)
-        if 1 in moving.old_homes(METADATA, p) and 1 not in after.homes(METADATA, p):
+        if 1 in moving.old_replicas(METADATA, p) and 1 not in after.replicas(METADATA, p):
             return row
     raise AssertionError("no partition moves from 1 to 4")

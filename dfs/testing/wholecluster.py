@@ -135,7 +135,7 @@ class World:
         for machine in self.machines:
             await machine.start()
         params = {"salt": b"system volume ..", "n": 3, "w": 2}
-        homes = tuple(sorted(self.map.volume_homes(SYSTEM_VOLUME)))
+        homes = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
         genesis = entries.encode(entries.GENESIS, 1, params, 1, homes)
         operator = self.network.endpoint("operator")
         for home in homes:

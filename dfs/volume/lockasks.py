@@ -76,7 +76,7 @@ def answer(table: LockTable, sid: SessionId, asked: Ask) -> Outcome:
     if what == LEAVE:
         return DONE if table.withdraw((sid, ticket)) else errno.ENOENT
     if what == TEST:
-        found = next(table.in_the_way(place, lock), None)
+        found = next(table.conflicts(place, lock), None)
         if found is None:
             return DONE
         mine, owner = found.owner[0] == sid, found.owner[1]

@@ -90,7 +90,7 @@ class LockTable:
         """The locks of a place, in order."""
         return tuple(self._held.get(place, ()))
 
-    def in_the_way(self, place: Place, want: Lock) -> Iterator[Lock]:
+    def conflicts(self, place: Place, want: Lock) -> Iterator[Lock]:
         """Locks of others that exclude this one."""
         for lock in self._held.get(place, ()):
             if lock.start > want.end:
@@ -109,7 +109,7 @@ class LockTable:
 
         Raises `Full`.
         """
-        found = next(self.in_the_way(place, want), None)
+        found = next(self.conflicts(place, want), None)
         if found is None:
             self._check(place)
             self._put(place, want)
@@ -243,7 +243,7 @@ class LockTable:
         while granted:  # who gets a lock may give up a stronger one by that
             granted = False
             for ticket, want in [*self._queues.get(place, {}).items()]:
-                if next(self.in_the_way(place, want), None) is None:
+                if next(self.conflicts(place, want), None) is None:
                     self._leave(ticket, place)
                     self._put(place, want)
                     self.decided[ticket] = granted = True
@@ -258,7 +258,7 @@ class LockTable:
         seen: set[Owner] = set()
         todo = [(place, want)]
         while todo:
-            for lock in self.in_the_way(*todo.pop()):
+            for lock in self.conflicts(*todo.pop()):
                 if lock.owner not in seen:
                     seen.add(lock.owner)
                     waits = self._waits.get(lock.owner, {})

@@ -32,7 +32,9 @@ from dfs.volume.window import Window
 __all__ = ["Missing", "NodeCache", "Txn", "View"]
 
 WINDOW = 100_000  # writers that `changed_since` remembers
-FORMER = 8  # trees that `leave_former` knows of; nodes of those before go when they are the oldest
+FORMER = (
+    8  # trees that `evict_old_trees` knows of; nodes of those before go when they are the oldest
+)
 LOCAL = 1 << 62  # sequence numbers from here on stand for batches that are in no entry yet
 
 
@@ -119,12 +121,12 @@ class View:
         """The tree is another one from now on."""
         if root != self.root:
             with suppress(Missing):  # nobody looked there: the next time, perhaps
-                self.leave_former()
+                self.evict_old_trees()
             self._former.append(self.root)
         self.root = root
         self.root_seq = seq
 
-    def leave_former(self) -> None:
+    def evict_old_trees(self) -> None:
         """Drop nodes that only trees of before have; raises `Missing` for some of the tree of now.
 
         Else a volume of a few files that change all the time would fill the cache.

@@ -38,11 +38,11 @@ class Desk:
     def answered(self, unique: int) -> None:
         """The kernel has an answer."""
 
-    def left(self) -> Iterable[bytes]:
+    def inherited(self) -> Iterable[bytes]:
         """Requests that another process had read, answered or not."""
         return ()
 
-    def repeat(
+    def replay(
         self, handler: "Handler", head: "Head", body: memoryview
     ) -> Awaitable[Buffer | None]:
         """Handle one of those: it may have been done, and only not been answered."""

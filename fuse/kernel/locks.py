@@ -34,7 +34,7 @@ class Locks(Protocol):
         EINTR; a lock that was granted at the same moment must be given back.
         """
 
-    def idle(self, handle: int) -> bool:
+    def has_no_locks(self, handle: int) -> bool:
         """Whether closing a descriptor of this handle ends no lock: then nobody is told of it."""
 
     async def closed(self, ino: int, handle: int, owner: int) -> None:

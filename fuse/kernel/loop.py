@@ -163,7 +163,7 @@ class RequestLoop:
     async def _serve_left(self, nursery: trio.Nursery) -> None:
         """Serve what another process had read, before something newer can come in between."""
         left = []
-        for request in self._desk.left():
+        for request in self._desk.inherited():
             if self._is_asked(request):
                 left.append(request)
             else:
@@ -175,7 +175,7 @@ class RequestLoop:
 
         async def serve(number: int, handler: Handler, head: Head, body: memoryview) -> None:
             try:
-                await self._serve(partial(self._desk.repeat, handler), head, body)
+                await self._serve(partial(self._desk.replay, handler), head, body)
             finally:
                 under_way.discard(number)
                 if not under_way:
@@ -302,7 +302,7 @@ class RequestLoop:
             self._freed.set()
             self._freed = None
 
-    def pass_on(self) -> None:
+    def hand_over_listener(self) -> None:
         """The handler that runs is about to wait: another worker listens from now on."""
         if self._listener is not trio.lowlevel.current_task():
             return

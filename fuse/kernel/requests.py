@@ -302,7 +302,7 @@ class Requests:
         data = bytes(body[wire.WRITE_IN.size :])
         who = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
-        self._operations.appends.mark(handle, flags)
+        self._operations.appends.set_flags(handle, flags)
         return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, who, kill))
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
@@ -312,7 +312,7 @@ class Requests:
             await self._operations.flush(handle)
         finally:
             locks = self._operations.locks
-            if locks is not None and not locks.idle(handle):
+            if locks is not None and not locks.has_no_locks(handle):
                 await self._asked(locks.closed(head[3], handle, owner))
         return _DONE
 
@@ -320,7 +320,7 @@ class Requests:
         """The last one is."""
         handle, _, _, owner = wire.RELEASE_IN.unpack_from(body)
         locks = self._operations.locks
-        if locks is not None and locks.idle(handle):
+        if locks is not None and locks.has_no_locks(handle):
             locks = None
         try:
             await self._operations.release(handle)

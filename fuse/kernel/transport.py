@@ -49,10 +49,10 @@ class KernelTransport(Transport):
         self._loop.answered = self.answered
         await self._loop.serve()
 
-    def pass_on(self) -> None:
+    def hand_over_listener(self) -> None:
         """Another worker listens."""
         if self._loop is not None:
-            self._loop.pass_on()
+            self._loop.hand_over_listener()
 
     async def wait_idle(self) -> None:
         """Wait for the workers."""

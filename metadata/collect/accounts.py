@@ -29,9 +29,11 @@ async def settle(
             while True:
                 after, page = await ask(number, (at, PAGE, named))
                 known = (
-                    {i for i, _ in page} if believe else counts.named(CHUNK, [i for i, _ in page])
+                    {i for i, _ in page}
+                    if believe
+                    else counts.referenced(CHUNK, [i for i, _ in page])
                 )
-                counts.hasten(CHUNK, [i for i, hurry in page if hurry and i not in known])
+                counts.end_grace(CHUNK, [i for i, hurry in page if hurry and i not in known])
                 named = tuple(sorted(known))
                 if after == at:
                     break

@@ -32,37 +32,37 @@ class Tally:
         self.read = 0  # nodes
         self.read_bytes = 0
 
-    async def name(self, root: bytes, family: bytes) -> None:
+    async def add_root(self, root: bytes, family: bytes) -> None:
         """Count a root and what it brings to life; raises `Unreadable`, and nothing has changed."""
         with self._counts.attempt():
-            todo = self._counts.name_nodes({root: 1})
+            todo = self._counts.ref_nodes({root: 1})
             while todo:
                 children, found = await self._look(root, todo)
-                self._counts.name_chunks(found, family)
-                todo += self._counts.name_nodes(children)
+                self._counts.ref_chunks(found, family)
+                todo += self._counts.ref_nodes(children)
             self._counts.put_root(root, family)
 
-    async def unname(self, root: bytes, family: bytes) -> None:
+    async def remove_root(self, root: bytes, family: bytes) -> None:
         """Give a root up, and note as garbage what nothing names any more; raises as `name`.
 
         Also where a node is only not found for now: another collector may have deleted it, so that
         the last copy is at a server that is down, and who waits for that gives no space back.
         """
         with self._counts.attempt():
-            todo = self._counts.unname_nodes({root: 1})
+            todo = self._counts.unref_nodes({root: 1})
             while todo:
-                self._counts.wait(
+                self._counts.add_garbage(
                     Waiting(NODE, name, HOMES, family, 0, 0) for name in todo[-AT_ONCE:]
                 )
                 try:
                     children, gone = await self._look(root, todo)
                 except NoQuorum as e:
                     raise _unreadable(root, e) from e
-                dead = self._counts.unname_chunks(gone)
-                self._counts.wait(
+                dead = self._counts.unref_chunks(gone)
+                self._counts.add_garbage(
                     Waiting(CHUNK, r.chunk_id, HOMES, family, 0, r.size) for r in dead
                 )
-                todo += self._counts.unname_nodes(children)
+                todo += self._counts.unref_nodes(children)
             self._counts.drop_root(root)
 
     async def _look(self, root: bytes, todo: list[bytes]) -> tuple[Counter[bytes], list[Reference]]:

@@ -121,7 +121,7 @@ class Counts:
 
     # -- what is named
 
-    def name_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
+    def ref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
         """Count that nodes are named so many times more; those that nobody named before."""
         held = self._held("node", times)
         self._db.executemany(
@@ -130,7 +130,7 @@ class Counts:
         )
         return [name for name in times if name[:SHORT] not in held]
 
-    def unname_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
+    def unref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
         """Count that nodes are named so many times less; those that nobody names any more."""
         self._db.executemany(
             "UPDATE node SET n = n - ? WHERE id = ?",
@@ -158,14 +158,14 @@ class Counts:
                 [(name[:SHORT], *size) for name, size in nodes.items()],
             )
 
-    def name_chunks(self, found: Iterable[Reference], family: bytes) -> None:
+    def ref_chunks(self, found: Iterable[Reference], family: bytes) -> None:
         """Count references to chunks."""
         self._db.executemany(
             "INSERT INTO chunk VALUES (?, 1, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + 1",
             [(r.chunk_id[:SHORT], r.size, r.ino, family) for r in found],
         )
 
-    def unname_chunks(self, gone: Sequence[Reference]) -> list[Reference]:
+    def unref_chunks(self, gone: Sequence[Reference]) -> list[Reference]:
         """Count references that are gone; one to each chunk that has none left."""
         self._db.executemany(
             "UPDATE chunk SET n = n - 1 WHERE id = ?", [(r.chunk_id[:SHORT],) for r in gone]
@@ -173,7 +173,7 @@ class Counts:
         each = {r.chunk_id: r for r in gone}
         return [each[name] for name in self._dead("chunk", each)]
 
-    def named(self, kind: int, names: Iterable[bytes]) -> set[bytes]:
+    def referenced(self, kind: int, names: Iterable[bytes]) -> set[bytes]:
         """Those that something names."""
         names = list(names)
         held = self._held("chunk" if kind == CHUNK else "node", names)
@@ -270,11 +270,11 @@ class Counts:
 
     # -- garbage
 
-    def wait(self, rows: Iterable[Waiting]) -> None:
+    def add_garbage(self, rows: Iterable[Waiting]) -> None:
         """Note what nothing names; what is noted already keeps its age."""
         self._db.executemany("INSERT OR IGNORE INTO waiting VALUES (?, ?, ?, ?, ?, ?)", rows)
 
-    def waiting(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Waiting]:
+    def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Waiting]:
         """Garbage after a name and place, in their order."""
         rows = self._db.execute(
             "SELECT * FROM waiting WHERE kind = ? AND (id, place) > (?, ?)"
@@ -283,13 +283,13 @@ class Counts:
         )
         return [Waiting(*row) for row in rows]
 
-    def hasten(self, kind: int, names: Sequence[bytes]) -> None:
+    def end_grace(self, kind: int, names: Sequence[bytes]) -> None:
         """What nothing ever named, as far as is known, is not spared any more."""
         self._db.executemany(
             "UPDATE waiting SET since = 0 WHERE kind = ? AND id = ?", [(kind, i) for i in names]
         )
 
-    def done(self, rows: Iterable[Waiting]) -> None:
+    def remove_garbage(self, rows: Iterable[Waiting]) -> None:
         """It is deleted, or named again."""
         self._db.executemany(
             "DELETE FROM waiting WHERE kind = ? AND id = ? AND place = ?", [row[:3] for row in rows]

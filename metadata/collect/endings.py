@@ -70,7 +70,7 @@ async def _settle(cluster: Cluster, volumes: Collection[bytes]) -> None:
 
     async def one(volume: bytes) -> None:
         async with slots:
-            for home in cluster.get_map().volume_homes(volume):
+            for home in cluster.get_map().volume_replicas(volume):
                 try:
                     await _call(cluster, home, "vol.sync", (volume,), SETTLING)
                 except DfsError as e:
@@ -86,8 +86,8 @@ async def _settle(cluster: Cluster, volumes: Collection[bytes]) -> None:
 def _is_home(cluster: Cluster, node: int, volume: bytes) -> bool:
     """Whether a late genesis would find its way there."""
     current = cluster.get_map()
-    old = current.old_homes(METADATA, partition_of(digest(volume)))
-    return node in current.volume_homes(volume) or node in old
+    old = current.old_replicas(METADATA, partition_of(digest(volume)))
+    return node in current.volume_replicas(volume) or node in old
 
 
 async def _ask_all(

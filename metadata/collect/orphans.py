@@ -59,9 +59,9 @@ async def _free(session: Session, inos: list[int]) -> list[int]:
     seq, give_up = session.view.seq, trio.current_time() + TIMEOUT
     while trio.current_time() < give_up:
         held = await session.ask_held(seq)
-        if held is None or (held.read and not held.told):
+        if held is None or (held.caught_up and not held.all_writers_report):
             break
-        if held.read:
-            return [ino for ino in inos if held.frees(ino)]
+        if held.caught_up:
+            return [ino for ino in inos if held.allows_deleting(ino)]
         await trio.sleep(1)
     return []

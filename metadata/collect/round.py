@@ -106,7 +106,7 @@ class Round:
         report, clock = self.report, self._clock
         report.began, started = clock.time_ns(), clock.monotonic()
         own = await mark(self._cluster, SYSTEM_VOLUME, NEXT, deadline=FOLD)
-        report.round = number = own.round
+        report.round = number = own.gc_cycle
         if self._counts.note("round") != number - 1:
             self._counts.forget_cursors()  # what others judged meanwhile is not known here
             self._hold(
@@ -356,12 +356,12 @@ class Round:
             old = counts.roots()
             for root in sorted(roots.named.keys() - old.keys()):
                 try:
-                    await tally.name(root, roots.named[root])
+                    await tally.add_root(root, roots.named[root])
                 except Unreadable as e:
                     self._hold(f"{e}: nothing of its volumes is collected", roots.named[root])
             for root in sorted(old.keys() - roots.named.keys()):
                 if old[root] not in self._blocked:
-                    await tally.unname(root, old[root])
+                    await tally.remove_root(root, old[root])
             counts.put_heads(roots.heads)
         report.read += tally.read
         report.read_bytes += tally.read_bytes
@@ -414,9 +414,9 @@ class Round:
     def _note(self, server: Server, found: Sequence[tuple[bytes, int]]) -> None:
         """Note as garbage what nothing names of the things that came to a server."""
         kind, number = server
-        named = self._counts.named(kind, [name for name, _ in found])
+        named = self._counts.referenced(kind, [name for name, _ in found])
         now = self._clock.time_ns()
-        self._counts.wait(
+        self._counts.add_garbage(
             Waiting(kind, name, HOMES if number in self._homes(kind, name) else number, b"", now, n)
             for name, n in found
             if name not in named
@@ -431,13 +431,13 @@ class Round:
         until = self._clock.monotonic() + SPREAD
         for kind in (table.CHUNK, table.NODE):
             after = b"", HOMES
-            while page := self._counts.waiting(kind, after, most):
+            while page := self._counts.garbage(kind, after, most):
                 after = page[-1].id, page[-1].place
-                named = self._counts.named(kind, [row.id for row in page])
+                named = self._counts.referenced(kind, [row.id for row in page])
                 due = [row for row in page if row.id not in named and self._due(row)]
                 stayed = await self._delete(kind, due, ready, number)
                 gone = [row for row in due if row.id not in stayed]
-                self._counts.done([*gone, *(row for row in page if row.id in named)])
+                self._counts.remove_garbage([*gone, *(row for row in page if row.id in named)])
                 report.young += len(page) - len(gone)
                 report.deleted += len(gone)
                 report.deleted_bytes += sum(row.size for row in gone)
@@ -482,7 +482,7 @@ class Round:
     def _homes(self, kind: int, name: bytes) -> tuple[int, ...]:
         """Where it belongs, while homes move where it belonged, and who is out and keeps all."""
         cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
-        homes = *cluster.homes(role, partition), *cluster.old_homes(role, partition)
+        homes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
         homes += cluster.out(role)
         if kind == table.CHUNK:
             return tuple(dict.fromkeys((*homes, *chunkhomes.homes_of(cluster, name))))

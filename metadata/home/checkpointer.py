@@ -49,9 +49,9 @@ class Checkpointer:
     def tick(self, now: float) -> None:
         """Begin a checkpoint if one is due."""
         term = self._home.term
-        if term is None or not self._home.journal.owned:
+        if term is None or not self._home.journal.is_leader:
             return
-        if term.core.end is None and term.core.sessions:
+        if term.core.deletion is None and term.core.sessions:
             self._in_use_at = now
         if not self._folding and self._due(term.core, now):
             self._folding = True
@@ -59,16 +59,16 @@ class Checkpointer:
 
     def _due(self, core: HomeCore, now: float) -> bool:
         home, tail = self._home, self._home.tail
-        if not tail.loose or now < self._pace.retry_at:
+        if not tail.uncovered or now < self._pace.retry_at:
             return False
         return (
             core.marked > core.covered
             or now - home.checkpoint_at >= CHECKPOINT_AGE
-            or tail.loose_bytes >= fold_bytes(core)
+            or tail.uncovered_bytes >= fold_bytes(core)
             or core.window_names > WINDOW_NAMES
             or (
-                now - max(self._in_use_at, home.stirred_at) >= REST_AFTER
-                and tail.loose_bytes >= REST_BYTES
+                now - max(self._in_use_at, home.control_entry_at) >= REST_AFTER
+                and tail.uncovered_bytes >= REST_BYTES
             )
         )
 
@@ -94,7 +94,7 @@ class Checkpointer:
     async def _checkpoint(self, term: Term) -> None:
         """Fold the oldest entries into the tree and record it; harmless if another home does."""
         core, pace, name = term.core, self._pace, self._home.volume.hex()
-        began, number = self._clock.monotonic(), core.round
+        began, number = self._clock.monotonic(), core.gc_cycle
         try:
             covered = core.covered
             upto, size, data = await self._to_fold(core)
@@ -103,16 +103,16 @@ class Checkpointer:
             root, tree_bytes = core.root, core.tree_bytes
             if data:
                 root, tree_bytes = await self._folder(root, core.params.get("salt", b""), data)
-            if not term.over:
-                await term.run(Checkpoint(upto, root, tree_bytes, number))
+            if not term.ended:
+                await term.execute(Checkpoint(upto, root, tree_bytes, number))
             took = self._clock.monotonic() - began
-            pace.folded(size, took)
-            left = self._home.tail.loose_bytes
+            pace.checkpoint_done(size, took)
+            left = self._home.tail.uncovered_bytes
             log.info(
                 "volume %s: %d bytes checkpointed in %.2f s, %d remaining", name, size, took, left
             )
         except DfsError as e:
-            pause = pace.failed(self._clock.monotonic())
+            pause = pace.checkpoint_failed(self._clock.monotonic())
             log.warning("volume %s: no checkpoint, next try in %.0f s: %s", name, pause, e)
         finally:
             self._folding = False
@@ -120,11 +120,11 @@ class Checkpointer:
 
     # ------------------------------------------------------------------------ the pace of commits
 
-    def easy(self, core: HomeCore) -> bool:
+    def unthrottled(self, core: HomeCore) -> bool:
         """Whether no commit has to wait."""
-        return self._pace.easy(self._home.tail.loose_bytes, fold_bytes(core))
+        return self._pace.unthrottled(self._home.tail.uncovered_bytes, fold_bytes(core))
 
-    async def slow_down(self, size: int) -> None:
+    async def throttle(self, size: int) -> None:
         """Let checkpoints catch up, for a while, before a commit of `size` bytes.
 
         Whatever is in no checkpoint yet is kept in memory, here and by every session.  A fold runs
@@ -132,9 +132,9 @@ class Checkpointer:
         """
         began, pace = self._clock.monotonic(), self._pace
         while (term := self._home.term) is not None:
-            loose, fold = self._home.tail.loose_bytes, fold_bytes(term.core)
+            loose, fold = self._home.tail.uncovered_bytes, fold_bytes(term.core)
             waited = self._clock.monotonic() - began
-            wanted = SLOWED if pace.behind(loose, fold) else pace.delay(size, loose, fold)
+            wanted = SLOWED if pace.stalled(loose, fold) else pace.delay(size, loose, fold)
             if waited >= min(wanted, SLOWED):
                 return
             await trio.sleep(min(max(LOOKS[0], wanted - waited), LOOKS[1]))

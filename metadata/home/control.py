@@ -53,8 +53,8 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
     if isinstance(request, Open):
         return _plan_open(core, request)
     if isinstance(request, Delete):
-        if core.end is not None:
-            return Plan(core.end.sid)
+        if core.deletion is not None:
+            return Plan(core.deletion.sid)
         if core.sessions and not request.force:
             return Plan(Excluded(users(core.sessions.values())))
         nonce = request.sid.to_bytes(NONCE_SIZE)
@@ -71,14 +71,14 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
     if isinstance(request, Checkpoint):
         if request.covered <= core.covered:
             return Plan(())
-        if request.round < core.round - 1:  # nobody names its nodes yet: some may be collected
+        if request.round < core.gc_cycle - 1:  # nobody names its nodes yet: some may be collected
             return Plan(
                 Outdated(
-                    f"the checkpoint began in GC cycle {request.round}, but cycle {core.round} has"
+                    f"the checkpoint began in GC cycle {request.round}, but cycle {core.gc_cycle} has"
                     " started"
                 )
             )
-        control = core.control(request.tree_bytes)
+        control = core.control_state(request.tree_bytes)
         return Plan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
         return Plan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
@@ -87,11 +87,11 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
     if isinstance(request, Rollback):
         return _plan_rollback(core, request)
     if isinstance(request, Mark):
-        number = core.round + 1 if request.round == entries.NEXT else request.round
-        number = core.round if number in (entries.SAME, entries.BARRIER) else number
-        if 0 < request.round <= core.round:
-            return Plan(core.round)
-        if request.round >= 0 and not core.astir(request):
+        number = core.gc_cycle + 1 if request.round == entries.NEXT else request.round
+        number = core.gc_cycle if number in (entries.SAME, entries.BARRIER) else number
+        if 0 < request.round <= core.gc_cycle:
+            return Plan(core.gc_cycle)
+        if request.round >= 0 and not core.needs_mark(request):
             return None
         return Plan(number, entries.MARK, ((), number))
     if isinstance(request, Configure):
@@ -100,10 +100,10 @@ def plan(core: "HomeCore", request: Request) -> Plan | None:
 
 
 def _plan_open(core: "HomeCore", request: Open) -> Plan | None:
-    if core.end is not None:  # that is final: nobody has to confirm it
-        return Plan(deleted(core.params, core.end))
+    if core.deletion is not None:  # that is final: nobody has to confirm it
+        return Plan(deleted(core.params, core.deletion))
     sid = core.nonces.get(request.nonce)
-    if sid is None and (rivals := core.rivals(request)):
+    if sid is None and (rivals := core.conflicting_sessions(request)):
         return Plan(Excluded(rivals))  # before the delegation: who is refused does not recall it
     if _held_by_others(core, request, sid):
         return Plan(busy(core.holder))
@@ -121,7 +121,7 @@ def _held_by_others(core: "HomeCore", request: Open, sid: SessionId | None) -> b
 
 def _succession(core: "HomeCore", request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
     old = core.nonces.get(request.nonce)
-    if old is None or core.end is not None:  # that ends all sessions, and is none itself
+    if old is None or core.deletion is not None:  # that ends all sessions, and is none itself
         return None
     return hand_over(request, old, core.sessions, core.epoch, core.holder)
 
@@ -132,14 +132,14 @@ def _plan_rollback(core: "HomeCore", request: Rollback) -> Plan | None:
     The volume's *timeline* changes, by which clients find out that what they kept back is void.
     """
     session = core.sessions.get(request.sid)
-    if session is None or core.holds(request.root):
+    if session is None or core.is_current_root(request.root):
         return None
     others = tuple(s for s in core.sessions.values() if s is not session)
     if others:
         return Plan(Excluded(others))
     if session.mode != EXCLUSIVE or core.holder:  # its commits would not be judged
         return Plan(InvalidArgument(_NOT_ALONE))
-    control = core.control(core.tree_bytes, timeline=core.seq + 1)
+    control = core.control_state(core.tree_bytes, timeline=core.seq + 1)
     return Plan((), entries.CHECKPOINT, (core.seq, request.root, control))
 
 
@@ -158,16 +158,16 @@ def settled(core: "HomeCore", request: Request) -> Answer:
         return None if _closing(core, request) else ()
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
-            return over(request.sid, core.params, core.end)
-        return () if core.holds(request.root) else None
+            return over(request.sid, core.params, core.deletion)
+        return () if core.is_current_root(request.root) else None
     if isinstance(request, Mark):
-        return None if core.astir(request) else request.round or core.round
+        return None if core.needs_mark(request) else request.round or core.gc_cycle
     raise TypeError(f"{type(request).__name__} needs no confirmation")
 
 
 def _closing(core: "HomeCore", request: Close) -> tuple[SessionId, ...]:
     """What of a request is open; the end of a volume is for ever."""
-    end = core.end and core.end.sid
+    end = core.deletion and core.deletion.sid
     return tuple(sid for sid in request.sids if sid in core.sessions and sid != end)
 
 

@@ -23,7 +23,7 @@ Three rules follow, and each has a mutant that breaks it (`dfs.testing.scenario_
 
 While a session holds the volume's *delegation* (`metadata.home.delegation`), its commits that name
 the epoch are accepted as they are: nobody else can have written since it last looked.  Other
-sessions are told nothing and commit nothing until it is back; `form` and `settle` see to that,
+sessions are told nothing and commit nothing until it is back; `form_batch` and `settle` see to that,
 since the holder may change while a request waits.  What it has synced may be with witnesses only:
 requests that need it in the journal wait in `intents` until the term has replayed it.
 
@@ -82,18 +82,18 @@ class HomeCore:
         self.covered = 0
         self.root = b""
         self.params: dict[str, Any] = {}
-        self.round = 0  # of the collector, by the last MARK
+        self.gc_cycle = 0  # of the collector, by the last MARK
         self.marked = 0  # the entry of that MARK, if it is not long ago
         self._written = 0  # the last DATA entry, as that
-        self.wrote: dict[SessionId, str] = {}  # names of who wrote since the last round began
-        self.wrote_before: dict[SessionId, str] = {}  # in the round before
+        self.writers: dict[SessionId, str] = {}  # names of who wrote since the last round began
+        self.previous_writers: dict[SessionId, str] = {}  # in the round before
         self.tree_bytes = 0
         self.sessions: dict[SessionId, Session] = {}
         self.epoch = 0  # of the delegation
         self.holder = 0  # session that holds it, 0 for nobody
-        self.end: Session | None = None  # stands for the volume's deletion
-        self.launched = 0  # batches that were handed out to be proposed
-        self.proved = 0  # number of the last of them that was chosen
+        self.deletion: Session | None = None  # stands for the volume's deletion
+        self.batches_proposed = 0  # batches that were handed out to be proposed
+        self.batches_chosen = 0  # number of the last of them that was chosen
         self.nonces: dict[bytes, SessionId] = {}  # by which a resent open is recognised
         # Called with (old, heir) in the step in which a session takes another's place: what a home
         # remembers of the old one, and is in no entry, is the heir's from then on.
@@ -106,7 +106,7 @@ class HomeCore:
 
     # -------------------------------------------------------------------------- chosen entries
 
-    def absorb(self, seq: int, entry: bytes) -> Answers:
+    def apply_entry(self, seq: int, entry: bytes) -> Answers:
         """Take the next chosen entry; the outcomes it proves.
 
         Raises `Corrupt` for an entry that is not ours to understand: the core is then of no use.
@@ -116,24 +116,24 @@ class HomeCore:
         flight = self._flight
         if flight is not None and (entry is flight.payload or entry == flight.payload):
             self._flight = None
-            self.proved = self.launched
+            self.batches_chosen = self.batches_proposed
             if flight.parts is not None:
                 self.seq = seq
-                self._absorb_data(flight.parts)
-                return self._proved(flight)
-            self._absorb(seq, entry)
-            return self._proved(flight)
-        self._absorb(seq, entry)
+                self._apply_data(flight.parts)
+                return self._answers_of(flight)
+            self._decode_and_apply(seq, entry)
+            return self._answers_of(flight)
+        self._decode_and_apply(seq, entry)
         return []
 
-    def _proved(self, flight: Flight) -> Answers:
+    def _answers_of(self, flight: Flight) -> Answers:
         seq = self.seq
         return [
             (request, (seq, answer) if type(request) is Commit else answer)
             for request, answer in flight.answers
         ]
 
-    def _absorb(self, seq: int, entry: bytes) -> None:
+    def _decode_and_apply(self, seq: int, entry: bytes) -> None:
         try:
             self._apply(seq, *entries.decode(entry))
         except (TypeError, ValueError, IndexError, AttributeError) as e:
@@ -143,11 +143,11 @@ class HomeCore:
         self.seq = seq
         self.stamp = max(self.stamp, stamp)
         if kind == entries.DATA:
-            self._absorb_data(body[0])
+            self._apply_data(body[0])
         elif kind == entries.CHECKPOINT:
-            self._absorb_checkpoint(*body)
+            self._apply_checkpoint(*body)
         elif kind == entries.MARK and entries.marked(entries.Entry(kind, stamp, body)) >= 0:
-            self._absorb_mark(seq, body[1])
+            self._apply_mark(seq, body[1])
         elif kind == entries.SESSION:
             self._window.opened(seq)  # as with a mark
             if self.complete:
@@ -160,34 +160,34 @@ class HomeCore:
         elif not self.complete:
             return  # the checkpoint to come repeats what control entries did before it
         elif kind == entries.CLOSE:
-            self._end(body[0], *body[2:])
+            self._close_sessions(body[0], *body[2:])
             if self.holder in body[0]:
                 self.epoch, self.holder = self.epoch + 1, 0
         elif kind == entries.DELEGATION:
             self.epoch, self.holder, *closed = body
-            self._end(closed, self.holder)
+            self._close_sessions(closed, self.holder)
         elif kind == entries.GENESIS:
-            self._mark(body[0].get("round", 0), body[0])
+            self._set_gc_cycle(body[0].get("round", 0), body[0])
             self.root = body[0].get("root", b"")
 
-    def _absorb_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
+    def _apply_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
         seq, sessions, record = self.seq, self.sessions, self._window.record
-        wrote = self.wrote
+        wrote = self.writers
         self._written = seq
         for sid, no, verdicts, effects in parts:
             session = sessions.get(sid)
             if session is not None:
                 session.no = no
                 session.seq = seq
-                session.verdicts = verdicts
+                session.results = verdicts
                 if len(wrote) < WRITERS:
                     wrote[sid] = session.name
             record(seq, effects)
 
-    def _absorb_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
+    def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
         if not self.complete:
             state = Control.decode(control)
-            self._mark(state.params.get("round", 0), state.params)
+            self._set_gc_cycle(state.params.get("round", 0), state.params)
             self.epoch, self.holder = state.epoch, state.holder
             for session in state.sessions:
                 self._add(session)
@@ -202,25 +202,25 @@ class HomeCore:
                 covered = timeline  # whatever was read before it is in conflict
             self._window.forget(covered)
 
-    def _absorb_mark(self, seq: int, number: int) -> None:
+    def _apply_mark(self, seq: int, number: int) -> None:
         self._window.mark(seq)  # also if control state is to come: verdicts depend on it
         if self.complete:
-            if number > self.round:
-                self.wrote, self.wrote_before = {}, self.wrote
-            self._mark(max(number, self.round))
+            if number > self.gc_cycle:
+                self.writers, self.previous_writers = {}, self.writers
+            self._set_gc_cycle(max(number, self.gc_cycle))
             self.marked = seq
 
-    def _mark(self, number: int, params: dict[str, Any] | None = None) -> None:
+    def _set_gc_cycle(self, number: int, params: dict[str, Any] | None = None) -> None:
         """A round begins; it is kept among the parameters, which each checkpoint repeats."""
-        self.round = number
+        self.gc_cycle = number
         known = params or self.params
         self.params = {**known, "round": number} if number else known
 
-    def holds(self, root: bytes) -> bool:
+    def is_current_root(self, root: bytes) -> bool:
         """Whether the volume is what the tree `root` holds, and that is its newest."""
         return self.root == root and self._written <= self.covered
 
-    def astir(self, request: Mark) -> bool:
+    def needs_mark(self, request: Mark) -> bool:
         """Whether a MARK would say anything: something is in no tree yet, or a round has writers.
 
         Where nobody can write, no commit has to be judged by the round.  Who wrote before has to be
@@ -229,21 +229,23 @@ class HomeCore:
         if self._written > self.covered:
             return True
         return request.round > 0 and (
-            bool(self.wrote) or any(s.writes for s in users(self.sessions.values()))
+            bool(self.writers) or any(s.writes for s in users(self.sessions.values()))
         )
 
     def _add(self, session: Session) -> None:
         self.sessions[session.sid] = session
         self.nonces[session.nonce] = session.sid
         if session.mode == DELETED:
-            self.end = session
+            self.deletion = session
 
-    def _end(self, sids: Iterable[SessionId], heir: SessionId = 0) -> None:
+    def _close_sessions(self, sids: Iterable[SessionId], heir: SessionId = 0) -> None:
         for sid in sids:
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
-                self.end = None if session is self.end else self.end  # by an older home only
+                self.deletion = (
+                    None if session is self.deletion else self.deletion
+                )  # by an older home only
                 if (successor := self.sessions.get(heir)) is not None:
                     successor.succeed(session)
                     for told in self.on_succeeded:
@@ -256,9 +258,9 @@ class HomeCore:
         """Who has the delegation, or may have it by an entry that is not chosen yet; 0: nobody."""
         if self.holder:
             return self.holder
-        return next((r.sid for r in self._undone() if isinstance(r, Delegate)), 0)
+        return next((r.sid for r in self._pending_control() if isinstance(r, Delegate)), 0)
 
-    def losing(self, sid: SessionId) -> bool:
+    def is_being_fenced(self, sid: SessionId) -> bool:
         """Whether an entry that is not chosen yet ends `sid`, or takes the delegation from it.
 
         Until that is decided it must not be told about now, or that it has the delegation: its
@@ -269,15 +271,15 @@ class HomeCore:
             (isinstance(r, Revoke) and sid == self.holder and r.epoch == self.epoch)
             or (isinstance(r, Close) and sid in r.sids)
             or (isinstance(r, Succeed) and sid == self.nonces.get(r.nonce))
-            for r in self._undone()
+            for r in self._pending_control()
         )
 
     @property
-    def controlling(self) -> bool:
+    def control_pending(self) -> bool:
         """Whether a control request waits or is in flight."""
-        return bool(self._undone())
+        return bool(self._pending_control())
 
-    def _undone(self) -> list[Request]:
+    def _pending_control(self) -> list[Request]:
         flight = self._flight
         if flight is None or flight.control is None:
             return [*self.intents.waiting, *self._control]
@@ -302,7 +304,7 @@ class HomeCore:
         return not (self._data or self._control or self._flight)
 
     @property
-    def flying(self) -> bool:
+    def in_flight(self) -> bool:
         """Whether a batch is in flight."""
         return self._flight is not None
 
@@ -311,7 +313,7 @@ class HomeCore:
         """Number of keys and groups in the conflict window."""
         return len(self._window)
 
-    def give_up(self) -> list[Request]:
+    def take_pending(self) -> list[Request]:
         """Every request without an outcome, to be told so; a batch in flight stays in flight."""
         left: list[Request] = [*self.intents.waiting, *self._control, *self._data]
         self.intents.waiting.clear()
@@ -324,7 +326,7 @@ class HomeCore:
 
     def retract(self) -> list[Request]:
         """Every request without an outcome; the batch in flight was never proposed."""
-        left = self.give_up()
+        left = self.take_pending()
         self._flight = None
         return left
 
@@ -332,7 +334,7 @@ class HomeCore:
         """Every request without an outcome, when the ballot is lost; the core is over."""
         return self.retract()
 
-    def form(self, now: int) -> Formed:
+    def form_batch(self, now: int) -> Formed:
         """Form the next batch from what waits; `now` is the wall clock in ns.
 
         Must not be called while a batch is in flight.  Control requests go first: they are rare
@@ -347,7 +349,7 @@ class HomeCore:
             self._form_data(now, formed)
         return formed
 
-    def _launch(
+    def _start_batch(
         self,
         formed: Formed,
         kind: int,
@@ -359,7 +361,7 @@ class HomeCore:
         self.stamp = max(now, self.stamp + 1)
         formed.payload = entries.encode(kind, self.stamp, *body)
         parts = body[0] if kind == entries.DATA else None
-        self.launched += 1
+        self.batches_proposed += 1
         self._flight = Flight(formed.payload, answers, parts)
 
     # --------------------------------------------------------------------------- data requests
@@ -384,11 +386,11 @@ class HomeCore:
             if session is None or request.epoch > self.epoch:
                 formed.confirm.append(request)
                 continue
-            answer = self._recall(session, request) or self._refuse(session, request, now)
+            answer = self._known_result(session, request) or self._rejection(session, request, now)
             if answer is not None:
                 formed.answers.append((request, answer))
                 continue
-            verdicts = self._judge(request, batch)
+            verdicts = self._validate(request, batch)
             if verdicts is None:
                 waiting.append(request)
                 continue
@@ -405,14 +407,14 @@ class HomeCore:
                 formed.answers.append((request, (self.seq, verdicts)))
         queue.extendleft(reversed(waiting))
         if parts:
-            self._launch(formed, entries.DATA, now, (tuple(parts),), answers)
+            self._start_batch(formed, entries.DATA, now, (tuple(parts),), answers)
 
-    def _recall(self, session: Session, request: Commit) -> Answer:
+    def _known_result(self, session: Session, request: Commit) -> Answer:
         """The outcome of a request that the journal holds already; None if it does not."""
         if request.no > session.no:
             return None
         if request.no == session.no:
-            return session.seq, session.verdicts
+            return session.seq, session.results
         if request.epoch and request.epoch == self.epoch:  # a replay may have overtaken it
             return session.seq, (True,) * len(request.txns)
         return InvalidArgument(
@@ -420,17 +422,17 @@ class HomeCore:
             f" request {session.no}"
         )
 
-    def _refuse(self, session: Session, request: Commit, now: int) -> DfsError | None:
+    def _rejection(self, session: Session, request: Commit, now: int) -> DfsError | None:
         if request.writing and not session.writes and not _sets_limits(request):
             return InvalidArgument(f"session {request.sid} is read-only")
         oldest = request.oldest
         # Before the first round, servers stamp with the time of day: that is round 0.
-        if oldest and (oldest >= ROUNDS or (session.tells_rounds and self.round > 1)):
-            if (told := round_of(oldest)) < self.round - 1:
+        if oldest and (oldest >= ROUNDS or (session.reports_gc_cycle and self.gc_cycle > 1)):
+            if (told := round_of(oldest)) < self.gc_cycle - 1:
                 return Outdated(
                     f"chunks of this commit were stored or touched in GC cycle {told}, but cycle"
-                    f" {self.round} has started: touch them and send the commit again",
-                    self.round - 1,
+                    f" {self.gc_cycle} has started: touch them and send the commit again",
+                    self.gc_cycle - 1,
                 )
         elif oldest and (age := now - oldest if oldest > 0 else -oldest) > MAX_CHUNK_AGE:
             return InvalidArgument(
@@ -439,7 +441,7 @@ class HomeCore:
             )
         return refuse(request, self.epoch, self.holder)
 
-    def _judge(self, request: Commit, batch: Window) -> Verdicts | None:
+    def _validate(self, request: Commit, batch: Window) -> Verdicts | None:
         """One verdict per transaction; None if one depends on an entry that is not chosen yet.
 
         Transactions of one request read the same base, so a later one that read what an earlier
@@ -468,7 +470,7 @@ class HomeCore:
         """Whether a chosen entry after `base` wrote what was read, or nobody can know."""
         return self._window.changed_since(base, keys, groups)
 
-    def settle(self, request: Request) -> Answer:
+    def answer_confirmed(self, request: Request) -> Answer:
         """The outcome of a request of `Formed.confirm`, or one without effects, once confirmed.
 
         None: the request has work for the journal after all and was queued again.
@@ -476,8 +478,8 @@ class HomeCore:
         if type(request) is Commit:
             session = self.sessions.get(request.sid)
             if session is None:
-                return over(request.sid, self.params, self.end)
-            known = self._recall(session, request)
+                return over(request.sid, self.params, self.deletion)
+            known = self._known_result(session, request)
             known = known or refuse(request, self.epoch, self.holder)
             if known is not None:
                 return known
@@ -495,7 +497,7 @@ class HomeCore:
     # ------------------------------------------------------------------------ control requests
 
     def _form_control(self, request: Request, now: int, formed: Formed) -> None:
-        if self.intents.holds_back(self, request):
+        if self.intents.needs_replay(self, request):
             self.intents.waiting.append(request)
             return
         planned = plan(self, request)
@@ -504,14 +506,14 @@ class HomeCore:
         elif planned.body is None:
             formed.answers.append((request, planned.answer))
         else:
-            self._launch(formed, planned.kind, now, planned.body, [(request, planned.answer)])
+            self._start_batch(formed, planned.kind, now, planned.body, [(request, planned.answer)])
 
-    def rivals(self, request: Open) -> tuple[Session, ...]:
+    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
         """Sessions beside which one may not be opened."""
         others = (s for s in self.sessions.values() if s.nonce not in request.before)
         return rivals(request.mode, others)
 
-    def control(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
+    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
         """Control state after the last entry, for a checkpoint entry.
 
         `timeline`: the number of that entry if it rolls the volume back.

@@ -83,15 +83,15 @@ class Standing:
         "_not_before",
         "_progress",
         "since",
-        "told",
-        "wanted_at",
+        "recall_sent",
+        "recalled_at",
     )
 
     def __init__(self, now: float) -> None:
         """The ballot was just won: every session may have been heard of a moment ago."""
         self.since = now
-        self.wanted_at: float | None = None  # when the present delegation was recalled
-        self.told = False  # whether an answer to the holder said so
+        self.recalled_at: float | None = None  # when the present delegation was recalled
+        self.recall_sent = False  # whether an answer to the holder said so
         self._beats: dict[SessionId, float] = {}
         self._progress = 0
         self._moved_at = 0.0
@@ -101,7 +101,7 @@ class Standing:
 
     # ---------------------------------------------------------------------------------- beats
 
-    def heard(self, sid: SessionId, now: float) -> None:
+    def touch(self, sid: SessionId, now: float) -> None:
         """A request of a session arrived or was answered."""
         self._beats[sid] = now
 
@@ -110,20 +110,20 @@ class Standing:
     ) -> tuple[SessionId, ...]:
         """Sessions without a beat for `ttl` seconds; beats of those that ended are forgotten."""
         self._beats = {sid: at for sid, at in self._beats.items() if sid in sessions}
-        return tuple(sid for sid in sessions if self.silence(sid, now) > ttl)
+        return tuple(sid for sid in sessions if self.idle_time(sid, now) > ttl)
 
-    def heard_ago(self, sid: SessionId, now: float) -> float | None:
+    def last_seen_ago(self, sid: SessionId, now: float) -> float | None:
         """Seconds since a sign of a session; None if this owner has had none."""
         at = self._beats.get(sid)
         return None if at is None else now - at
 
-    def silence(self, sid: SessionId, now: float) -> float:
+    def idle_time(self, sid: SessionId, now: float) -> float:
         """Seconds since the last sign of a session that this owner can vouch for."""
         return now - max(self.since, self._beats.get(sid, self.since))
 
     # ---------------------------------------------------------------------------------- grants
 
-    def wait(self, sid: SessionId, sessions: Iterable[SessionId], now: float) -> float:
+    def grant_delay(self, sid: SessionId, sessions: Iterable[SessionId], now: float) -> float:
         """Seconds until `sid` may be granted the delegation if nobody stirs; 0 for now.
 
         Another session may have been told something that it still relies on: it has to be silent.
@@ -131,38 +131,38 @@ class Standing:
         wait = self._not_before - now
         for other in sessions:
             if other != sid:
-                wait = max(wait, SILENCE - self.silence(other, now))
+                wait = max(wait, SILENCE - self.idle_time(other, now))
         return max(0.0, wait)
 
     # ---------------------------------------------------------------------------------- recalls
 
-    def want(self, progress: int, now: float) -> bool:
+    def begin_recall(self, progress: int, now: float) -> bool:
         """Somebody else needs the volume; whether this begins a recall.
 
         `progress` is the number of the holder's last request in the journal.
         """
-        if self.wanted_at is not None:
+        if self.recalled_at is not None:
             return False
-        self.wanted_at = self._moved_at = now
+        self.recalled_at = self._moved_at = now
         self._progress = progress
         return True
 
-    def ended(self, now: float) -> None:
+    def lease_changed(self, now: float) -> None:
         """The delegation changed hands."""
-        if self.wanted_at is not None:
+        if self.recalled_at is not None:
             again = now < self._calm_at
             self._backoff = min(2 * self._backoff, BACKOFF_MAX) if again else BACKOFF_MIN
             self._not_before = now + self._backoff
             self._calm_at = self._not_before + CALM
-        self.wanted_at = None
-        self.told = False
+        self.recalled_at = None
+        self.recall_sent = False
 
-    def due(self, holder: SessionId, progress: int, now: float) -> float:
+    def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
         """Seconds until the recalled delegation may be revoked if nothing happens; <= 0: now."""
-        if self.wanted_at is None:
+        if self.recalled_at is None:
             return RECALL_MAX
         if progress != self._progress:
             self._progress, self._moved_at = progress, now
-        silent = SILENCE - self.silence(holder, now)
-        stuck = min(self._moved_at + NO_PROGRESS, self.wanted_at + RECALL_MAX) - now
+        silent = SILENCE - self.idle_time(holder, now)
+        stuck = min(self._moved_at + NO_PROGRESS, self.recalled_at + RECALL_MAX) - now
         return min(silent, stuck)

@@ -47,7 +47,7 @@ class FreeIds:
     async def _is_free(self, home: VolumeHome, sid: SessionId) -> bool:
         start, end = (first_ino(one).to_bytes(8, "big") for one in (sid, sid + 1))
         while True:
-            core = home.current().core
+            core = home.current_term().core
             if not (core.params.get(FOREIGN) or core.params.get(TIMELINE)):
                 return True
             try:

@@ -33,7 +33,7 @@ class Generations:
         """The generation under which the holder of an epoch may log; raises `Busy`."""
         if not core.holder or epoch != core.epoch:
             raise Busy(f"the volume has no write lease in epoch {epoch}")
-        if self.replaying or core.controlling:
+        if self.replaying or core.control_pending:
             raise Busy("the volume's sessions or members may be about to change: try again")
         if not self._begun or self._epoch != epoch:
             if core.seq <= self._floor:
@@ -43,7 +43,7 @@ class Generations:
             self._epoch, self._begun = epoch, core.seq
         return self._begun
 
-    def holds_back(self, core: "HomeCore", request: Request) -> bool:
+    def needs_replay(self, core: "HomeCore", request: Request) -> bool:
         """Whether a request whose turn has come has to wait for a replay."""
         if not core.holder or self._epoch != core.epoch:
             return False

@@ -38,7 +38,7 @@ class Holdings:
         """Nobody has told anything."""
         self._told: dict[SessionId, tuple[int, tuple[int, ...]]] = {}
 
-    def tell(
+    def report(
         self, sid: SessionId, have: int, inos: tuple[int, ...], sessions: Collection[SessionId]
     ) -> None:
         """A session has read up to entry `have` and has these orphans open.
@@ -52,7 +52,7 @@ class Holdings:
         if len(self._told) > 2 * len(sessions) + SPARE:
             self._told = {s: told for s, told in self._told.items() if s in sessions}
 
-    def judge(
+    def usage(
         self, seq: int, sessions: Iterable[Session], silence: Callable[[SessionId], float]
     ) -> Held:
         """What is known of orphans that were removed up to entry `seq`."""
@@ -62,7 +62,7 @@ class Holdings:
         for session in sessions:
             if silence(session.sid) > SILENT:
                 continue
-            if not session.tells_held:
+            if not session.reports_orphans:
                 tells = tells and not session.writes
                 continue
             have, held = told.get(session.sid, (-1, ()))

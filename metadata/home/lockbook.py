@@ -35,15 +35,15 @@ class LockBook:
         self._unheard = set(sessions)
         self._last: dict[SessionId, tuple[int, Outcomes]] = {}
 
-    def unheard(self, sid: SessionId) -> tuple[SessionId, ...]:
+    def unreported(self, sid: SessionId) -> tuple[SessionId, ...]:
         """Sessions besides this one that have not told what they have."""
         return tuple(sorted(self._unheard - {sid}))
 
-    def knows(self, sid: SessionId) -> bool:
+    def has_reported(self, sid: SessionId) -> bool:
         """Whether the table has the locks of a session."""
         return sid not in self._unheard
 
-    def tidy(self, sessions: Container[SessionId]) -> None:
+    def retain(self, sessions: Container[SessionId]) -> None:
         """Forget all but these sessions."""
         for sid in [sid for sid in self._last if sid not in sessions]:
             del self._last[sid]
@@ -67,21 +67,21 @@ class LockBook:
 
     # ------------------------------------------------------------------ requests
 
-    def answered(self, sid: SessionId, no: int) -> Outcomes | None:
+    def known_outcomes(self, sid: SessionId, no: int) -> Outcomes | None:
         """The outcomes of a request that was there before; None if it is new."""
         last, outcomes = self._last.get(sid, (0, ()))
         if no < last:
             raise InvalidArgument(f"request {no} for locks was answered before request {last}")
         return outcomes if no == last else None
 
-    def tell(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
+    def report(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
         """Take what a session has for all that it has."""
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
         self._unheard.discard(sid)
         self._last[sid] = no, ()
         return ()
 
-    def ask(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
+    def apply(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
         """Do what a session asks."""
         outcomes = tuple(answer(self.table, sid, asked) for asked in asks)
         self._last[sid] = no, outcomes
@@ -101,11 +101,11 @@ class LockBook:
 
     # ------------------------------------------------------------------ others
 
-    def rivals(self, sid: SessionId, asks: Sequence[Ask] = ()) -> dict[SessionId, None]:
+    def blockers(self, sid: SessionId, asks: Sequence[Ask] = ()) -> dict[SessionId, None]:
         """Sessions that have locked what a session asks or waits for."""
         wanted = [(place, want) for (s, _), place, want in self.table.waiting() if s == sid]
         wanted += [parts(sid, asked) for asked in asks if asked[0] in GRANTING]
-        found = (lock.owner[0] for want in wanted for lock in self.table.in_the_way(*want))
+        found = (lock.owner[0] for want in wanted for lock in self.table.conflicts(*want))
         return dict.fromkeys(other for other in found if other != sid)
 
     def lend(self, sid: SessionId) -> bool:

@@ -46,29 +46,31 @@ class Locking:
     ) -> tuple[Any, ...]:
         """Do what a session asks, or learn all that it has; the answer of `vol.lock`."""
         check(asks, whole=whole > 0)
-        home, term = self._home, self._home.current()
+        home, term = self._home, self._home.current_term()
         core, recall, book = term.core, term.recall, term.locks
-        recall.heard(sid)
+        recall.touch(sid)
         give_up = self._clock.monotonic() + RECALL_WAIT
         granting = any(asked[0] in GRANTING for asked in asks)
         while True:
             await self._admitted(term, sid, give_up)
-            if whole != book.number if whole else not book.knows(sid):
+            if whole != book.number if whole else not book.has_reported(sid):
                 return None, book.number, core.seq, (), home.number
-            mark = core.launched
-            outcomes = book.answered(sid, no)
+            mark = core.batches_proposed
+            outcomes = book.known_outcomes(sid, no)
             if outcomes is None and granting and await self._clear(term, sid, asks, give_up):
                 continue
             if outcomes is None:
-                outcomes = (book.tell if whole else book.ask)(sid, no, asks)
+                outcomes = (book.report if whole else book.apply)(sid, no, asks)
                 self._stir()
             break
         if whole:
-            recall.told_locks(sid)
+            recall.locks_reported(sid)
         await self._confirmed(term, sid, mark)  # or the next owner would never hear of an unlock
         if not granting:
             return outcomes, 0, core.seq, (), home.number
-        alone = core.holder == sid and not recall.wanted and book.knows(sid) and book.lend(sid)
+        alone = (
+            core.holder == sid and not recall.recalled and book.has_reported(sid) and book.lend(sid)
+        )
         news = home.entries_after(have, core.seq) or ()
         return outcomes, core.epoch if alone else 0, core.seq, news, home.number
 
@@ -76,13 +78,13 @@ class Locking:
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
     ) -> tuple[Any, ...]:
         """Wait until one of a session's tickets is decided; the answer of `vol.granted`."""
-        home, term = self._home, self._home.current()
+        home, term = self._home, self._home.current_term()
         core, book = term.core, term.locks
-        term.recall.heard(sid)
+        term.recall.touch(sid)
         until = self._clock.monotonic() + wait
         while True:
             await self._admitted(term, sid, self._clock.monotonic() + RECALL_WAIT)
-            if not book.knows(sid):
+            if not book.has_reported(sid):
                 return None, core.seq, (), home.number
             found = book.decided(sid, tickets)
             left = until - self._clock.monotonic()
@@ -90,14 +92,16 @@ class Locking:
                 break
             if left <= 0:
                 return (), core.seq, (), home.number
-            rivals = book.rivals(sid)
+            rivals = book.blockers(sid)
             if dead := self._silent(term, rivals):
                 await self._end(term, dead)
                 continue
             # An heir has what the session before him had locked, until he tells what is left of it.
-            term.recall.ask_locks(other for other in rivals if not book.knows(other))
+            term.recall.request_lock_reports(
+                other for other in rivals if not book.has_reported(other)
+            )
             await self._wait(left)
-        await self._confirmed(term, sid, core.launched)
+        await self._confirmed(term, sid, core.batches_proposed)
         return found, core.seq, home.entries_after(have, core.seq) or (), home.number
 
     # ------------------------------------------------------------------ what has to be so
@@ -105,24 +109,24 @@ class Locking:
     async def _admitted(self, term: Term, sid: SessionId, give_up: float) -> None:
         """Until `sid` may be told about now, with the locks of those that are open."""
         if sid not in term.core.sessions:
-            await term.confirm()
-        await term.admitted(sid, give_up)
+            await term.confirm_leadership()
+        await term.wait_may_answer(sid, give_up)
         if sid not in term.core.sessions:
-            raise over(sid, term.core.params, term.core.end)
-        term.locks.tidy(term.core.sessions)
+            raise over(sid, term.core.params, term.core.deletion)
+        term.locks.retain(term.core.sessions)
 
     async def _confirmed(self, term: Term, sid: SessionId, mark: int) -> None:
         """Until what was just decided may be told; `mark`: batches launched by then."""
-        if term.core.proved <= mark:
-            await term.confirm()
+        if term.core.batches_chosen <= mark:
+            await term.confirm_leadership()
         await self._admitted(term, sid, self._clock.monotonic() + RECALL_WAIT)
-        term.recall.heard(sid)
+        term.recall.touch(sid)
 
     async def _clear(self, term: Term, sid: SessionId, asks: Sequence[Ask], give_up: float) -> bool:
         """See to it that nothing unknown or dead is in the way; whether that took a wait."""
         book, sessions = term.locks, term.core.sessions
-        unheard = book.unheard(sid)
-        others = dict.fromkeys(unheard) | book.rivals(sid, asks)
+        unheard = book.unreported(sid)
+        others = dict.fromkeys(unheard) | book.blockers(sid, asks)
         if dead := self._silent(term, others):
             await self._end(term, dead)
             return True
@@ -132,14 +136,14 @@ class Locking:
         if left <= 0:
             names = ", ".join(sessions[other].name or str(other) for other in unheard)
             raise Busy(f"{names} did not report their locks yet: try again")
-        term.recall.ask_locks(unheard)
+        term.recall.request_lock_reports(unheard)
         await self._wait(left)
         return True
 
     def _silent(self, term: Term, sids: dict[SessionId, None]) -> tuple[Session, ...]:
         """Those of some sessions that rely on nothing that they were told."""
-        standing, now, sessions = term.recall.standing, self._clock.monotonic(), term.core.sessions
-        return tuple(sessions[sid] for sid in sids if standing.silence(sid, now) > SILENCE)
+        standing, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
+        return tuple(sessions[sid] for sid in sids if standing.idle_time(sid, now) > SILENCE)
 
     async def _end(self, term: Term, dead: tuple[Session, ...]) -> None:
         """Close silent sessions: whatever they still send is refused from then on."""

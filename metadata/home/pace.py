@@ -24,25 +24,25 @@ class Pace:
         self.retry_at = 0.0  # no fold before; monotonic seconds
         self._failures = 0
 
-    def folded(self, size: int, seconds: float) -> None:
+    def checkpoint_done(self, size: int, seconds: float) -> None:
         """A fold of `size` bytes of journal took `seconds`."""
         self._failures = 0
         if size > 0 and seconds > 0:
             now = size / seconds
             self.rate = (self.rate + now) / 2 if self.rate else now
 
-    def failed(self, now: float) -> float:
+    def checkpoint_failed(self, now: float) -> float:
         """A fold failed; returns the seconds until the next may begin."""
         pause = min(RETRY[1], RETRY[0] * 2.0 ** min(self._failures, 10))
         self._failures += 1
         self.retry_at = now + pause
         return pause
 
-    def easy(self, loose: int, fold: int) -> bool:
+    def unthrottled(self, loose: int, fold: int) -> bool:
         """Whether nothing has to wait; `loose`: bytes in no checkpoint, `fold`: bytes of one."""
         return loose <= EASY * fold
 
-    def behind(self, loose: int, fold: int) -> bool:
+    def stalled(self, loose: int, fold: int) -> bool:
         """Whether commits have to wait for a fold."""
         return loose > BEHIND * fold
 

@@ -41,7 +41,7 @@ class Recall:
         alert: Callable[[SessionId], None],
     ) -> None:
         """`submit` gets a request into the journal; `alert` answers a session's watches now."""
-        self.standing = Standing(clock.monotonic())
+        self.timers = Standing(clock.monotonic())
         self._core = core
         self._clock = clock
         self._nursery = nursery
@@ -53,9 +53,9 @@ class Recall:
         self._pressing = False
         self._over = False
 
-    def heard(self, sid: SessionId) -> None:
+    def touch(self, sid: SessionId) -> None:
         """A request of a session arrived or is answered."""
-        self.standing.heard(sid, self._clock.monotonic())
+        self.timers.touch(sid, self._clock.monotonic())
 
     def succeeded(self, sid: SessionId) -> None:
         """A session has an heir: what it had asked for must not take the volume from him."""
@@ -63,7 +63,7 @@ class Recall:
 
     # ------------------------------------------------------------------------------- answering
 
-    def state(self, sid: SessionId) -> tuple[int, SessionId, bool]:
+    def lease_state(self, sid: SessionId) -> tuple[int, SessionId, bool]:
         """What an answer to `sid` says: (epoch, holder, whether something is wanted of `sid`).
 
         Of the holder it is the delegation, of others that they tell their locks.
@@ -74,45 +74,45 @@ class Recall:
             if wanted:
                 self._unheard[sid] = True
             return core.epoch, core.holder, wanted
-        if self.wanted:
-            self.standing.told = True
-        return core.epoch, core.holder, self.wanted
+        if self.recalled:
+            self.timers.recall_sent = True
+        return core.epoch, core.holder, self.recalled
 
     @property
-    def wanted(self) -> bool:
+    def recalled(self) -> bool:
         """Whether the holder shall return the delegation."""
-        return self.standing.wanted_at is not None
+        return self.timers.recalled_at is not None
 
-    def ask_locks(self, sids: Iterable[SessionId]) -> None:
+    def request_lock_reports(self, sids: Iterable[SessionId]) -> None:
         """Have sessions tell their locks; see `dfs.metadata.home.locking`."""
         for sid in sids:
             if sid not in self._unheard:
                 self._unheard[sid] = False
                 self._alert(sid)
 
-    def told_locks(self, sid: SessionId) -> None:
+    def locks_reported(self, sid: SessionId) -> None:
         """A session has."""
         self._unheard.pop(sid, None)
 
-    def untold(self, sid: SessionId) -> bool:
+    def has_notice(self, sid: SessionId) -> bool:
         """Whether something is wanted of `sid`, as of `state`, and no answer has said so yet."""
         if sid == self._core.holder:
-            return self.wanted and not self.standing.told
+            return self.recalled and not self.timers.recall_sent
         return not self._unheard.get(sid, True)
 
-    def wait(self, sid: SessionId) -> float:
+    def grant_delay(self, sid: SessionId) -> float:
         """Seconds until `sid` may be granted the delegation if nobody stirs; 0 for now."""
         if self._core.claimant:
             return SILENCE
-        wait = self.standing.wait(sid, self._core.sessions, self._clock.monotonic())
+        wait = self.timers.grant_delay(sid, self._core.sessions, self._clock.monotonic())
         return max(wait, BACKOFF_MIN) if self._waiting else wait
 
-    def admits(self, sid: SessionId) -> bool:
+    def may_answer(self, sid: SessionId) -> bool:
         """Whether `sid` may be told about now, without a wait; see `admitted`."""
         core = self._core
-        return not self._over and core.claimant in (0, sid) and not core.losing(sid)
+        return not self._over and core.claimant in (0, sid) and not core.is_being_fenced(sid)
 
-    async def admitted(self, sid: SessionId, give_up: float) -> None:
+    async def wait_may_answer(self, sid: SessionId, give_up: float) -> None:
         """Wait until `sid` may be told about now: then this does not yield any more.
 
         That is when no other session has the delegation or is about to get it, and when nothing
@@ -122,10 +122,10 @@ class Recall:
         core = self._core
         while not self._over:
             claimant = core.claimant
-            if claimant in (0, sid) and not core.losing(sid):
+            if claimant in (0, sid) and not core.is_being_fenced(sid):
                 return
             if claimant != sid and sid not in self._succeeded:
-                self._want()
+                self._begin_recall()
             left = give_up - self._clock.monotonic()
             if left <= 0:
                 raise busy(claimant)
@@ -144,9 +144,9 @@ class Recall:
         for waiter in self._waiting:
             waiter.set(True)
 
-    def changed(self) -> None:
+    def lease_changed(self) -> None:
         """The delegation changed hands."""
-        self.standing.ended(self._clock.monotonic())
+        self.timers.lease_changed(self._clock.monotonic())
         self.wake()
 
     def end(self) -> None:
@@ -158,31 +158,31 @@ class Recall:
         session = self._core.sessions.get(self._core.holder)
         return 0 if session is None else session.no
 
-    def _want(self) -> None:
+    def _begin_recall(self) -> None:
         core = self._core
-        if core.holder and self.standing.want(self._progress(), self._clock.monotonic()):
+        if core.holder and self.timers.begin_recall(self._progress(), self._clock.monotonic()):
             self._alert(core.holder)
             if not self._pressing:
                 self._pressing = True
-                self._nursery.start_soon(self._press)
+                self._nursery.start_soon(self._revoke_when_due)
 
-    async def _press(self) -> None:
+    async def _revoke_when_due(self) -> None:
         """Revoke the delegation when its holder is silent or does not get on."""
-        core, standing = self._core, self.standing
+        core, standing = self._core, self.timers
         try:
-            while not self._over and standing.wanted_at is not None:
+            while not self._over and standing.recalled_at is not None:
                 now = self._clock.monotonic()
-                due = standing.due(core.holder, self._progress(), now)
+                due = standing.revoke_delay(core.holder, self._progress(), now)
                 if due > 0:
                     # Not less than a clock can show: a sleep that ends at once would look again.
                     await trio.sleep(min(max(due, 0.001), LOOK))
                     continue
-                silence = standing.silence(core.holder, now)
+                silence = standing.idle_time(core.holder, now)
                 log.warning(
                     "session %x did not return its write lease in %.1f s and was last seen %.1f s"
                     " ago: closing the session",
                     core.holder,
-                    now - standing.wanted_at,
+                    now - standing.recalled_at,
                     silence,
                 )
                 try:

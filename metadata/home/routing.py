@@ -200,13 +200,13 @@ class Homes:
         for volume in self._journals.volumes():
             journal = self._journals.get(volume)
             if journal is not None:
-                owner = self._number if journal.owned else journal.owner
+                owner = self._number if journal.is_leader else journal.leader
                 found.append((volume, journal.chosen, -1 if owner is None else owner))
         return found
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start, for people."""
-        homes = [service.home for service in self._services.values()]
+        homes = [service.replica for service in self._services.values()]
         return {
             "volumes": len(homes),
             "owned": sum(home.term is not None for home in homes),
@@ -221,7 +221,7 @@ class Homes:
         mode, nonce, name = own
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            sid = await self._free_ids.mint(service.home)
+            sid = await self._free_ids.mint(service.replica)
             return await service.open(Open(sid, mode, nonce, name))
 
         return await self._serve(ctx, "vol.open", volume, own, hops, local)
@@ -230,21 +230,23 @@ class Homes:
         volume, own, hops = _parse(args, 4)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.succeed(Open(await self._free_ids.mint(service.home), *own))
+            return await service.recover_session(
+                Open(await self._free_ids.mint(service.replica), *own)
+            )
 
         return await self._serve(ctx, "vol.succeed", volume, own, hops, local)
 
     def _commit(
         self, ctx: Context, args: tuple[Any, ...], _data: memoryview
     ) -> Deferred | Awaitable[Reply]:
-        """Without a task where nothing has to be waited for but the entry; see `commit_soon`."""
+        """Without a task where nothing has to be waited for but the entry; see `commit_with_callback`."""
         if len(args) == 7:  # without the epoch, which is optional unless a home forwards
             args = (*args, 0)
         volume, own, hops = _parse(args, 7)
         if ctx.grants is not None:
             self.check_user(volume, own[4])
         service = self._services.get(volume)
-        if service is not None and service.home.ready():
+        if service is not None and service.replica.is_leader():
             later = Deferred()
 
             def decided(answer: tuple[Any, ...] | DfsError) -> None:
@@ -255,7 +257,7 @@ class Homes:
                 else:
                     later.answer(answer)
 
-            if service.commit_soon(own, decided):
+            if service.commit_with_callback(own, decided):
                 return later
         return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
 
@@ -296,7 +298,7 @@ class Homes:
 
     async def _held(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
-        return await self._serve(ctx, "vol.held", volume, own, hops, lambda s: s.held(*own))
+        return await self._serve(ctx, "vol.held", volume, own, hops, lambda s: s.open_orphans(*own))
 
     async def _sync(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)
@@ -309,23 +311,23 @@ class Homes:
         ):  # its holder sends values, not changes
             return (0, 0, CLOSED, -1), b""
         return await self._serve(
-            ctx, "vol.delegate", volume, own, hops, lambda s: s.delegate(own[0])
+            ctx, "vol.delegate", volume, own, hops, lambda s: s.grant_lease(own[0])
         )
 
     async def _return(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         sid, epoch = own
         return await self._serve(
-            ctx, "vol.return", volume, own, hops, lambda s: s.give_back(sid, epoch)
+            ctx, "vol.return", volume, own, hops, lambda s: s.return_lease(sid, epoch)
         )
 
     async def _lead(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Who has the volume to itself is near: own the ballot."""
         (volume,) = args
         service = self._find(volume)
-        if service is None or self._number not in service.home.journal.members:
+        if service is None or self._number not in service.replica.journal.members:
             raise NotHome(f"node {self._number} is not a replica of volume {volume.hex()}")
-        if not service.home.ready():
+        if not service.replica.is_leader():
             now, route = self._env.clock.monotonic(), self._routes[volume]
             if now < route.stays_until:
                 raise Busy(
@@ -333,7 +335,7 @@ class Homes:
                     " ago"
                 )
             route.stays_until = now + STAYS
-            await service.home.take_over(prepared=True)
+            await service.replica.take_over(prepared=True)
             route.reset()
         return (self._number,), b""
 
@@ -370,7 +372,7 @@ class Homes:
         volume, own, hops = _parse(args, 0)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await self._usage_reader.read(service.home)
+            return await self._usage_reader.read(service.replica)
 
         return await self._serve(ctx, "vol.usage", volume, own, hops, local, waits=WRITE_BACK)
 
@@ -417,7 +419,7 @@ class Homes:
 
     async def _wrote(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)
-        return await self._serve(ctx, "vol.wrote", volume, own, hops, lambda s: s.wrote())
+        return await self._serve(ctx, "vol.wrote", volume, own, hops, lambda s: s.recent_writers())
 
     async def _flush(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
@@ -434,7 +436,7 @@ class Homes:
         nonce, name = own
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            sid = await self._free_ids.mint(service.home)
+            sid = await self._free_ids.mint(service.replica)
             return await service.open(Open(sid, EXCLUSIVE, nonce, name), force=True)
 
         return await self._serve(ctx, "vol.take", volume, own, hops, local)
@@ -454,7 +456,9 @@ class Homes:
         for volume in volumes:
             try:
                 home = self.find(volume)
-                if volume in self._journals.ended or (home is not None and await home.ended()):
+                if volume in self._journals.deleted or (
+                    home is not None and await home.is_deleted()
+                ):
                     found.append(volume)
             except DfsError as e:
                 log.info(
@@ -476,9 +480,9 @@ class Homes:
     def leads(self, volume: bytes) -> bool:
         """Whether this node owns the volume's ballot."""
         home = self.find(volume)
-        return home is not None and home.ready()
+        return home is not None and home.is_leader()
 
-    async def see_to_owner(self, volume: bytes) -> None:
+    async def ensure_leader(self, volume: bytes) -> None:
         """Have somebody own the ballot of a volume that is at home here, by asking as clients do.
 
         An owner is only missed by who asks it.  Raises `DfsError` if there is no quorum.
@@ -509,14 +513,14 @@ class Homes:
     def find(self, volume: bytes) -> VolumeHome | None:
         """The volume here, if its journal has a replica here."""
         service = self._find(volume)
-        return None if service is None else service.home
+        return None if service is None else service.replica
 
     def _drop(self, volume: bytes) -> None:
         """The journal of a volume that has ended is about to be forgotten."""
         self._routes.pop(volume, None)
         service = self._services.pop(volume, None)
         if service is not None:
-            service.home.leave()
+            service.replica.leave()
 
     def _find(self, volume: bytes) -> VolumeService | None:
         service = self._services.get(volume)
@@ -554,13 +558,13 @@ class Homes:
         while True:
             service = self._find(volume)
             if service is None:
-                if volume in self._journals.ended:
+                if volume in self._journals.deleted:
                     return answer(method, volume, own), b""
                 return await self._serve_blank(method, volume, own, hops, deadline, waits)
-            home, route, started = service.home, self._routes[volume], clock.monotonic()
-            owner = home.journal.owner
+            home, route, started = service.replica, self._routes[volume], clock.monotonic()
+            owner = home.journal.leader
             try:
-                if home.ready():
+                if home.is_leader():
                     return await local(service), b""
                 target = self._target(home, hops, hint, started)
                 if target is None:
@@ -584,7 +588,7 @@ class Homes:
                     raise
                 error = e
                 # What its predecessor left unanswered says nothing against a new owner.
-                if not home.ready() and home.journal.owner in (owner, None, self._number):
+                if not home.is_leader() and home.journal.leader in (owner, None, self._number):
                     hint = self._failed(route, e, started)
             except DfsError:
                 route.reset()  # an answer, if no good one: the owner is alive
@@ -620,7 +624,7 @@ class Homes:
                 f"node {me} is not a replica of volume {home.volume.hex()}: nodes {members} are",
                 *members,
             )
-        owner = None if journal.owner == me else journal.owner
+        owner = None if journal.leader == me else journal.leader
         if owner != route.owner or now > route.failed_at + FORGET:
             route.owner = owner
             route.reset()
@@ -653,7 +657,7 @@ class Homes:
             return hint
         if owner is not None or hops:
             return owner
-        order = [m for m in self._get_map().volume_homes(home.volume) if m in members]
+        order = [m for m in self._get_map().volume_replicas(home.volume) if m in members]
         order += [m for m in members if m not in order]
         first = next(m for m in order if m == me or m not in route.unreachable)
         return None if first == me else first
@@ -721,9 +725,9 @@ class Homes:
         waits: float,
     ) -> Reply:
         """Answer for a volume without a journal here: it is new to this home, or there is none."""
-        new = self._get_map().volume_homes(volume)
+        new = self._get_map().volume_replicas(volume)
         # While homes move, no volume is born: it exists if a majority of the old ones have it.
-        deciding = self._get_map().old_homes(METADATA, partition_of(digest(volume))) or new
+        deciding = self._get_map().old_replicas(METADATA, partition_of(digest(volume))) or new
         homes = tuple(dict.fromkeys((*deciding, *new)))
         if self._number not in homes:
             raise NotHome(

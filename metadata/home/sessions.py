@@ -28,7 +28,7 @@ class Session:
     before ended.
     """
 
-    __slots__ = ("before", "mode", "name", "no", "nonce", "seq", "sid", "verdicts")
+    __slots__ = ("predecessors", "mode", "name", "no", "nonce", "seq", "sid", "results")
 
     def __init__(
         self,
@@ -47,8 +47,10 @@ class Session:
         self.name = name
         self.no = no
         self.seq = seq
-        self.verdicts = verdicts
-        self.before: dict[bytes, Outcome] = {}  # nonces of those that it succeeded, oldest first
+        self.results = verdicts
+        self.predecessors: dict[
+            bytes, Outcome
+        ] = {}  # nonces of those that it succeeded, oldest first
 
     @property
     def writes(self) -> bool:
@@ -56,17 +58,17 @@ class Session:
         return self.mode != READ_ONLY
 
     @property
-    def tells_rounds(self) -> bool:
+    def reports_gc_cycle(self) -> bool:
         """Whether its commits tell a round, which programs before `metadata.collect` do not."""
         return self.nonce.startswith(TELLS_ROUNDS)
 
     @property
-    def tells_held(self) -> bool:
+    def reports_orphans(self) -> bool:
         """Whether it tells which orphans it has open, see `metadata.home.holdings`."""
         return self.nonce.startswith(TELLS_HELD)
 
     @property
-    def tells_locks(self) -> bool:
+    def reports_locks(self) -> bool:
         """Whether it may have locks, and tells them when it is asked to.
 
         Those of an exclusive one are nobody else's business.
@@ -76,16 +78,16 @@ class Session:
     @property
     def outcome(self) -> Outcome:
         """What became of its last request that reached the journal."""
-        return self.no, self.seq, self.verdicts
+        return self.no, self.seq, self.results
 
     def succeed(self, old: "Session") -> None:
         """Take the place of one that ends; see `metadata.home.succession`."""
-        known = [*old.before.items(), (old.nonce, old.outcome)]
-        self.before = dict([*self.before.items(), *known][-REMEMBERED:])
+        known = [*old.predecessors.items(), (old.nonce, old.outcome)]
+        self.predecessors = dict([*self.predecessors.items(), *known][-REMEMBERED:])
 
     def encode(self) -> tuple[Any, ...]:
         """As a codec value, in the order of the constructor."""
-        return (self.sid, self.mode, self.nonce, self.name, self.no, self.seq, self.verdicts)
+        return (self.sid, self.mode, self.nonce, self.name, self.no, self.seq, self.results)
 
 
 class Control:

@@ -56,4 +56,4 @@ def hand_over(
 def known(request: Succeed, sessions: Sessions) -> Outcome:
     """What an heir is told of a session that is over: again, or that nobody knows."""
     heir = sessions.get(request.sid)
-    return heir.before.get(request.nonce, ()) if heir is not None else ()
+    return heir.predecessors.get(request.nonce, ()) if heir is not None else ()

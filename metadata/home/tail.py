@@ -27,14 +27,14 @@ def kind_of(entry: bytes) -> int:
 class Tail:
     """Consecutive entries, the newest last, and what lies after the last checkpoint."""
 
-    __slots__ = ("_bytes", "_entries", "_loose", "loose_bytes")
+    __slots__ = ("_bytes", "_entries", "_loose", "uncovered_bytes")
 
     def __init__(self) -> None:
         """Empty."""
         self._entries: deque[Numbered] = deque()
         self._bytes = 0
         self._loose: deque[tuple[int, int]] = deque()  # (seq, size) a checkpoint would cover
-        self.loose_bytes = 0
+        self.uncovered_bytes = 0
 
     def append(self, seq: int, entry: bytes) -> None:
         """The next entry; after a gap the entries before it are forgotten."""
@@ -49,16 +49,16 @@ class Tail:
             self._bytes -= len(held.popleft()[1])
         if kind_of(entry) != entries.CHECKPOINT:
             self._loose.append((seq, size))
-            self.loose_bytes += size
+            self.uncovered_bytes += size
 
     def cover(self, seq: int) -> None:
         """A checkpoint holds everything up to `seq`."""
         loose = self._loose
         while loose and loose[0][0] <= seq:
-            self.loose_bytes -= loose.popleft()[1]
+            self.uncovered_bytes -= loose.popleft()[1]
 
     @property
-    def loose(self) -> int:
+    def uncovered(self) -> int:
         """Number of entries that a checkpoint would cover; checkpoints are not among them."""
         return len(self._loose)
 

@@ -10,7 +10,7 @@ outcome.  Concurrency contract (one trio loop; what happens between two awaits i
 - A request has one outcome, which its token (`metadata.home.waiter`) is told once: an answer, the
   error that leaves it unknown, or `OwnershipLost` when the ballot went to another home.
 - Whatever is told a session is told in one piece with the look at who has the delegation
-  (`Recall.admitted`); a request that may not be answered waits for its return, then fails `Busy`.
+  (`Recall.wait_may_answer`); a request that may not be answered waits for its return, then fails `Busy`.
 - One replay of intents runs at a time, begun by `_go` when the core holds a request back for it.
   Commits go on meanwhile, the holder's too.
 - A term ends once and for all (`end`), at any await.  `confirm` and `admitted` raise then; whoever
@@ -66,14 +66,14 @@ class Term:
         requests were told so.  `quorum`: how long this node waits for majorities, of any volume.
         """
         self.core = core
-        self.recall = Recall(core, clock, nursery, self.run, alert)
-        self.holdings = Holdings()
+        self.recall = Recall(core, clock, nursery, self.execute, alert)
+        self.open_orphans = Holdings()
         self.locks = LockBook(
-            (s.sid for s in core.sessions.values() if s.tells_locks), clock.time_ns()
+            (s.sid for s in core.sessions.values() if s.reports_locks), clock.time_ns()
         )
         core.on_succeeded.append(self._succeeded)
         core.intents.inherit(core)
-        self.over = False
+        self.ended = False
         self._seal = seal
         self._quorum = quorum or Latency(clock.monotonic)
         self._volume = volume
@@ -85,13 +85,13 @@ class Term:
     def _succeeded(self, old: SessionId, heir: SessionId) -> None:
         """What is remembered of a session is its heir's; of open files that tells by itself."""
         self.recall.succeeded(old)
-        self.locks.succeed(old, heir, tells=self.core.sessions[heir].tells_locks)
+        self.locks.succeed(old, heir, tells=self.core.sessions[heir].reports_locks)
 
     def end(self, reason: str) -> None:
         """The ballot is lost: what waits has no known outcome and has to be asked elsewhere."""
-        if self.over:
+        if self.ended:
             return
-        self.over = True
+        self.ended = True
         lost = OwnershipLost(f"volume {self._volume.hex()}: {reason}", *self._journal.members)
         for request in self.core.abandon():
             request.token.set(lost)
@@ -100,28 +100,28 @@ class Term:
 
     # ------------------------------------------------------------------------------- requests
 
-    async def run(self, request: Request, sid: SessionId = 0) -> Answer:
+    async def execute(self, request: Request, sid: SessionId = 0) -> Answer:
         """Get a request of `sid` its outcome, if need be after another session's delegation."""
         give_up = 0.0
         while True:
             waiter = request.token = Waiter()
             if type(request) is Commit and not request.writing:
-                await self.confirm()
-                self._settle(request)
+                await self.confirm_leadership()
+                self._answer_confirmed(request)
             else:
                 self.submit(request)
             try:
                 return await waiter.wait()
             except Delegated:
                 give_up = give_up or self._clock.monotonic() + RECALL_WAIT
-            await self.admitted(sid, give_up)
+            await self.wait_may_answer(sid, give_up)
 
     def submit(self, request: Request) -> None:
         """Queue a request, which has a token, and let it go at once if nothing is in flight."""
         self.core.submit(request)
-        self._go()
+        self._propose_next()
 
-    async def confirm(self) -> None:
+    async def confirm_leadership(self) -> None:
         """A majority confirms, from now on, that the ballot is ours; raises if it does not."""
         began = self._clock.monotonic()
         try:
@@ -133,18 +133,18 @@ class Term:
             self._quorum.note(self._clock.monotonic() - began)
         self._check()
 
-    async def admitted(self, sid: SessionId, give_up: float) -> None:
-        """Wait until `sid` may be told about now; see `Recall.admitted`."""
-        await self.recall.admitted(sid, give_up)
+    async def wait_may_answer(self, sid: SessionId, give_up: float) -> None:
+        """Wait until `sid` may be told about now; see `Recall.wait_may_answer`."""
+        await self.recall.wait_may_answer(sid, give_up)
         self._check()
 
     def _check(self) -> None:
-        if self.over:
+        if self.ended:
             raise OwnershipLost(f"volume {self._volume.hex()} has another leader")
 
     # ------------------------------------------------------------------------------- the batches
 
-    def absorb(self, seq: int, entry: bytes) -> SessionId:
+    def apply_entry(self, seq: int, entry: bytes) -> SessionId:
         """Take the next chosen entry and answer the requests that it proves.
 
         Returns the holder of the delegation if all of them are commits of its own, else 0.  Raises
@@ -152,39 +152,41 @@ class Term:
         """
         core = self.core
         epoch, own = core.epoch, 0
-        answers = core.absorb(seq, entry)
+        answers = core.apply_entry(seq, entry)
         holder = core.holder
         if holder and answers and all(type(r) is Commit and r.sid == holder for r, _ in answers):
             own = holder
         for request, answer in answers:
             request.token.set(answer)
         if core.epoch != epoch:
-            self.recall.changed()
+            self.recall.lease_changed()
         return own
 
-    def _go(self) -> None:
+    def _propose_next(self) -> None:
         """Form the next batch and propose it, unless one is in flight or nothing waits."""
         core = self.core
-        while not self.over and not core.flying:
+        while not self.ended and not core.in_flight:
             self.recall.wake()  # what was queued or in flight may have come to nothing
             if core.idle:
                 return
-            formed = core.form(self._clock.time_ns())
+            formed = core.form_batch(self._clock.time_ns())
             for request, answer in formed.answers:
                 request.token.set(answer)
             if formed.confirm:
-                self._nursery.start_soon(self._settle_all, formed.confirm)
+                self._nursery.start_soon(self._confirm_and_answer, formed.confirm)
             if core.intents.waiting and not core.intents.replaying:
                 self._nursery.start_soon(self._replay, core.intents.seal(core))
             if formed.payload is not None:
-                ended = partial(self._ended, core.launched)
-                self._journal.launch(formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), ended)
+                ended = partial(self._on_proposal_done, core.batches_proposed)
+                self._journal.propose_with_callback(
+                    formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), ended
+                )
                 return  # its end goes on from here, perhaps it has already
 
-    def _ended(self, number: int, outcome: int | DfsError) -> None:
+    def _on_proposal_done(self, number: int, outcome: int | DfsError) -> None:
         """The proposal of batch `number` has ended; what it proved was answered by `absorb`."""
         core = self.core
-        if self.over:
+        if self.ended:
             return
         if isinstance(outcome, NotHome):
             self.end(str(outcome))
@@ -195,42 +197,42 @@ class Term:
             for request in core.retract():
                 request.token.set(Busy(str(outcome)))
         elif isinstance(outcome, DfsError):
-            self._nursery.start_soon(self._undecided, outcome)
+            self._nursery.start_soon(self._wait_until_decided, outcome)
             return
-        elif core.flying and core.launched == number:
+        elif core.in_flight and core.batches_proposed == number:
             self.end("the journal did not report its own entry")
-        self._go()
+        self._propose_next()
 
-    async def _undecided(self, error: DfsError) -> None:
+    async def _wait_until_decided(self, error: DfsError) -> None:
         """A proposal takes too long: tell who waits, and wait for the journal to decide it.
 
         No batch may be formed before that: it could be judged without the undecided one.
         """
         core = self.core
-        while not self.over and core.flying:
-            if not self._journal.owned:
+        while not self.ended and core.in_flight:
+            if not self._journal.is_leader:
                 self.end(str(error))
                 return
-            for request in core.give_up():
+            for request in core.take_pending():
                 request.token.set(error)
             await trio.sleep(0.05)
-        self._go()
+        self._propose_next()
 
-    async def _settle_all(self, requests: list[Request]) -> None:
+    async def _confirm_and_answer(self, requests: list[Request]) -> None:
         """Answer what is only known once the ballot is confirmed."""
         try:
-            await self.confirm()
+            await self.confirm_leadership()
         except DfsError as e:
             for request in requests:
                 request.token.set(e)
             return
         for request in requests:
-            self._settle(request)
+            self._answer_confirmed(request)
 
-    def _settle(self, request: Request) -> None:
-        answer = self.core.settle(request)
+    def _answer_confirmed(self, request: Request) -> None:
+        answer = self.core.answer_confirmed(request)
         if answer is None:
-            self._go()
+            self._propose_next()
         else:
             request.token.set(answer)
 
@@ -246,13 +248,15 @@ class Term:
                 request.token.set(e)
         else:
             core.replayed()
-        self._go()
+        self._propose_next()
 
     async def _commit_intents(self, generation: int) -> None:
         core = self.core
         sid, epoch = core.holder, core.epoch
         found = await self._seal(self._volume, self._journal.members, generation)
-        await self.confirm()  # what witnesses have forgotten is in the journal as it is known here
+        await (
+            self.confirm_leadership()
+        )  # what witnesses have forgotten is in the journal as it is known here
         if not sid or core.epoch != epoch:
             return  # it was returned, which the holder does when the journal has everything
         wanted = lacking(found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME)

@@ -60,15 +60,15 @@ class UsageReader:
 
         Raises `OwnershipLost`, `NoQuorum`, `VolumeDeleted`, and `NotFound` for a lost tree node.
         """
-        term = home.current()
+        term = home.current_term()
         core = term.core
         if core.holder:
             await trio.sleep(WRITE_BACK)
-        await term.confirm()
+        await term.confirm_leadership()
         wanted = core.seq
-        while not term.over:
-            if core.end is not None:
-                raise deleted(core.params, core.end)
+        while not term.ended:
+            if core.deletion is not None:
+                raise deleted(core.params, core.deletion)
             known = self._known.get(term)
             if known is None or known.checkpoint != (core.covered, core.root):
                 await self._begin(term)

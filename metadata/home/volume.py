@@ -64,7 +64,9 @@ class VolumeHome:
         self.take_overs = 0
         self.tail = Tail()  # of this term
         self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
-        self.stirred_at = 0.0  # when somebody opened or closed the volume last, or the term began
+        self.control_entry_at = (
+            0.0  # when somebody opened or closed the volume last, or the term began
+        )
         self._clock = clock
         self._nursery = nursery
         self._seal = seal
@@ -73,15 +75,15 @@ class VolumeHome:
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
-        journal.subscribe(self._chosen, self._reset)
+        journal.subscribe(self._on_chosen, self._reset)
 
-    def ready(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node owns the ballot, as far as it knows, and knows the control state."""
-        if self.term is not None and not self.journal.owned:
+        if self.term is not None and not self.journal.is_leader:
             self.term.end("the journal has another leader")
         return self.term is not None
 
-    def current(self) -> Term:
+    def current_term(self) -> Term:
         """The present term; raises `OwnershipLost` if there is none."""
         if self.term is None:
             raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
@@ -89,33 +91,33 @@ class VolumeHome:
 
     # ----------------------------------------------------------------------------- the journal
 
-    def _chosen(self, seq: int, entry: bytes) -> None:
+    def _on_chosen(self, seq: int, entry: bytes) -> None:
         """A journal entry was chosen; called by the journal, in order."""
         term = self.term
         own = 0
         try:
             if term is not None:
                 self.tail.append(seq, entry)
-                own = term.absorb(seq, entry)
+                own = term.apply_entry(seq, entry)
             kind = kind_of(entry)
             if kind == entries.CHECKPOINT:
                 self._checkpointed(entries.decode(entry).body[0])
             elif kind != entries.DATA:  # somebody came or went
-                self.stirred_at = self._clock.monotonic()
+                self.control_entry_at = self._clock.monotonic()
         except DfsError as e:
             # Whoever takes over meets the same entry and says so to the clients.
             log.exception("volume %s: entry %d", self.volume.hex(), seq)
             if term is not None:
                 term.end(str(e))
         if self._watchers:
-            self._news(own)
+            self._wake_watchers(own)
 
     def _reset(self, base: int) -> None:
         """This replica was so far behind that it got a snapshot: entries up to `base` are gone."""
         if self.term is not None:
             self.term.end(f"entries up to {base} came as a snapshot")
         self.tail = Tail()
-        self._news()
+        self._wake_watchers()
 
     def _checkpointed(self, covered: int) -> None:
         """A checkpoint was chosen: forget what the one before it covers.
@@ -150,7 +152,7 @@ class VolumeHome:
 
     # -------------------------------------------------------------------------------- watching
 
-    async def wait_news(self, sid: SessionId, timeout: float) -> None:
+    async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
         """Wait for an entry that session `sid` does not know of, or its recall, or `timeout` s."""
         waiter = Waiter()
         self._watchers[waiter] = sid
@@ -158,7 +160,7 @@ class VolumeHome:
             await waiter.wait()
         self._watchers.pop(waiter, None)
 
-    def _news(self, own: SessionId = 0) -> None:
+    def _wake_watchers(self, own: SessionId = 0) -> None:
         """Answer every watch, but not those of session `own`, whose commit is the news."""
         watchers, self._watchers = self._watchers, {}
         for waiter, sid in watchers.items():
@@ -167,7 +169,7 @@ class VolumeHome:
             else:
                 waiter.set(True)
 
-    def _alert(self, sid: SessionId) -> None:
+    def _wake_session(self, sid: SessionId) -> None:
         """Answer the watches of one session."""
         for waiter, watching in self._watchers.items():
             if watching == sid:
@@ -183,7 +185,7 @@ class VolumeHome:
         Raises `NoQuorum`, `NotHome` or `OwnershipLost`; and `Busy` when it takes longer, which
         tells who forwarded a request here that this node is alive: the attempt goes on.
         """
-        if self.ready():
+        if self.is_leader():
             return
         if self._taking is None:
             self._taking = _Attempt()
@@ -191,7 +193,7 @@ class VolumeHome:
         attempt = self._taking
         with trio.move_on_after(TAKE_OVER_WAIT):
             await attempt.done.wait()
-        if self.ready():
+        if self.is_leader():
             return
         if not attempt.done.is_set():
             raise Busy(f"node {self.number} is becoming the leader of volume {self.volume.hex()}")
@@ -205,20 +207,20 @@ class VolumeHome:
             begun = await self._read() if prepared else None
             await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))
             core = await self._rebuild(begun)
-            if self.journal.owned:
+            if self.journal.is_leader:
                 self.term = Term(
                     self.volume,
                     core,
                     self.journal,
                     self._clock,
                     self._nursery,
-                    self._alert,
-                    self._ended,
+                    self._wake_session,
+                    self._on_term_ended,
                     self._seal,
                     self._quorum,
                 )
                 self.take_overs += 1
-                self.checkpoint_at = self.stirred_at = self._clock.monotonic()
+                self.checkpoint_at = self.control_entry_at = self._clock.monotonic()
         except DfsError as e:
             attempt.error = e
             if isinstance(e, NoQuorum):  # the others may be slow: give the next attempt more time
@@ -242,7 +244,7 @@ class VolumeHome:
         core, tail = begun or (self.core_class(max(journal.base, self._covered)), Tail())
         while core.seq < journal.chosen:
             for seq, entry in journal.entries(core.seq, READ_BYTES):
-                core.absorb(seq, entry)
+                core.apply_entry(seq, entry)
                 tail.append(seq, entry)
             tail.cover(core.covered)
             if core.seq < journal.chosen:
@@ -255,13 +257,13 @@ class VolumeHome:
             )
         return core, tail
 
-    async def ended(self) -> bool:
+    async def is_deleted(self) -> bool:
         """Whether, by what is chosen here, the volume has ended and none of its sessions is left.
 
         Neither will change.  Raises `DfsError` if the journal held here does not tell.
         """
         core = self.term.core if self.term is not None else (await self._read())[0]
-        if core.end is None or users(core.sessions.values()):
+        if core.deletion is None or users(core.sessions.values()):
             return False
         await self.journal.trim(core.covered + 1)  # nobody catches up by entries any more
         return True
@@ -270,24 +272,24 @@ class VolumeHome:
         """The journal is about to be forgotten here, as the volume has ended."""
         if self.term is not None:
             self.term.end(f"volume {self.volume.hex()} was deleted")
-        self._news()
+        self._wake_watchers()
 
-    def _ended(self) -> None:
+    def _on_term_ended(self) -> None:
         """The term is over."""
         self.term = None
         self.tail = Tail()
-        self._news()
+        self._wake_watchers()
 
     async def configure(self, members: tuple[int, ...]) -> None:
         """Make `members` the journal's; returns when that is chosen.  Raises like `commit`.
 
         The journal then prepares at the new members, and is lost here if this node is none.
         """
-        term, journal = self.current(), self.journal
+        term, journal = self.current_term(), self.journal
         if self._configuring or set(journal.members) == set(members):
             return
         self._configuring = True
         try:
-            await term.run(Configure(journal.config_version + 1, members))
+            await term.execute(Configure(journal.config_version + 1, members))
         finally:
             self._configuring = False

@@ -49,7 +49,7 @@ class Ring:
 
     def __init__(self, disk: Disk, file: DiskFile, size: int, salt: bytes) -> None:
         """Use `open` or `make`."""
-        self.held: dict[bytes, deque[Kept]] = {}
+        self.intents: dict[bytes, deque[Kept]] = {}
         self.bytes = 0  # of those, with their `OVERHEAD`
         self.frames = 0  # written since the start
         self._disk, self._file, self._size, self._salt = disk, file, size, salt
@@ -119,7 +119,7 @@ class Ring:
             for volume, *intent in frames.intents_of(frame):
                 self._keep(Kept(volume, Intent(*intent), frame.at))
         newest = chain[-1]
-        self._last, self._next, self._spent = newest.at, newest.end, not self.held
+        self._last, self._next, self._spent = newest.at, newest.end, not self.intents
         # The next frame will say that this one is durable: see `dfs.affirm`.
         self._fill(data[newest.at % self._size :][: newest.end - newest.at])
         self._write()
@@ -150,16 +150,16 @@ class Ring:
         return later
 
     def _keep(self, kept: Kept) -> None:
-        its = self.held.get(kept.volume)
+        its = self.intents.get(kept.volume)
         if its is None:
-            its = self.held[kept.volume] = deque()
+            its = self.intents[kept.volume] = deque()
         its.append(kept)
         self._order.append(kept)
         self.bytes += OVERHEAD + len(kept.intent.effects)
 
     def forget(self, volume: bytes, done: Callable[[Intent], bool]) -> None:
         """Hold a volume's first intents no longer, as far as they are `done`."""
-        its = self.held.get(volume)
+        its = self.intents.get(volume)
         if its is None:
             return
         while its and done(its[0].intent):
@@ -167,12 +167,12 @@ class Ring:
             kept.volume = b""
             self.bytes -= OVERHEAD + len(kept.intent.effects)
         if not its:
-            del self.held[volume]
+            del self.intents[volume]
 
     @property
     def spent(self) -> bool:
         """Whether nothing is held, and the disk says so, too."""
-        return self._spent and not self.held
+        return self._spent and not self.intents
 
     def mark(self) -> None:
         """Have a frame say that those before it are durable, and which of them are needed."""

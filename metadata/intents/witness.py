@@ -109,7 +109,7 @@ class Witness:
             self._asking.remove(asking)
         if generation <= asking.sealed:
             raise Busy(f"the intents of volume {volume.hex()} are being replayed")
-        ended = self._journals.ended
+        ended = self._journals.deleted
         self._permits = {v: permit for v, permit in self._permits.items() if v not in ended}
         permit = _Permit(generation, epoch)
         self._permits[volume] = max(permit, self._permits.get(volume, permit))
@@ -153,7 +153,7 @@ class Witness:
         if ctx.grants is not None:
             self._homes.check_user(volume, (((), (), unpack(effects)),))
         epoch = permit.epoch
-        held = ring.held.get(volume)
+        held = ring.intents.get(volume)
         if held is None:
             self._stirred.set()
         elif (first := held[0].intent).upto <= journaled or first.epoch < epoch:
@@ -168,7 +168,7 @@ class Witness:
         for asking in self._asking:
             if asking.volume == volume:
                 asking.sealed = max(asking.sealed, generation)
-        held = self._ring.held.get(volume, ()) if self._ring else ()
+        held = self._ring.intents.get(volume, ()) if self._ring else ()
         found = tuple(kept.intent for kept in held if kept.intent.generation <= generation)
         return (self._number, found), b""
 
@@ -182,7 +182,7 @@ class Witness:
                 self._stirred = trio.Event()
                 await self._stirred.wait()
             written = ring.frames
-            before = {volume: its[-1] for volume, its in ring.held.items()}
+            before = {volume: its[-1] for volume, its in ring.intents.items()}
             await trio.sleep(self._homes.quorum.stretch(LOOK))  # under load commits are late
             for volume, last in before.items():
                 if last.volume and volume not in asking:
@@ -193,7 +193,7 @@ class Witness:
 
     async def _have_replayed(self, ring: Ring, volume: bytes, asking: set[bytes]) -> None:
         """Forget a volume's intents, once the journal has what matters of them."""
-        held = [kept.intent for kept in ring.held.get(volume, ())]
+        held = [kept.intent for kept in ring.intents.get(volume, ())]
         generation = max((intent.generation for intent in held), default=0)
         last = max(((intent.epoch, intent.upto) for intent in held), default=(0, 0))
         try:
@@ -210,7 +210,7 @@ class Witness:
         """Whether a volume has ended, or has moved since: a replay came before that."""
         journal = self._journals.get(volume)
         if journal is None:
-            return volume in self._journals.ended
+            return volume in self._journals.deleted
         return journal.chosen >= generation and self._number not in journal.members
 
 

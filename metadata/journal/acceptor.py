@@ -27,21 +27,21 @@ class Acceptor:
 
     def __init__(self, held: Held, turn: Turn, learner: Learner) -> None:
         """Go on from what is held."""
-        self.held = held
-        self.turn = turn
+        self.state = held
+        self.step = turn
         self.learner = learner
 
     def rule_on_top(self, seq: int, prev_hash: bytes) -> bool:
         """An acceptor takes seq s only on top of the chosen s - 1."""
-        return seq == self.held.chosen + 1 and prev_hash == self.held.head
+        return seq == self.state.chosen + 1 and prev_hash == self.state.head
 
     def rule_confirmed(self, ballot: Ballot) -> bool:
         """An acceptor confirms a ballot while it has promised no higher one."""
-        return self.held.promised <= ballot
+        return self.state.promised <= ballot
 
     def on_prepare(self, sender: int, ballot: Ballot, have: int) -> None:
         """Promise to accept no lower ballot any more, and say what was accepted."""
-        held, out = self.held, self.turn.out
+        held, out = self.state, self.step.out
         if ballot < held.promised:
             out.append((SEND, sender, (NACK, ballot, held.promised)))
             return
@@ -64,7 +64,7 @@ class Acceptor:
         here: bytes | None = None,  # the chain hash, where it is known
     ) -> None:
         """Accept an entry; that promises its ballot, and shows that the entry below is chosen."""
-        held, out = self.held, self.turn.out
+        held, out = self.state, self.step.out
         if ballot < held.promised:
             out.append((SEND, sender, (NACK, ballot, held.promised)))
             return
@@ -84,7 +84,7 @@ class Acceptor:
         if raised:
             out.append((PERSIST, (PROMISED, ballot)))
         if seq > held.chosen + 1:
-            self.learner.want(sender, seq - 1)
+            self.learner.request_entries(sender, seq - 1)
         elif self.learner.forked(sender, seq - 1, prev_hash):
             return
         elif seq == held.chosen and chain(prev_hash, seq, payload) == held.head:
@@ -95,6 +95,6 @@ class Acceptor:
     def on_confirm(self, sender: int, ballot: Ballot, number: int) -> None:
         """Say whether the ballot is still the highest promised here."""
         if self.rule_confirmed(ballot):
-            self.turn.out.append((SEND, sender, (CONFIRMED, ballot, number)))
+            self.step.out.append((SEND, sender, (CONFIRMED, ballot, number)))
         else:
-            self.turn.out.append((SEND, sender, (NACK, ballot, self.held.promised)))
+            self.step.out.append((SEND, sender, (NACK, ballot, self.state.promised)))

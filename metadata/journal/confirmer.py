@@ -30,8 +30,8 @@ class Confirmer:
         confirmed: Callable[[Ticket], None],
     ) -> None:
         """Nobody waits."""
-        self.held = held
-        self.turn = turn
+        self.state = held
+        self.step = turn
         self.quorum = quorum
         self.confirmed = confirmed
         self.number = 0
@@ -64,17 +64,17 @@ class Confirmer:
         # Busy nodes are spared: the majority that answered last time is asked first, and alone.
         few = [member for member in self.quorum.asked if member in self.answered]
         spare = self.round_time.slow and self.quorum.rule_majority(few, self.quorum.asked)
-        self.answered = {self.held.me}
-        self.send_pause = self.round_time.begin(self.turn.now, RESEND)
-        self.send_at = self.turn.now + self.send_pause
+        self.answered = {self.state.me}
+        self.send_pause = self.round_time.begin(self.step.now, RESEND)
+        self.send_at = self.step.now + self.send_pause
         self._send(few if spare else self.quorum.asked)
         self._check()
 
     def tick(self) -> None:
         """Ask those again that did not answer."""
-        if self.waiting and self.turn.now >= self.send_at:
+        if self.waiting and self.step.now >= self.send_at:
             self.send_pause = self.round_time.after(self.send_pause)
-            self.send_at = self.turn.now + self.send_pause
+            self.send_at = self.step.now + self.send_pause
             self._send(self.quorum.asked)
 
     def on_confirmed(self, sender: int, ballot: Ballot, number: int) -> None:
@@ -100,18 +100,18 @@ class Confirmer:
             if ticket in waiting:
                 waiting.remove(ticket)
                 if not self.waiting and waiting is self.waiting:  # the round took too long for all
-                    self.round_time.end(self.turn.now)
+                    self.round_time.end(self.step.now)
 
     def _send(self, members: Iterable[int]) -> None:
-        held = self.held
+        held = self.state
         message = (CONFIRM, self.ballot, self.number, held.chosen, held.head)
         for member in members:
             if member not in self.answered:
-                self.turn.out.append((SEND, member, message))
+                self.step.out.append((SEND, member, message))
 
     def _check(self) -> None:
         if self.quorum.rule_majority(self.answered, self.quorum.asked):
-            self.round_time.end(self.turn.now)
+            self.round_time.end(self.step.now)
             for ticket in self.waiting:
                 self.confirmed(ticket)
             self.waiting = []

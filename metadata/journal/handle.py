@@ -1,6 +1,6 @@
 """The handle of one journal: what the rest of a node sees of it, and how effects are carried out.
 
-`Journal._run` is not re-entered: a subscriber that makes further effects has them queued behind the
+`Journal._run_effects` is not re-entered: a subscriber that makes further effects has them queued behind the
 ones under way.  A waiting verb is one parked task; the replica ends it, at its deadline at the
 latest.
 """
@@ -83,38 +83,38 @@ class Journal:
     @property
     def chosen(self) -> int:
         """Seq of the last entry known here to be chosen."""
-        return self.replica.held.chosen
+        return self.replica.state.chosen
 
     @property
     def base(self) -> int:
         """Entries up to this seq are trimmed; 0 = the journal is whole."""
-        return self.replica.held.base.seq
+        return self.replica.state.base.seq
 
     @property
     def genesis(self) -> bytes:
         """The genesis entry; it stays readable when it is trimmed."""
-        return self.replica.held.base.genesis
+        return self.replica.state.base.genesis
 
     @property
     def members(self) -> tuple[int, ...]:
         """Node numbers that decide the next entry."""
-        return self.replica.held.members
+        return self.replica.state.members
 
     @property
     def config_version(self) -> int:
         """Version of the config in force; a CONFIG entry must name the next one."""
-        configs = self.replica.held.configs
+        configs = self.replica.state.configs
         return configs[-1][1] if configs else 0
 
     @property
-    def owner(self) -> int | None:
+    def leader(self) -> int | None:
         """Node of the highest ballot heard of here: the best guess who owns the journal."""
-        return self.replica.owner
+        return self.replica.leader
 
     @property
-    def owned(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node owns the journal as far as it knows; `confirm` proves it."""
-        return self.replica.owned and not self._over
+        return self.replica.is_leader and not self._over
 
     def entries(self, after: int, limit_bytes: int = READ_BYTES) -> list[tuple[int, bytes]]:
         """Chosen entries after `after` in order, at least one if there is any.
@@ -124,7 +124,7 @@ class Journal:
         """
         if self._over:
             raise self._gone()
-        held = self.replica.held
+        held = self.replica.state
         if after < held.base.seq:
             base = held.base.seq
             raise Trimmed(f"volume {self.volume.hex()}: entries up to {base} are trimmed", base)
@@ -170,7 +170,9 @@ class Journal:
         seq: int = await self._do(self.replica.propose, timeout, payload)
         return seq
 
-    def launch(self, payload: bytes, timeout: float, then: Callable[[Any], None]) -> None:
+    def propose_with_callback(
+        self, payload: bytes, timeout: float, then: Callable[[Any], None]
+    ) -> None:
         """`propose` without a task that waits: calls `then` with the seq or the error, once.
 
         Nobody is told when this node stops.
@@ -189,12 +191,12 @@ class Journal:
     def hand_over(self) -> None:
         """Tell the members what is known here, if this node is no member any more; repeat it."""
         if not self._over:
-            self._run(self.replica.hand_over(self._host.now()))
+            self._run_effects(self.replica.hand_over(self._host.now()))
 
     def catch_up(self, nodes: tuple[int, ...]) -> None:
         """Ask these for chosen entries, as the members known here may be gone; repeat it."""
         if not self._over:
-            self._run(self.replica.catch_up(nodes, self._host.now()))
+            self._run_effects(self.replica.catch_up(nodes, self._host.now()))
 
     async def trim(self, below: int) -> None:
         """Drop the chosen entries with seq < `below` here, when a checkpoint covers them.
@@ -203,8 +205,8 @@ class Journal:
         itself: a replica that comes from nothing gets the base and what follows, nothing else.
         """
         if not self._over:
-            self._run(self.replica.trim(below - 1, self._host.now()))
-            self._host.tidy()
+            self._run_effects(self.replica.trim(below - 1, self._host.now()))
+            self._host.request_cleanup()
 
     def _begin(
         self,
@@ -226,7 +228,7 @@ class Journal:
             self._finish(ticket, e)
         else:
             now = host.now()
-            self._run(verb(ticket, now + timeout, now, *about))
+            self._run_effects(verb(ticket, now + timeout, now, *about))
         return ticket
 
     async def _do(
@@ -253,21 +255,21 @@ class Journal:
     def receive(self, sender: int, message: Message) -> None:
         """Feed a message to the replica."""
         if not self._over:
-            self._run(self.replica.handle(sender, message, self._host.now()))
+            self._run_effects(self.replica.handle(sender, message, self._host.now()))
 
     def tick(self, now: float) -> None:
         """Let the replica look at its timers."""
-        self._run(self.replica.tick(now))
+        self._run_effects(self.replica.tick(now))
 
     def genesis_entry(self, payload: bytes) -> None:
         """Start a blank replica."""
-        self._run(self.replica.genesis(payload, self._host.now()))
+        self._run_effects(self.replica.genesis(payload, self._host.now()))
 
-    def decree(self, payload: bytes, base: Base | None = None) -> None:
-        """See `Replica.decree`."""
-        self._run(self.replica.decree(payload, self._host.now(), base))
+    def force_entry(self, payload: bytes, base: Base | None = None) -> None:
+        """See `Replica.force_entry`."""
+        self._run_effects(self.replica.force_entry(payload, self._host.now(), base))
 
-    def _run(self, effects: list[Effect]) -> None:
+    def _run_effects(self, effects: list[Effect]) -> None:
         """Carry out effects in order; see the module's docstring for why it does not nest."""
         if self._busy:
             self._queue += effects
@@ -301,7 +303,7 @@ class Journal:
         finally:
             self._busy = False
             if self not in host.active:
-                host.look_after(self)
+                host.watch_timers(self)
 
     def _reply(self, to: int, message: Message) -> None:
         host = self._host
@@ -345,15 +347,15 @@ class Journal:
 
     def status(self) -> dict[str, Any]:
         """What `jrnl.status` answers."""
-        held = self.replica.held
+        held = self.replica.state
         return {
             "chosen": held.chosen,
             "hash": held.head,
             "base": held.base.seq,
             "accepted": held.chosen + (held.pending is not None),
             "promised": held.promised,
-            "owner": self.owner,
-            "owned": self.owned,
+            "owner": self.leader,
+            "owned": self.is_leader,
             "version": self.config_version,
             "members": held.members,
         }

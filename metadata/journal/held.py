@@ -39,7 +39,7 @@ class Held:
     ) -> None:
         """Go on from durable state."""
         self.me = me
-        self.turn = turn
+        self.step = turn
         self.promised = state.promised
         self.base: Base = state.base
         self.chosen = state.chosen  # last seq known to be chosen
@@ -78,7 +78,7 @@ class Held:
         """The entry after the last chosen one is chosen; `here` is its chain hash."""
         seq = self.chosen + 1
         prev_hash = self.head
-        out = self.turn.out
+        out = self.step.out
         config = apply_config(self.configs, seq, payload)
         # That an entry is chosen need not be remembered: the next one shows it.  A config is an
         # exception, because its old members may be gone by then: see "wiping" in README.md.
@@ -98,8 +98,8 @@ class Held:
         self.configs = [(base.seq, base.version, base.members)]
         self.tail.clear()
         self.tail_size = 0
-        self.turn.out.append((PERSIST, (BASE, *base, self.promised)))
-        self.turn.out.append((RESET, base.seq))
+        self.step.out.append((PERSIST, (BASE, *base, self.promised)))
+        self.step.out.append((RESET, base.seq))
 
     def trim(self, seq: int) -> None:
         """Drop the entries up to `seq`, all of them chosen."""
@@ -111,7 +111,7 @@ class Held:
             self.base = Base(seq, head, version, members, self.base.genesis)
             while len(self.tail) > self.chosen - seq:
                 self.tail_size -= len(self.tail.popleft()[1])
-            self.turn.out.append((PERSIST, (BASE, *self.base, self.promised)))
+            self.step.out.append((PERSIST, (BASE, *self.base, self.promised)))
 
     def _remember(self, prev_hash: bytes, payload: bytes) -> None:
         self.tail.append((prev_hash, payload))

@@ -74,7 +74,9 @@ class JournalHost:
         self.errors: dict[str, int] = {}
         self.forks = KnownForks(env.disk, get_map)
         self.failed: StoreFailed | None = None
-        self.ended: Collection[bytes] = ()  # volumes whose journal is forgotten, as they have ended
+        self.deleted: Collection[
+            bytes
+        ] = ()  # volumes whose journal is forgotten, as they have ended
         self.on_end: Callable[[bytes], None] = lambda _volume: None  # another is about to be
         self._get_map = get_map
         self._map: ClusterMap | None = None
@@ -94,18 +96,18 @@ class JournalHost:
     def get(self, volume: bytes) -> Journal | None:
         """The journal of a volume; None when this node holds no entry of it."""
         journal = self._journals.get(volume)
-        return None if journal is None or journal.replica.held.blank else journal
+        return None if journal is None or journal.replica.state.blank else journal
 
     def volumes(self) -> list[bytes]:
         """Volumes that have a journal here; the journal of the cluster map is of none."""
         return sorted(
-            v for v, j in self._journals.items() if not j.replica.held.blank and v != MAP_JOURNAL
+            v for v, j in self._journals.items() if not j.replica.state.blank and v != MAP_JOURNAL
         )
 
     def begin(self, volume: bytes, entry: bytes) -> Journal:
         """Start a journal with a genesis that is a decree: every member makes the same one."""
         journal = self._journals.get(volume) or self._blank(volume)
-        if journal.replica.held.blank:
+        if journal.replica.state.blank:
             journal.genesis_entry(entry)
         return journal
 
@@ -118,7 +120,7 @@ class JournalHost:
         self.check()
         if volume in (SYSTEM_VOLUME, MAP_JOURNAL):
             raise InvalidArgument(f"the cluster's own journal {volume!r} cannot be deleted")
-        if volume in self.ended:
+        if volume in self.deleted:
             return
         self.on_end(volume)
         journal = self._journals.pop(volume, None)
@@ -128,7 +130,7 @@ class JournalHost:
             journal.end()
         self._retries.forget(volume)
         self.log.end(volume)
-        self.tidy()
+        self.request_cleanup()
 
     async def sync(self) -> None:
         """Return once every record made so far is durable."""
@@ -141,7 +143,7 @@ class JournalHost:
         registry calls `creating`.  Raises `AlreadyExists` when a home holds another genesis,
         `VolumeDeleted` when it has ended, `NoQuorum` naming who answered.
         """
-        homes = self._get_map().volume_homes(volume)
+        homes = self._get_map().volume_replicas(volume)
         answers: dict[int, Any] = {}
         news = trio.Event()
 
@@ -215,13 +217,13 @@ class JournalHost:
         for text in self.log.cut:
             self.report(text)
         self._journals = {v: self.journal_class(self, v, s) for v, s in states.items()}
-        self.ended = self.log.ended.keys()
+        self.deleted = self.log.deleted.keys()
         self._running = True
         self.active.update(self._journals.values())
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._drive, self.log.run)
-                nursery.start_soon(self._drive, self.log.make_room)
+                nursery.start_soon(self._drive, self.log.preallocate)
                 nursery.start_soon(self._timers)
                 nursery.start_soon(self._tidy_up)
                 task_status.started()
@@ -278,7 +280,7 @@ class JournalHost:
             self._timers_parked = None
             self._resting = False
 
-    def look_after(self, journal: Journal) -> None:
+    def watch_timers(self, journal: Journal) -> None:
         """Something happened in a journal that is not `active`: is there a time to look at?"""
         if journal.replica.due() is not None:
             self.active.add(journal)
@@ -337,7 +339,7 @@ class JournalHost:
         if text in self.errors or len(self.errors) < MAX_ERRORS:
             self.errors[text] = self.errors.get(text, 0) + 1
 
-    def tidy(self) -> None:
+    def request_cleanup(self) -> None:
         """Look for segments that can go."""
         self._tidy.set()
 
@@ -349,7 +351,7 @@ class JournalHost:
             return (), b""
         journal = self._journals.get(volume)
         if journal is None:
-            if volume in self.ended:
+            if volume in self.deleted:
                 if address := self.address(sender):  # who sends that missed the end
                     self.env.rpc.cast(address, "jrnl.forget", ((volume,),))
                 return (), b""
@@ -386,7 +388,7 @@ class JournalHost:
         current = self._get_map()
         if volume == MAP_JOURNAL:
             return self.number in current.voters
-        return self.number in current.volume_homes(volume)
+        return self.number in current.volume_replicas(volume)
 
     def _blank(self, volume: bytes) -> Journal:
         journal = self._journals[volume] = self.journal_class(self, volume, State())
@@ -397,7 +399,7 @@ class JournalHost:
         self.check()
         self._check_end(volume)
         journal = self._journals.get(volume) or self._blank(volume)
-        if journal.replica.held.blank:
+        if journal.replica.state.blank:
             journal.genesis_entry(entry)
         elif journal.genesis != entry:
             raise AlreadyExists(f"volume {volume.hex()} has another genesis entry at this node")
@@ -416,7 +418,7 @@ class JournalHost:
         return (status,), b""
 
     def _check_end(self, volume: bytes) -> None:
-        if volume in self.ended:
+        if volume in self.deleted:
             raise VolumeDeleted(f"volume {volume.hex()} was deleted")
 
     def _on_volumes(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:

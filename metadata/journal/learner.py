@@ -27,8 +27,8 @@ class Learner:
 
     def __init__(self, held: Held, turn: Turn) -> None:
         """Nobody is known to lack anything, except perhaps this replica itself."""
-        self.held = held
-        self.turn = turn
+        self.state = held
+        self.step = turn
         self.behind: tuple[int, int] | None = None  # (whom to ask, seq it has)
         self.need_at = 0.0
         self.need_left = 0
@@ -46,43 +46,43 @@ class Learner:
 
     def forked(self, sender: int, seq: int, chain_hash: bytes) -> bool:
         """Raise the alarm if the sender's chosen entry `seq` is not ours; whether that is so."""
-        if not self.held.contradicts(seq, chain_hash):
+        if not self.state.contradicts(seq, chain_hash):
             return False
         # The genesis is not voted on.  Two differ if a failed creation was repeated with another
         # map; that is no fork, since nothing was committed on top of the first.
         peer = sender if seq > 1 else None
-        self.turn.out.append((ALARM, f"node {sender} has another history at seq {seq}", peer))
+        self.step.out.append((ALARM, f"node {sender} has another history at seq {seq}", peer))
         return True
 
-    def hear(self, sender: int, seq: int, head: bytes) -> bool:
+    def on_chosen_hash(self, sender: int, seq: int, head: bytes) -> bool:
         """Entry `seq`, with this chain hash, is chosen; whether that was learned by it."""
-        held = self.held
+        held = self.state
         pending = held.pending
         if pending and seq == held.chosen + 1 and pending.hash == head:
             held.choose(pending.payload, pending.hash)
             return True
         if seq > held.chosen:
-            self.want(sender, seq)
+            self.request_entries(sender, seq)
         return False
 
-    def want(self, sender: int, seq: int) -> None:
+    def request_entries(self, sender: int, seq: int) -> None:
         """Ask `sender` for the entries up to `seq`, but not for each message that shows the gap."""
-        now = self.turn.now
+        now = self.step.now
         if self.behind is None or now >= self.need_at:
             self.need_at = now + NEED_AGAIN
             self.need_left = 20
             self.in_doubt = False
             self.behind = (sender, seq)
-            self.turn.out.append((SEND, sender, (NEED, self.held.chosen)))
+            self.step.out.append((SEND, sender, (NEED, self.state.chosen)))
 
     def catch_up(self, nodes: Collection[int]) -> None:
         """Ask these, members or not, for whatever was chosen after what is known here."""
-        held = self.held
-        self.turn.out.extend((SEND, node, (NEED, held.chosen)) for node in nodes if node != held.me)
+        held = self.state
+        self.step.out.extend((SEND, node, (NEED, held.chosen)) for node in nodes if node != held.me)
 
     def tick(self) -> None:
         """Ask again for what did not come, one member after the other."""
-        held, now = self.held, self.turn.now
+        held, now = self.state, self.step.now
         if self.behind is None or now < self.need_at:
             return
         if held.chosen >= self.behind[1] or not self.need_left:
@@ -92,7 +92,7 @@ class Learner:
         self.need_left -= 1
         pause = 2 ** (DOUBTS - 1 - self.need_left) if self.in_doubt else 1
         self.need_at = now + pause * NEED_AGAIN
-        self.turn.out.append((SEND, others[self.need_left % len(others)], (NEED, held.chosen)))
+        self.step.out.append((SEND, others[self.need_left % len(others)], (NEED, held.chosen)))
 
     def on_fill(
         self,
@@ -104,14 +104,14 @@ class Learner:
         chosen: int,
     ) -> bool:
         """Take the entries that are new here; whether there were any."""
-        held = self.held
+        held = self.state
         before = held.chosen
         if prev_hash and self.forked(sender, first - 1, prev_hash):
             return False
         if base is not None and base[0] > before:
             held.install(Base(*base))
         if first > held.chosen + 1:
-            self.want(sender, chosen)
+            self.request_entries(sender, chosen)
             return False
         here = prev_hash
         for seq, payload in enumerate(payloads, first):
@@ -124,14 +124,14 @@ class Learner:
             self.behind = None
         elif held.chosen > before:
             self.behind = None
-            self.want(sender, chosen)
+            self.request_entries(sender, chosen)
         return held.chosen > before
 
     # --------------------------------------------------------------------------------- telling
 
     def fill(self, to: int, have: int) -> bool:
         """Send chosen entries after `have`; whether that is all of them."""
-        held = self.held
+        held = self.state
         base = held.base if have < held.base.seq else None
         first = (base.seq if base else have) + 1
         prev_hash = base.hash if base else b""
@@ -146,40 +146,40 @@ class Learner:
             size += len(payload)
             seq += 1
         fill = (FILL, base and tuple(base), first, prev_hash, tuple(payloads), held.chosen)
-        self.turn.out.append((SEND, to, fill))
+        self.step.out.append((SEND, to, fill))
         return seq > held.chosen
 
     def on_need(self, sender: int, have: int) -> bool:
         """Fill a replica; whether it has then caught up."""
-        return have >= self.held.chosen or self.fill(sender, have)
+        return have >= self.state.chosen or self.fill(sender, have)
 
     def inform(self, members: Collection[int]) -> None:
         """Announce the last chosen entry."""
-        held = self.held
+        held = self.state
         for member in members:
             if member != held.me:
-                self.turn.out.append((SEND, member, (ANNOUNCE, held.chosen, held.head)))
+                self.step.out.append((SEND, member, (ANNOUNCE, held.chosen, held.head)))
 
     def answer(self, sender: int, seq: int) -> None:
         """Tell who announced `seq` that it is known here, if it is: durably, as it is told once."""
-        if seq <= self.held.chosen:
-            self.turn.out.append((REPLY, sender, (LEARNED, self.held.chosen)))
+        if seq <= self.state.chosen:
+            self.step.out.append((REPLY, sender, (LEARNED, self.state.chosen)))
 
     def on_learned(self, sender: int, seq: int) -> None:
         """A replica knows what is chosen up to `seq`."""
-        if seq >= self.held.chosen:
+        if seq >= self.state.chosen:
             self.uninformed.discard(sender)
 
-    def expect_rest(self, members: Collection[int]) -> None:
+    def schedule_announce(self, members: Collection[int]) -> None:
         """The last chosen entry may be new to these: announce it unless another follows soon."""
-        me = self.held.me
+        me = self.state.me
         self.uninformed = {m for m in members if m != me}
         self.announce_pause = ANNOUNCE_AFTER
-        self.announce_at = self.turn.now + ANNOUNCE_AFTER
+        self.announce_at = self.step.now + ANNOUNCE_AFTER
 
     def announce(self, *, idle: bool) -> None:
         """For an owner, at its ticks: tell those that may not know the last chosen entry."""
-        now = self.turn.now
+        now = self.step.now
         if self.uninformed and now >= self.announce_at:
             self.announce_pause = min(self.announce_pause * 2, ANNOUNCE_MAX)
             self.announce_at = now + self.announce_pause
@@ -188,7 +188,7 @@ class Learner:
 
     def hand_over(self) -> None:
         """In a replica that is no member: tell the members that have not confirmed to know."""
-        held = self.held
+        held = self.state
         if held.me in held.members or held.blank:
             return
         if self.handed != held.chosen:

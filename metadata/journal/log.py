@@ -65,7 +65,7 @@ class JournalLog:
         self._ahead = len(self._step) * STEPS
         self._segments: dict[int, Segment] = {}  # oldest first; the last one is active
         self._index: dict[bytes, Index] = {}
-        self.ended: dict[bytes, int] = {}  # volume -> segment of the record that says so
+        self.deleted: dict[bytes, int] = {}  # volume -> segment of the record that says so
         self._active: Segment
         self._sync = GroupSync(disk, lambda: self._active.file)
         self._buffer: list[tuple[bytes, Record, list[bytes]]] = []  # the last: as it is written
@@ -147,7 +147,7 @@ class JournalLog:
             if last:  # those before it were synced before there was another
                 start = min(proven(data, number, end), end)
                 affirm(file, start, memoryview(data)[start:end])
-        for volume in self.ended:
+        for volume in self.deleted:
             self._abandon(volume)
             records.pop(volume, None)
         states = {}
@@ -223,7 +223,7 @@ class JournalLog:
         made = encode(volume, record)
         self._buffer.append((volume, record, made))
         self._gathered += sum(map(len, made))
-        if self._parked is not None and (self.later is None or not self.later(self._write_now)):
+        if self._parked is not None and (self.later is None or not self.later(self._write_nowait)):
             self._wake()
         return self.batch
 
@@ -265,7 +265,7 @@ class JournalLog:
         segment = self._active
         return not self._extending or segment.end + MARK_SIZE + self._gathered <= segment.size
 
-    async def make_room(self) -> None:
+    async def preallocate(self) -> None:
         """Keep zeros ahead of the records until cancelled; raises `StoreFailed` as `run` does."""
         while True:
             segment = self._active
@@ -347,9 +347,9 @@ class JournalLog:
             await self._sync.sync(turn=not woken)
             if self._failure is not None:
                 raise self._failure
-            self._tell(batch, end)
+            self._notify_durable(batch, end)
 
-    def _tell(self, batch: int, end: int) -> None:
+    def _notify_durable(self, batch: int, end: int) -> None:
         """A batch is durable, and with it the active segment up to `end`."""
         self._synced = end
         self.position = self._active.number << OFFSET_BITS | end
@@ -357,7 +357,7 @@ class JournalLog:
         for fn, args in self._waiting.pop(batch, ()):
             fn(*args)
 
-    def _write_now(self) -> None:
+    def _write_nowait(self) -> None:
         """Write and sync what has gathered if the task waits for it and the medium is quick.
 
         What is not as simple as that is left to the task.
@@ -380,7 +380,7 @@ class JournalLog:
         batch = self.batch
         self.batch = batch + 1
         self._idle_since = trio.current_time()
-        self._tell(batch, self._active.end)
+        self._notify_durable(batch, self._active.end)
 
     def _write_through(self) -> None:
         self._write()
@@ -414,7 +414,7 @@ class JournalLog:
             begin = at
             for part in made:
                 at += len(part)
-            if volume not in self.ended:
+            if volume not in self.deleted:
                 self._indexed(volume).enter(record, segment, begin, at, self._segments)
             elif record == ENDED:
                 self._note_end(volume, segment, at - begin)
@@ -466,16 +466,16 @@ class JournalLog:
 
     def end(self, volume: bytes) -> None:
         """Keep nothing of a journal but that its volume has ended."""
-        if volume not in self.ended:
+        if volume not in self.deleted:
             self._abandon(volume)
-            self.ended[volume] = 0
+            self.deleted[volume] = 0
             self.append(volume, ENDED)
 
     def _note_end(self, volume: bytes, segment: Segment, size: int) -> None:
-        before = self._segments.get(self.ended.get(volume, 0))
+        before = self._segments.get(self.deleted.get(volume, 0))
         if before is not None:
             before.live -= size
-        self.ended[volume] = segment.number
+        self.deleted[volume] = segment.number
         segment.live += size
 
     def _abandon(self, volume: bytes) -> None:
@@ -543,7 +543,7 @@ class JournalLog:
                 self.append(volume, decode(ENTRY, data[RECORD.size :]))
 
     def _carry_ends(self, number: int) -> None:
-        for volume in [v for v, at in self.ended.items() if at == number]:
+        for volume in [v for v, at in self.deleted.items() if at == number]:
             self.append(volume, ENDED)
 
     def _remove(self, segment: Segment) -> None:
@@ -561,5 +561,5 @@ class JournalLog:
             "bytes": size,
             "live": live,
             "batches": self.batch - 1,
-            "ended": len(self.ended),
+            "ended": len(self.deleted),
         }

@@ -22,7 +22,7 @@ class Partners:
     def __init__(self, me: int, turn: Turn, learner: Learner, quorum: Quorum) -> None:
         """Nobody was seen to be quick."""
         self.me = me
-        self.turn = turn
+        self.step = turn
         self.learner = learner
         self.quorum = quorum
         self.quickest: tuple[int, ...] = ()  # a majority with us
@@ -56,7 +56,7 @@ class Partners:
         """Ask all for the next entries: the proposer is new."""
         self.probes = max(self.probes, PROBES)
 
-    def give_up(self) -> None:
+    def ask_all(self) -> None:
         """The few did not answer in time: all are asked, for this entry and the next ones."""
         self.probes, self.left_out = PROBES, ()
 
@@ -69,14 +69,14 @@ class Partners:
         self.quickest = tuple([m for m in acks if m != me][: len(self.quorum.asked) // 2])
         if self.left_out:
             if not self.unfed:
-                self.feed_at = self.turn.now + max(FEED, pause)
+                self.feed_at = self.step.now + max(FEED, pause)
             self.unfed += size
             if self.unfed >= FEED_BYTES:
                 self._feed()
 
     def tick(self) -> None:
         """Under load, tell those left out from time to time."""
-        if self.unfed and self.turn.now >= self.feed_at:
+        if self.unfed and self.step.now >= self.feed_at:
             self._feed()
 
     def _feed(self) -> None:

@@ -57,18 +57,18 @@ class Proposer:
         jitter: Callable[[], float],
     ) -> None:
         """Idle: a ballot of before a restart is never used again."""
-        self.held = held
-        self.turn = turn
+        self.state = held
+        self.step = turn
         self.learner = learner
         self.acceptor = acceptor
         self.quorum = quorum
         self.confirmer = self.confirmer_class(
             held, turn, quorum, confirmed=lambda ticket: self._outcome(ticket, None)
         )
-        self.partners = Partners(held.me, turn, learner, quorum)
+        self.thrifty = Partners(held.me, turn, learner, quorum)
         self.jitter = jitter
         self.role = IDLE
-        self.owned = False
+        self.is_leader = False
         self.ballot: Ballot = NO_BALLOT
         self.refused: Ballot = NO_BALLOT  # the highest ballot for which an acceptor refused ours
         self.promises: dict[int, tuple[int, tuple[Ballot, bytes] | None]] = {}
@@ -86,7 +86,7 @@ class Proposer:
     @property
     def highest(self) -> Ballot:
         """The highest ballot heard of."""
-        return max(self.held.promised, self.refused)
+        return max(self.state.promised, self.refused)
 
     # ----------------------------------------------------------------------------------- rules
 
@@ -104,17 +104,17 @@ class Proposer:
 
     def rule_members_changed(self) -> None:
         """A proposer that chose a config drops its promises and prepares at the new members."""
-        self.learner.inform(self.held.members)
+        self.learner.inform(self.state.members)
         self._start()
 
     def rule_moved(self) -> None:
         """A replica that is no member tells the members what it knows before it says so."""
-        self.learner.uninformed = set(self.held.members)
-        self.learner.inform(self.held.members)
+        self.learner.uninformed = set(self.state.members)
+        self.learner.inform(self.state.members)
 
     def rule_disturbed(self) -> bool:
         """While an owner prepares at new members, another's entry ends what its queue relied on."""
-        return self.owned
+        return self.is_leader
 
     def rule_recover(self, found: list[tuple[Ballot, bytes]]) -> bytes | None:
         """The entry accepted at the highest ballot may be chosen: it must be proposed again."""
@@ -124,17 +124,17 @@ class Proposer:
 
     def acquire(self, ticket: Ticket, deadline: float) -> None:
         """Own the journal."""
-        if self.owned and self.role == OWNING:
+        if self.is_leader and self.role == OWNING:
             self._outcome(ticket, None)
         else:
             self.acquiring.append(ticket)
             self.deadlines[ticket] = deadline
-            if self.role == IDLE and (len(self.acquiring) == 1 or self.turn.now >= self.send_at):
+            if self.role == IDLE and (len(self.acquiring) == 1 or self.step.now >= self.send_at):
                 self._start()
 
     def propose(self, ticket: Ticket, deadline: float, payload: bytes) -> None:
         """Append an entry; proposals wait in line."""
-        if not self.owned:
+        if not self.is_leader:
             self._outcome(ticket, self._not_home("it is not the leader of the journal"))
         else:
             self.queue.append((ticket, payload))
@@ -144,7 +144,7 @@ class Proposer:
 
     def confirm(self, ticket: Ticket, deadline: float) -> None:
         """Prove that the journal is still owned."""
-        if not self.owned:
+        if not self.is_leader:
             self._outcome(ticket, self._not_home("it is not the leader of the journal"))
         else:
             self.deadlines[ticket] = deadline
@@ -177,7 +177,7 @@ class Proposer:
 
     def learned(self) -> None:
         """This replica learned from another one what is chosen."""
-        held, current = self.held, self.current
+        held, current = self.state, self.current
         if current and held.chosen >= current[0]:
             mine = held.head if held.chosen == current[0] else None
             if mine is None and current[0] >= held.base.seq:
@@ -196,13 +196,13 @@ class Proposer:
     def caught_up(self, to: int) -> None:
         """Replica `to` has got what it lacked: it can accept the entry in flight."""
         if self.current and self.role == OWNING:
-            self.turn.out.append((SEND, to, self.message))
+            self.step.out.append((SEND, to, self.message))
 
     # --------------------------------------------------------------------------- getting a ballot
 
     def _start(self) -> None:
         """Prepare a ballot of our own at the members."""
-        me, members = self.held.me, self.quorum.rule_deciders()
+        me, members = self.state.me, self.quorum.rule_deciders()
         self.promises = {}
         self.current = None
         self.confirmer.interrupt()
@@ -217,10 +217,10 @@ class Proposer:
         self.role = PREPARING
         self.ballot = (self.highest[0] + 1, me)
         self.send_pause = RESEND
-        self.send_at = self.turn.now + RESEND
-        self.acceptor.on_prepare(me, self.ballot, self.held.chosen)
-        message = (PREPARE, self.ballot, self.held.chosen)
-        self.turn.out.extend((REPLY, m, message) for m in members if m != me)
+        self.send_at = self.step.now + RESEND
+        self.acceptor.on_prepare(me, self.ballot, self.state.chosen)
+        message = (PREPARE, self.ballot, self.state.chosen)
+        self.step.out.extend((REPLY, m, message) for m in members if m != me)
 
     def on_promise(
         self, sender: int, ballot: Ballot, chosen: int, pending: tuple[Ballot, bytes] | None
@@ -228,8 +228,8 @@ class Proposer:
         """An acceptor promised a ballot; it knows `chosen`, and accepted `pending` on top."""
         if self.role == PREPARING and ballot == self.ballot:
             self.promises[sender] = (chosen, pending)
-            if chosen > self.held.chosen:
-                self.learner.want(sender, chosen)  # its FILL may be lost, or too small
+            if chosen > self.state.chosen:
+                self.learner.request_entries(sender, chosen)  # its FILL may be lost, or too small
             self._try_to_own()
 
     def _try_to_own(self) -> None:
@@ -237,7 +237,7 @@ class Proposer:
             self._start()
             return
         # A promise counts once everything its acceptor knew to be chosen is known here.
-        chosen = self.held.chosen
+        chosen = self.state.chosen
         ready = {m: p for m, p in self.promises.items() if p[0] <= chosen}
         if not self.quorum.rule_majority(ready, self.quorum.asked):
             return
@@ -253,12 +253,12 @@ class Proposer:
             self._accept(payload, None)
 
     def _own(self) -> None:
-        self.owned = True
-        self.partners.probe()
+        self.is_leader = True
+        self.thrifty.probe()
         for ticket in self.acquiring:
             self._outcome(ticket, None)
         self.acquiring.clear()
-        self.learner.expect_rest(self.quorum.asked)
+        self.learner.schedule_announce(self.quorum.asked)
         self.confirmer.start(self.ballot)
         self._next()
 
@@ -269,12 +269,12 @@ class Proposer:
             self._outcome(self.current[3], self._not_home(reason))
         self.current = None
         self._disown(reason)
-        self.send_at = self.turn.now + self.backoff * (0.5 + self.jitter())
+        self.send_at = self.step.now + self.backoff * (0.5 + self.jitter())
         self.backoff = min(self.backoff * 2, BACKOFF_MAX)
 
     def _disown(self, reason: str) -> None:
         """End everything that waits because this replica owned the journal."""
-        self.owned = False
+        self.is_leader = False
         for ticket, _ in self.queue:
             self._outcome(ticket, self._not_home(reason))
         self.queue.clear()
@@ -291,25 +291,25 @@ class Proposer:
             if found is not None and not (
                 found[0] == CONFIG and self.quorum.rule_config_is_next(found[1])
             ):
-                known = self.held.configs[-1][1]
+                known = self.state.configs[-1][1]
                 error = InvalidArgument(f"config {found[1]} does not follow config {known}")
                 self._outcome(ticket, error)
             else:
                 self._accept(payload, ticket)
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
-        held, out = self.held, self.turn.out
+        held, out = self.state, self.step.out
         me, head, seq = held.me, held.head, held.chosen + 1
         here = chain(head, seq, payload)
         self.current = (seq, payload, here, ticket)
         self.acks = []
         self.message = message = (ACCEPT, self.ballot, seq, head, payload)
-        for member in self.partners.choose(payload, owned=self.owned):
+        for member in self.thrifty.choose(payload, owned=self.is_leader):
             out.append((SEND, member, message))
-        few = bool(self.partners.left_out)
-        pause = self.round_time.begin(self.turn.now, HEDGE if few else RESEND)
+        few = bool(self.thrifty.left_out)
+        pause = self.round_time.begin(self.step.now, HEDGE if few else RESEND)
         self.send_pause = max(pause, RESEND / 2)
-        self.send_at = self.turn.now + pause
+        self.send_at = self.step.now + pause
         self.acceptor.on_accept(me, self.ballot, seq, head, payload, here=here)
 
     def on_ack(self, sender: int, ballot: Ballot, seq: int) -> None:
@@ -323,19 +323,19 @@ class Proposer:
             return
         _, payload, here, ticket = current
         self.current = None
-        self.round_time.end(self.turn.now)
-        self.held.choose(payload, here)
+        self.round_time.end(self.step.now)
+        self.state.choose(payload, here)
         if ticket is not None:
             self._outcome(ticket, seq)
-        self.learner.expect_rest(self.quorum.asked)
+        self.learner.schedule_announce(self.quorum.asked)
         pause = 0.0
         if self.round_time.slow:  # busy members are told of more entries at a time
             pause = self.round_time.pause(RESEND)
-            self.learner.announce_at = self.turn.now + pause
-        self.partners.chosen(len(payload), self.acks, pause)
+            self.learner.announce_at = self.step.now + pause
+        self.thrifty.chosen(len(payload), self.acks, pause)
         if self.quorum.rule_deciders() != self.quorum.asked:
             self.rule_members_changed()
-        elif not self.owned or self.acquiring:
+        elif not self.is_leader or self.acquiring:
             self._own()
         else:
             self._next()
@@ -352,40 +352,40 @@ class Proposer:
         if self.role == OWNING:
             if self.learner.uninformed:
                 times.append(self.learner.announce_at)
-            if self.partners.unfed:
-                times.append(self.partners.feed_at)
+            if self.thrifty.unfed:
+                times.append(self.thrifty.feed_at)
         return times
 
     def tick(self) -> None:
         """Send again what was not answered, and end what waited too long."""
-        now = self.turn.now
+        now = self.step.now
         late = [ticket for ticket, deadline in self.deadlines.items() if now >= deadline]
         for ticket in late:
             error = self._no_quorum(ticket)
             self.abandon(ticket)
             self._outcome(ticket, error)
-        if late and not self.acquiring and not self.owned:
+        if late and not self.acquiring and not self.is_leader:
             self.role, self.current = IDLE, None  # nobody waits for ownership any more
         if now >= self.send_at:
             self._again()
         self.confirmer.tick()
         if self.role == OWNING:
             self.learner.announce(idle=self.current is None)
-            self.partners.tick()
+            self.thrifty.tick()
 
     def _again(self) -> None:
-        now, out = self.turn.now, self.turn.out
+        now, out = self.step.now, self.step.out
         self.send_pause = self.round_time.after(self.send_pause)
         if self.role == PREPARING:
             self.send_at = now + self.send_pause
-            message = (PREPARE, self.ballot, self.held.chosen)
+            message = (PREPARE, self.ballot, self.state.chosen)
             missing = [m for m in self.quorum.asked if m not in self.promises]
             out.extend((REPLY, m, message) for m in missing)
         elif self.role == OWNING and self.current:
             self.send_at = now + self.send_pause
             missing = [m for m in self.quorum.rule_voters(self.current[1]) if m not in self.acks]
-            self.partners.give_up()
-            out.extend((SEND, m, self.message) for m in missing if m != self.held.me)
+            self.thrifty.ask_all()
+            out.extend((SEND, m, self.message) for m in missing if m != self.state.me)
         elif self.role == IDLE and self.acquiring:
             self._start()
 
@@ -393,10 +393,10 @@ class Proposer:
 
     def _outcome(self, ticket: Ticket, result: int | DfsError | None) -> None:
         self.deadlines.pop(ticket, None)
-        self.turn.out.append((OUTCOME, ticket, result))
+        self.step.out.append((OUTCOME, ticket, result))
 
     def _not_home(self, reason: str) -> NotHome:
-        me, members = self.held.me, self.held.members
+        me, members = self.state.me, self.state.members
         text = f"node {me} cannot write the journal: {reason}; members are {members}"
         return NotHome(text, *members)
 
@@ -410,7 +410,7 @@ class Proposer:
             what, answered = f"accept entry {self.current[0]}", self.acks
         else:
             what = "answer"
-        asked = self.quorum.asked or self.held.members
+        asked = self.quorum.asked or self.state.members
         yes = sorted(m for m in asked if m in answered)
         no = sorted(m for m in asked if m not in answered)
         return NoQuorum(f"no majority to {what} in time: nodes {yes} did, nodes {no} did not")

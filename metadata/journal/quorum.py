@@ -16,7 +16,7 @@ class Quorum:
 
     def __init__(self, held: Held) -> None:
         """No ballot was prepared yet."""
-        self.held = held
+        self.state = held
         self.asked: tuple[int, ...] = ()  # members the ballot was prepared at
 
     def rule_majority(self, who: Collection[int], members: tuple[int, ...]) -> bool:
@@ -29,7 +29,7 @@ class Quorum:
 
     def rule_deciders(self) -> tuple[int, ...]:
         """A config decides from the seq after its own (chosen) one on."""
-        return self.held.members
+        return self.state.members
 
     def rule_voters(self, payload: bytes) -> tuple[int, ...]:
         """An entry, config or not, is counted at the members the ballot was prepared at."""
@@ -37,5 +37,5 @@ class Quorum:
 
     def rule_config_is_next(self, version: int) -> bool:
         """A config is proposed only as the next version."""
-        configs = self.held.configs
+        configs = self.state.configs
         return bool(configs) and version == configs[-1][1] + 1

@@ -64,8 +64,8 @@ class Replica:
         tail_bytes: int = TAIL_BYTES,
     ) -> None:
         """Go on from durable state; volatile state starts empty."""
-        self._turn = turn = Turn()
-        self.held = held = Held(me, state, turn, fetch=fetch, tail_bytes=tail_bytes)
+        self._step = turn = Turn()
+        self.state = held = Held(me, state, turn, fetch=fetch, tail_bytes=tail_bytes)
         self.learner = learner = Learner(held, turn)
         self.acceptor = acceptor = self.acceptor_class(held, turn, learner)
         self.proposer = proposer = self.proposer_class(
@@ -86,12 +86,12 @@ class Replica:
         }
 
     @property
-    def owned(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this replica owns the journal as far as it knows."""
-        return self.proposer.owned
+        return self.proposer.is_leader
 
     @property
-    def owner(self) -> int | None:
+    def leader(self) -> int | None:
         """Node of the highest ballot heard of."""
         highest = self.proposer.highest
         return highest[1] if highest[0] else None
@@ -100,7 +100,7 @@ class Replica:
 
     def handle(self, sender: int, message: Message, now: float) -> list[Effect]:
         """React to a message of a replica, itself included."""
-        turn = self._turn
+        turn = self._step
         turn.now = now
         self._handlers[message[0]](sender, *message[1:])
         return turn.end()
@@ -114,13 +114,13 @@ class Replica:
 
     def tick(self, now: float) -> list[Effect]:
         """Send again what was not answered, and end what waited too long."""
-        self._turn.now = now
+        self._step.now = now
         self.proposer.tick()
         self.learner.tick()
-        return self._turn.end()
+        return self._step.end()
 
     def _on_prepare(self, sender: int, ballot: Ballot, have: int) -> None:
-        if ballot > self.held.promised:
+        if ballot > self.state.promised:
             self.proposer.outbid(ballot)
         self.acceptor.on_prepare(sender, ballot, have)
 
@@ -129,7 +129,7 @@ class Replica:
     ) -> None:
         # The message also shows the acceptor that the entry below is chosen.  That is no news for
         # our proposer: it went idle, at the latest now, when another's ballot was promised.
-        if ballot > self.held.promised:
+        if ballot > self.state.promised:
             self.proposer.outbid(ballot)
         self.acceptor.on_accept(sender, ballot, seq, prev_hash, payload)
 
@@ -137,13 +137,13 @@ class Replica:
         if self.learner.forked(sender, seq, head):
             return
         self.acceptor.on_confirm(sender, ballot, number)
-        if self.learner.hear(sender, seq, head):
+        if self.learner.on_chosen_hash(sender, seq, head):
             self.proposer.learned()
 
     def _on_announce(self, sender: int, seq: int, head: bytes) -> None:
         if self.learner.forked(sender, seq, head):
             return
-        if self.learner.hear(sender, seq, head):
+        if self.learner.on_chosen_hash(sender, seq, head):
             self.proposer.learned()
         self.learner.answer(sender, seq)
 
@@ -159,31 +159,31 @@ class Replica:
 
     def genesis(self, payload: bytes, now: float) -> list[Effect]:
         """Start a blank replica; the caller knows that the volume is being created."""
-        self._turn.now = now
+        self._step.now = now
         found = config_of(payload)
-        if not self.held.blank or found is None or found[0] == CONFIG:
+        if not self.state.blank or found is None or found[0] == CONFIG:
             raise InvalidArgument("genesis of a journal that exists, or not a genesis entry")
-        self.held.choose(payload, chain(self.held.head, 1, payload))
-        return self._turn.end()
+        self.state.choose(payload, chain(self.state.head, 1, payload))
+        return self._step.end()
 
-    def decree(self, payload: bytes, now: float, base: Base | None = None) -> list[Effect]:
+    def force_entry(self, payload: bytes, now: float, base: Base | None = None) -> list[Effect]:
         """Choose the next entry without a vote; with `base`, as the first after that snapshot.
 
         This breaks the protocol on purpose: it is for a forced recovery, whose other replicas never
         take part again.
         """
-        self._turn.now = now
-        held = self.held
+        self._step.now = now
+        held = self.state
         if base is not None:
             held.install(base)
         held.choose(payload, chain(held.head, held.chosen + 1, payload))
-        return self._turn.end()
+        return self._step.end()
 
     def acquire(self, ticket: Ticket, deadline: float, now: float) -> list[Effect]:
         """Own the journal: the outcome is None, or `NotHome`, or `NoQuorum` at the deadline."""
-        self._turn.now = now
+        self._step.now = now
         self.proposer.acquire(ticket, deadline)
-        return self._turn.end()
+        return self._step.end()
 
     def propose(self, ticket: Ticket, deadline: float, now: float, payload: bytes) -> list[Effect]:
         """Append an entry; proposals wait in line.  The outcome is its seq.
@@ -191,15 +191,15 @@ class Replica:
         `NotHome`: ownership is lost; an entry that was sent may still be chosen by the next owner.
         `NoQuorum`: the deadline passed first; same doubt.
         """
-        self._turn.now = now
+        self._step.now = now
         self.proposer.propose(ticket, deadline, payload)
-        return self._turn.end()
+        return self._step.end()
 
     def confirm(self, ticket: Ticket, deadline: float, now: float) -> list[Effect]:
         """Prove that the journal is still owned, after this call: the outcome is None."""
-        self._turn.now = now
+        self._step.now = now
         self.proposer.confirm(ticket, deadline)
-        return self._turn.end()
+        return self._step.end()
 
     def abandon(self, ticket: Ticket) -> None:
         """Nobody waits for the ticket any more; an entry that was sent goes on regardless."""
@@ -210,18 +210,18 @@ class Replica:
 
         To be repeated; nothing is sent once all of them confirmed to know as much.
         """
-        self._turn.now = now
+        self._step.now = now
         self.learner.hand_over()
-        return self._turn.end()
+        return self._step.end()
 
     def catch_up(self, nodes: Collection[int], now: float) -> list[Effect]:
         """Ask nodes that may be members by a config which this replica has missed."""
-        self._turn.now = now
+        self._step.now = now
         self.learner.catch_up(nodes)
-        return self._turn.end()
+        return self._step.end()
 
     def trim(self, seq: int, now: float) -> list[Effect]:
         """Drop the entries up to `seq`, all of them chosen."""
-        self._turn.now = now
-        self.held.trim(seq)
-        return self._turn.end()
+        self._step.now = now
+        self.state.trim(seq)
+        return self._step.end()

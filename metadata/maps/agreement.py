@@ -103,16 +103,16 @@ class MapService:
         return self._counted[-1][3] if self._counted else None
 
     @property
-    def owned(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node owns the map journal: it drives what somebody has to drive."""
-        return self._journal is not None and self._journal.owned
+        return self._journal is not None and self._journal.is_leader
 
     def status(self) -> dict[str, Any]:
         """For `node.status`."""
         journal = self._journal
         if journal is None:
             return {}
-        return {"members": journal.members, "owner": journal.owner, "chosen": journal.chosen}
+        return {"members": journal.members, "owner": journal.leader, "chosen": journal.chosen}
 
     def _find(self) -> Journal | None:
         """The journal here, begun by decree where that is this node's right."""
@@ -215,7 +215,7 @@ class MapService:
         if self._waiting_since is None:
             self._waiting_since = now
         rank = journal.members.index(self._number)
-        if journal.owned or now - self._waiting_since > PATIENCE * (1 + rank):
+        if journal.is_leader or now - self._waiting_since > PATIENCE * (1 + rank):
             async with self._lock:
                 await journal.acquire(ATTEMPT)
                 await self._configure(journal)

@@ -96,13 +96,13 @@ class Boot:
         self.nonce = self._env.random.randbytes(NONCE)
         self.boot = self._last[0] + 1
 
-    def trace(self, journals: JournalHost) -> None:
+    def load_lineage(self, journals: JournalHost) -> None:
         """Load the lineage of the directory, whose `journals` are open.
 
         Raises `ConfigError` if the directory was refused before, and `Corrupt`.
         """
         self.lineage = Lineage(
-            self._env, self._number, self._keeper, self._store, journals, self.on_usurped
+            self._env, self._number, self._keeper, self._store, journals, self.on_superseded
         )
         self.lineage.check()
 
@@ -259,7 +259,7 @@ class Boot:
             f" lost, run `dfs cluster recover` on {witness} ({GUIDE})"
         )
 
-    def on_usurped(self, why: str) -> None:
+    def on_superseded(self, why: str) -> None:
         """Somebody knows of a later life of this node: stop, and say why."""
         if not self._usurped.is_set():
             self._why = why
@@ -303,7 +303,7 @@ class Boot:
         if node_id == self._node.node_id and role == METADATA:
             seen: Seen = (self.boot, self.nonce)  # somebody runs as this very node
             if boot > self.boot and nonce != self.nonce:
-                self.on_usurped(self._words("a process that just contacted it", boot, self.boot))
+                self.on_superseded(self._words("a process that just contacted it", boot, self.boot))
             return seen, b""
         async with self._noting:
             key = ROW + node_id + (b"/chunk" if role == CHUNK else b"")

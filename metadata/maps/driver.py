@@ -71,7 +71,7 @@ class MapDriver:
     def _on_waiting(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         current = self._keeper()
         phases = (current.phase(METADATA), current.phase(CHUNK))
-        return (current.epoch, phases, self.waiting, self._maps.owned), b""
+        return (current.epoch, phases, self.waiting, self._maps.is_leader), b""
 
     async def run(self) -> None:
         """Drive transitions until cancelled."""
@@ -102,7 +102,7 @@ class MapDriver:
         if self._number not in current.voters:
             return False
         rank = current.voters.index(self._number)
-        return self._maps.owned or now - self._since[1] > PATIENCE * rank + 1.0
+        return self._maps.is_leader or now - self._since[1] > PATIENCE * rank + 1.0
 
     async def _drive(self, current: ClusterMap) -> None:
         """Take the step that is safe, if one is."""

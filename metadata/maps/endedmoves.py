@@ -50,7 +50,7 @@ class EndedMoves:
 
     def complete(self) -> bool:
         """Whether of all that has ended, as is known here, a majority of the new homes knows."""
-        current, ended = self._keeper(), self._journals.ended
+        current, ended = self._keeper(), self._journals.deleted
         if not ended or current.phase(METADATA) != 1:
             return True
         if self._epoch != current.epoch or self._looked < len(ended):
@@ -79,9 +79,9 @@ class EndedMoves:
         """Find out what is to be told of what has ended since the last look."""
         if self._epoch != current.epoch:
             self._epoch, self._looked, self._shares = current.epoch, 0, {}
-        for volume in list(islice(self._journals.ended, self._looked, None)):
-            if current.old_homes(METADATA, partition_of(digest(volume))):
-                homes = current.volume_homes(volume)
+        for volume in list(islice(self._journals.deleted, self._looked, None)):
+            if current.old_replicas(METADATA, partition_of(digest(volume))):
+                homes = current.volume_replicas(volume)
                 share = self._shares.get(homes) or self._shares.setdefault(homes, _Share(homes))
                 share.volumes.append(volume)
             self._looked += 1

@@ -79,11 +79,11 @@ class JournalMoves:
                 if telling:
                     journal.hand_over()
                 continue
-            if set(journal.members) == set(current.volume_homes(volume)):
+            if set(journal.members) == set(current.volume_replicas(volume)):
                 continue
             since = wrong[volume] = self._since.get(volume, now)
             rank = journal.members.index(self._number)
-            mine = journal.owned or now - since > PATIENCE * (1 + rank)
+            mine = journal.is_leader or now - since > PATIENCE * (1 + rank)
             if (
                 mine
                 and volume not in self._moving
@@ -99,7 +99,7 @@ class JournalMoves:
 
     async def _move(self, volume: bytes, current: ClusterMap) -> None:
         try:
-            target = current.volume_homes(volume)
+            target = current.volume_replicas(volume)
             silent = await self._silent(current, target)
             if len(target) - len(silent) <= len(target) // 2:
                 self._later(volume, f"new replicas {silent} do not answer with this map yet")
@@ -107,9 +107,9 @@ class JournalMoves:
             home = self._homes.find(volume)
             if home is None:
                 return
-            if not home.ready():
+            if not home.is_leader():
                 await home.take_over()
-            if self._keeper().volume_homes(volume) != target:
+            if self._keeper().volume_replicas(volume) != target:
                 return  # the map changed meanwhile: the next look goes by that
             await home.configure(target)
             self.moved += 1
@@ -118,7 +118,7 @@ class JournalMoves:
             self._later(volume, str(e))
             # It may have moved without us, and then the members that we ask may be gone for good.
             if (journal := self._journals.get(volume)) is not None:
-                journal.catch_up(current.volume_homes(volume))
+                journal.catch_up(current.volume_replicas(volume))
         finally:
             self._moving.discard(volume)
 
@@ -162,7 +162,7 @@ class JournalMoves:
         found: list[JournalReport] = []
         for volume in self._journals.volumes():
             journal = self._journals.get(volume)
-            if journal is None or not current.old_homes(METADATA, partition_of(digest(volume))):
+            if journal is None or not current.old_replicas(METADATA, partition_of(digest(volume))):
                 continue
             found.append((volume, journal.members, journal.config_version, True))
         await self._journals.sync()

@@ -95,12 +95,12 @@ class NodeLife:
             volume = args[0]
             (partition,) = _of_volume(args)
             current = self.keeper()
-            moving = current.old_homes(METADATA, partition)
-            known = self._journals.get(volume) is not None or volume in self._journals.ended
+            moving = current.old_replicas(METADATA, partition)
+            known = self._journals.get(volume) is not None or volume in self._journals.deleted
             if moving and not known:
                 before, after = (
                     ", ".join(map(current.name_of, row))
-                    for row in (moving, current.homes(METADATA, partition))
+                    for row in (moving, current.replicas(METADATA, partition))
                 )
                 raise Busy(
                     f"the replicas of volume {volume.hex()} are moving from {before} to {after}:"

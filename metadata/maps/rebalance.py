@@ -99,12 +99,12 @@ class Rebalance:
         up = {node.number for node in current.nodes if self.is_up(node.number)}
 
         def copies(partition: int) -> int:
-            return len(up.intersection(current.old_homes(METADATA, partition)))
+            return len(up.intersection(current.old_replicas(METADATA, partition)))
 
         for p in sorted(current.changed(METADATA), key=copies):
-            if me not in current.old_homes(METADATA, p):
+            if me not in current.old_replicas(METADATA, p):
                 continue
-            for node in current.homes(METADATA, p):
+            for node in current.replicas(METADATA, p):
                 if node != me and p not in self._done.get(node, ()):
                     found.setdefault(node, []).append(p)
         return found

@@ -68,7 +68,7 @@ class Recovery:
         surviving = {x.number for x in current.nodes if x.metadata_addr}.intersection(members)
         if me in members:
             return surviving == {me} and len(members) > 1
-        homes = current.read_homes(METADATA, partition_of(digest(journal.volume)))
+        homes = current.read_replicas(METADATA, partition_of(digest(journal.volume)))
         return not surviving and homes[0] == me
 
     def rule_keeps_undecided(self) -> bool:
@@ -76,12 +76,12 @@ class Recovery:
         return True
 
     def _take(self, current: ClusterMap, journal: Journal) -> None:
-        pending = journal.replica.held.pending
+        pending = journal.replica.state.pending
         if pending is not None and self.rule_keeps_undecided():
-            journal.decree(pending.payload)
+            journal.force_entry(pending.payload)
         if self.rule_stranded(current, journal):  # that entry may have changed the members
             stamp, version = self._env.clock.time_ns(), journal.config_version + 1
-            journal.decree(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
+            journal.force_entry(entries.encode(entries.CONFIG, stamp, version, (self._number,)))
             log.warning(
                 "recovery: volume %s continues from entry %d", journal.volume.hex(), journal.chosen
             )
@@ -97,7 +97,7 @@ class Recovery:
         if journal.chosen <= current.epoch:
             base = Base(current.epoch, current.digest, current.epoch, current.voters, genesis)
             entry = encode_entry(self._env.clock.time_ns(), "forced recovery", current.encode())
-            journal.decree(entry, base)
+            journal.force_entry(entry, base)
 
     def fenced(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
         """The handlers, refusing senders that do not know of the last recovery.

@@ -80,7 +80,7 @@ class Redundancy(Worker):
         """For `MapKeeper.subscribe`."""
         self._past.follow(old, new, self._env.clock.monotonic())
 
-    def told(self) -> dict[str, Any]:
+    def report(self) -> dict[str, Any]:
         """For `node.status`: what is known and waited for, empty where another node sees to it."""
         return self._told
 

@@ -90,7 +90,7 @@ class Actors:
         since = self._since
         changed = False
         for partition in range(PARTITIONS):
-            if number not in cluster_map.read_homes(METADATA, partition):
+            if number not in cluster_map.read_replicas(METADATA, partition):
                 now = 0
             elif not since[partition] or self._gap(cluster_map, partition, seen):
                 now = epoch

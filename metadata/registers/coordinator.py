@@ -259,7 +259,7 @@ class Coordinator:
             )
         return found
 
-    def patience(self, nodes: Iterable[int]) -> float:
+    def hedge_delay(self, nodes: Iterable[int]) -> float:
         """Seconds after which these nodes are slow: twice what the slowest usually takes."""
         latency = self.latency
         usual = 0.0

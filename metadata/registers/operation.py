@@ -96,7 +96,7 @@ class Operation:
             for node in core.order(members)[:total]:
                 if node not in self.asked:
                     self._get(node)
-        self.slow_at = now + core.patience(self.asked)
+        self.slow_at = now + core.hedge_delay(self.asked)
         core.wake(self, min(self.slow_at, self.deadline))
 
     def _get(self, node: int) -> None:
@@ -230,7 +230,7 @@ class Operation:
                 self._send(node, MERGE, request, 0)
                 if not core.is_up(node):
                     self._hint(node)
-        self.slow_at = now + core.patience(self.asked)
+        self.slow_at = now + core.hedge_delay(self.asked)
         core.wake(self, min(self.slow_at, self.deadline))
         self._check_written()
 

@@ -87,7 +87,7 @@ class Plan:
         if not 1 <= copies <= params.n:
             raise InvalidArgument(f"n must be 1 to {params.n} in this cluster, not {copies}")
         self.epoch = cluster_map.epoch
-        read_set = cluster_map.read_homes(METADATA, partition)[:copies]
+        read_set = cluster_map.read_replicas(METADATA, partition)[:copies]
         write_sets = [row[:copies] for row in cluster_map.write_sets(METADATA, partition)]
         read = _read_numbers(options, copies, params.r, params.pw)
         write = _write_numbers(options, copies, params.w, params.pw)

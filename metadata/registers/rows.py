@@ -394,7 +394,7 @@ class Registers:
             actors.recognise(partition, seen, own[0])
         actor = actors.actor(partition)
         if actor is None:
-            homes = self._map.read_homes(METADATA, partition)
+            homes = self._map.read_replicas(METADATA, partition)
             raise NotHome(f"node {self._number} is not a replica of partition {partition}", *homes)
         hlc = actors.tick(now_us, actor, versions.join(own[0], seen))
         register = versions.put(own, seen, actor, hlc, value)

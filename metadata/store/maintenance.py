@@ -342,7 +342,7 @@ class Maintenance:
             await s.commit(change)
         s.damaged.pop(name, None)
         s.indexes.forget(table)
-        s.tell(news)
+        s.notify_losses(news)
         path = f"{s.prefix}/{name}"
         disk = s.env.disk
         if disk.exists(path):

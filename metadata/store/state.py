@@ -212,11 +212,11 @@ class State:
         if lost not in run.lost:
             run.lost = (*run.lost, lost)
             suspected.append(lost)
-            self.tell([lost])
+            self.notify_losses([lost])
         self.quarantine(meta.name, str(error))
         self.wake()
 
-    def tell(self, losses: Sequence[Loss]) -> None:
+    def notify_losses(self, losses: Sequence[Loss]) -> None:
         """Tell the listeners of new losses."""
         for loss in losses:
             for listener in self.listeners:

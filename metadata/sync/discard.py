@@ -175,7 +175,7 @@ class Discard(Worker):
     ) -> list[bool]:
         """Which of these blobs all homes hold, after those that lack some were given them."""
         answers: list[Sequence[bool]] = []
-        for home in cluster.homes(METADATA, partition):
+        for home in cluster.replicas(METADATA, partition):
             held = list(await self._ask(cluster, home, names))
             lacking = [i for i, has in enumerate(held) if not has]
             if lacking:

@@ -87,7 +87,7 @@ class Tombstones:
 
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
         """Whether this node may purge in the partition now."""
-        homes = cluster.homes(METADATA, partition)
+        homes = cluster.replicas(METADATA, partition)
         return (
             cluster.phase(METADATA) == 0
             and homes[0] == self.me
@@ -132,7 +132,7 @@ class Tombstones:
         self, cluster: ClusterMap, partition: int, items: Sequence[Item], now: int
     ) -> Steps[Batch]:
         doomed = [(row, value_digest(REGISTERS, row, value)) for row, value in items]
-        for node in cluster.homes(METADATA, partition):
+        for node in cluster.replicas(METADATA, partition):
             if node == self.me:
                 yield Merge(REGISTERS, ())  # what was read may be on its way to the disk only
                 digests = _digests(self._view, [row for row, _ in doomed])
@@ -160,7 +160,7 @@ class Tombstones:
 
     def _purge(self, cluster: ClusterMap, batch: Batch) -> Steps[int]:
         rows = batch.rows
-        for node in cluster.homes(METADATA, batch.partition):
+        for node in cluster.replicas(METADATA, batch.partition):
             if node == self.me or not rows:
                 continue
             args = batch.partition, tuple(rows)
@@ -197,7 +197,7 @@ class Tombstones:
                 f"(phase {cluster.phase(METADATA)})",
                 cluster.encode(),
             )
-        homes = cluster.homes(METADATA, partition)
+        homes = cluster.replicas(METADATA, partition)
         if homes[0] != sender or self.me not in homes:
             raise NotHome(f"node {sender} does not purge partition {partition} at {self.me}", homes)
         if self._pull_first.waiting(partition):

@@ -420,7 +420,7 @@ class StorageRepair(SyncWorker):
         away = {n.number for n in cluster.nodes if n.number != sync.me and not sync.alive(n.number)}
         now = self._env.clock.monotonic()
         self._silence.note(away, now)
-        gone = self._silence.given_up(cluster, METADATA, now)
+        gone = self._silence.lost(cluster, METADATA, now)
         done = await self._finish_equal(away, gone)
         waiting = self._ready()
         told = [

@@ -62,9 +62,9 @@ async def counted(counts, nodes, what, new, old=None):
     tally = Tally(counts, nodes.fetch)
     began, cpu = time.perf_counter(), time.process_time()
     with counts.transaction():
-        await tally.name(new, FAMILY)
+        await tally.add_root(new, FAMILY)
         if old is not None:
-            await tally.unname(old, FAMILY)
+            await tally.remove_root(old, FAMILY)
     print(
         f"{what:34} {time.process_time() - cpu:7.2f} s CPU {time.perf_counter() - began:7.2f} s"
         f" {tally.read:7} nodes {tally.read_bytes / 2**20:8.1f} MiB",

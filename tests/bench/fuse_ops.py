@@ -181,7 +181,7 @@ def main():
     arguments = parser.parse_args()
     fs = FakeFileSystem()
     # the reply of a listing needs a request of the kernel's
-    on = Operations(fs, Told(), forms=FORMS._replace(listed=lambda *_: True))
+    on = Operations(fs, Told(), forms=FORMS._replace(add_entry=lambda *_: True))
     print(f"{'handler':10} {'total':>8} {'own':>8}  us")
     for name, (handler, bare, units) in cases(on, fs).items():
         if arguments.names and name not in arguments.names:

@@ -38,7 +38,7 @@ def homes_of(net, key):
     from dfs.metadata.registers.rows import partition_of_row, row_of
 
     current = ClusterMap.decode((net.dir / "map").read_bytes())
-    row = current.read_homes(METADATA, partition_of_row(row_of(0, key.encode())))
+    row = current.read_replicas(METADATA, partition_of_row(row_of(0, key.encode())))
     return [current.node(n).name for n in row]
 
 

@@ -255,7 +255,7 @@ async def put_at_node5(c):
     number = next(n.number for n in current.nodes if n.name == "node5")
     for i in range(100):
         key = b"full-own-%d" % i
-        if number in current.read_homes(METADATA, partition_of_row(row_of(0, key))):
+        if number in current.read_replicas(METADATA, partition_of_row(row_of(0, key))):
             break
     address = current.address(METADATA, number)
     await c.rpc.call(address, "kv.put", (0, key, None, b"", {}), timeout=10, epoch=current.epoch)

@@ -191,7 +191,7 @@ class Crowd:
         for name in NAMES[:2]:
             await self.open(name)
         if self.loses:
-            await self.fs.session.settle()
+            await self.fs.session.commit_pending()
         async with trio.open_nursery() as nursery:
             for _ in range(TASKS):
                 nursery.start_soon(self.task)
@@ -467,7 +467,7 @@ class Crowd:
         with contextlib.suppress(*lost):  # of those who have closed
             await fs.files.flush_all()
         with contextlib.suppress(*lost):
-            await fs.session.settle()
+            await fs.session.commit_pending()
         if self.rivals:  # they have ended without a word, and hold nothing after a while
             self.home.silent |= self.home.volumes[VOLUME].sessions.keys() - {fs.session.sid}
             await trio.sleep(2 * REST)
@@ -477,7 +477,7 @@ class Crowd:
         found = fs.files.statistics()
         assert [found[k] for k in ("open", "dirty", "uncommitted", "uploading")] == [0] * 4, found
         assert not fs.files._files, "files that nobody has open are kept"
-        assert not fs.namespace.quota.held
+        assert not fs.namespace.quota.reserved
         alive = [m for m in self.models if m.names]
         self.disk.look()
         for model in alive:
@@ -642,7 +642,7 @@ def does_not_reserve(patch):
 
 def leaves_orphans(patch):
     """A file that was closed while it was unlinked is not purged."""
-    real = Files.unlinked
+    real = Files.check_unlinked
 
     async def unlinked(self, ino):
         if ino in self._files:

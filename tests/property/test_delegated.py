@@ -158,7 +158,7 @@ async def holder(bits, latency):
             await fs.rmdir(ROOT_INO, b"warm%d" % i)
             await trio.sleep(0.2)
         assert fs.session.here
-        await fs.session.settle()
+        await fs.session.commit_pending()
         home.latency = latency
         yield home, fs
 

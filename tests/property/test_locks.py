@@ -195,7 +195,7 @@ class Hasty(LockTable):
 
     def _serve(self, place):
         for ticket, want in [*self._queues.get(place, {}).items()]:
-            if next(self.in_the_way(place, want), None) is None:
+            if next(self.conflicts(place, want), None) is None:
                 self._leave(ticket, place)
                 self._put(place, want)
                 self.decided[ticket] = True
@@ -314,7 +314,7 @@ def test_ranges_are_those_of_the_kernel(tmp_path_factory, calls):
                 assert (table.take(place, want) is None) == granted
             probe = {
                 (byte, (fcntl.F_RDLCK, fcntl.F_WRLCK)[kind]): any(
-                    table.in_the_way(place, Lock(byte, byte, kind, (1, 9)))
+                    table.conflicts(place, Lock(byte, byte, kind, (1, 9)))
                 )
                 for byte in range(BYTES)
                 for kind in KINDS

@@ -85,7 +85,7 @@ async def run(seed, delegates):
         for _, fh in handles.values():
             await fs.fsync(fh)
             await fs.release(fh)
-        assert fs.namespace.quota.held == 0
+        assert fs.namespace.quota.reserved == 0
         assert (await fs.statfs()).used == model.used()
         for name, (ino, _) in handles.items():
             assert await read_file(fs, ino) == model.files[name]

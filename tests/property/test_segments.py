@@ -153,7 +153,7 @@ class Model:
         store = await self.open()
         self.crashed = True
         for suspect, reason in store.recovery.suspects:
-            await store.set_aside(suspect, reason)
+            await store.quarantine_chunk(suspect, reason)
         self.same()
 
     def same(self):

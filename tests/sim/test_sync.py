@@ -15,7 +15,7 @@ from tests.tiers import tiered
 def led_by_one():
     cluster = first_map(3)
     rows = (key_row(b"%d" % i) for i in range(1000))
-    return next(r for r in rows if cluster.homes("metadata", partition_of_row(0, r))[0] == 1)
+    return next(r for r in rows if cluster.replicas("metadata", partition_of_row(0, r))[0] == 1)
 
 
 def late_message(mutant, kind):

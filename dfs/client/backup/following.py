@@ -88,7 +88,7 @@ class Record(NamedTuple):
         """The record after the state of a stream has arrived under the name `snapshot`."""
         return self._replace(snapshot=snapshot, root=head.root, time=head.time)
 
-    def with_offer(self, offer: Offer | None, base: Settings, new: Settings) -> "Record":
+    def with_source_settings(self, offer: Offer | None, base: Settings, new: Settings) -> "Record":
         """The record after a stream has arrived whose trees hold the settings `base` and `new`."""
         sent = self.sent or (base,)
         if offer is None:  # an older sender: only a change between the two trees is news

@@ -184,7 +184,9 @@ async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: byt
     """
     there = FixedSession(volumes.cluster, info.volume_id, info.params, now, 0)
     group = items.group(items.ADMIN_INO, items.ORPHAN)
-    gone = {items.suffix_u64(key) for key, _ in await there.look(base, lambda t: t.scan(group))}
+    gone = {
+        items.suffix_u64(key) for key, _ in await there.read_tree(base, lambda t: t.scan(group))
+    }
     after = b""
     while found := await differences(there, base, now, after):
         for key, _, value in found:
@@ -246,7 +248,7 @@ async def _list(
     )
 
     def arrived(params: dict[str, Any]) -> dict[str, Any]:
-        record = Record.of(params).with_offer(Offer.of(head), in_base, in_new)
+        record = Record.of(params).with_source_settings(Offer.of(head), in_base, in_new)
         params = {**params, FOREIGN: True}  # its clones have inode numbers from elsewhere, too
         if record.is_ahead_of(head):
             return params | record.as_params()

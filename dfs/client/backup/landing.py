@@ -46,7 +46,7 @@ class Landing:
             self.stored += len(chunk.encoded)
         self._note(chunk.chunk_id, stamp or began)
 
-    async def secure(self, ids: Iterable[bytes]) -> int:
+    async def make_durable(self, ids: Iterable[bytes]) -> int:
         """Make all of these chunks durable; the `oldest` for the commit that names them.
 
         Raises `Corrupt` if there is one that is neither here nor has arrived.
@@ -77,13 +77,13 @@ class Landing:
         prepared = Prepared(chunk_id, (encoded,), ())
         return await self._chunks.put_prepared(prepared, durable=True, least=least)
 
-    def named(self, ids: Iterable[bytes]) -> None:
+    def mark_referenced(self, ids: Iterable[bytes]) -> None:
         """The commit that names these chunks is done."""
         for chunk_id in ids:
             self._note(chunk_id, NAMED)
             self._held_bytes -= len(self._held.pop(chunk_id, b""))
 
-    def outdated(self, ids: Iterable[bytes]) -> None:
+    def mark_outdated(self, ids: Iterable[bytes]) -> None:
         """A commit was refused because these chunks are too old: look at them again."""
         for chunk_id in ids:
             self._known.pop(chunk_id, None)

@@ -213,13 +213,13 @@ class Receiver:
             txn.put(CURSOR, cursor)
 
         while True:
-            oldest = await self._landing.secure(named)
+            oldest = await self._landing.make_durable(named)
             try:
                 await self._session.transact(write, oldest=oldest)
                 break
             except Outdated:
-                self._landing.outdated(named)
-        self._landing.named(named)
+                self._landing.mark_outdated(named)
+        self._landing.mark_referenced(named)
         self._at = last
         self.received.items += len(changed)
         inline = inline_size(changed)

@@ -217,7 +217,7 @@ class Sender:
     async def _unreadable(self, head: Head, ino: int, error: DfsError) -> DfsError:
         """What to raise when a chunk of a file cannot be read: a part of a state is none."""
         try:
-            names = await Places(self._there, head.root, {}).place(ino)
+            names = await Places(self._there, head.root, {}).path_of(ino)
         except FsError:
             names = None
         file = f"inode {ino:x}" if names is None else os.fsdecode(b"/" + b"/".join(names))

@@ -85,7 +85,12 @@ async def _publish(
 ) -> None:
     """Give a volume the settings of its source instead of its `own`, and let clients open it."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
-    record = Record().with_offer(Offer.of(head), own, own).with_state(head, state.name).applied()
+    record = (
+        Record()
+        .with_source_settings(Offer.of(head), own, own)
+        .with_state(head, state.name)
+        .applied()
+    )
     settings = record.sent[-1]
 
     def keep(txn: Txn) -> None:

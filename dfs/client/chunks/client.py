@@ -126,13 +126,13 @@ class ChunkClient:
 
     def encrypt(self, sealer: "Sealer") -> None:
         """Seal what is written from now on, and open what is read; before the first of either."""
-        self._sealer = self._reader.sealer = self._reader.shortcut.sealer = sealer
+        self._sealer = self._reader.sealer = self._reader.short_circuit.sealer = sealer
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Home of the barriers that `put` starts in the background; nothing outlives it."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._reader.shortcut.run)
+            nursery.start_soon(self._reader.short_circuit.run)
             task_status.started()
 
     def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
@@ -425,7 +425,7 @@ class ChunkClient:
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return prepared.read(offset, length)
-        return self._reader.shortcut.read_nowait(chunk_id, offset, length)
+        return self._reader.short_circuit.read_nowait(chunk_id, offset, length)
 
     def statistics(self) -> dict[str, int]:
         """Counts for status pages and tests."""

@@ -32,17 +32,17 @@ class Copies:
     `homes` should have it; `others` are asked only when no home has a good one.
     """
 
-    __slots__ = ("homes", "others")
+    __slots__ = ("replicas", "others")
 
     def __init__(self, homes: dict[int, str], others: dict[int, str]) -> None:
         """As the servers answered."""
-        self.homes = homes
+        self.replicas = homes
         self.others = others
 
     @property
     def good(self) -> int:
         """Good copies where they belong."""
-        return sum(state == GOOD for state in self.homes.values())
+        return sum(state == GOOD for state in self.replicas.values())
 
     @property
     def lost(self) -> bool:
@@ -50,13 +50,13 @@ class Copies:
         return not self.good and GOOD not in self.others.values()
 
     @property
-    def coming(self) -> bool:
+    def repairable(self) -> bool:
         """Whether a server that answers has none, and somebody has one that it can fetch."""
-        return not self.lost and any(state in ABSENT for state in self.homes.values())
+        return not self.lost and any(state in ABSENT for state in self.replicas.values())
 
-    def silent(self) -> list[int]:
+    def unresponsive(self) -> list[int]:
         """Servers that may have a copy: they did not answer."""
-        said = {**self.homes, **self.others}
+        said = {**self.replicas, **self.others}
         return [n for n, state in said.items() if state != GOOD and state not in ABSENT]
 
 
@@ -139,7 +139,7 @@ async def wait_repaired(
     found = await count(cluster, chunks)
     best, since = -1, trio.current_time()
     while True:
-        left = [chunk_id for chunk_id, copies in found.items() if copies.coming]
+        left = [chunk_id for chunk_id, copies in found.items() if copies.repairable]
         good = sum(copies.good for copies in found.values())
         if good > best:
             best, since = good, trio.current_time()

@@ -63,7 +63,7 @@ class ChunkReader:
         machine: bytes = b"",
     ) -> None:
         """See `ChunkClient`."""
-        self.shortcut = Shortcut(rpc, get_map, clock, machine)
+        self.short_circuit = Shortcut(rpc, get_map, clock, machine)
         self.sealer: Sealer | None = None
         self._rpc = rpc
         self._get_map = get_map
@@ -105,8 +105,10 @@ class ChunkReader:
                 return b""
             raise InvalidArgument(f"negative range {offset}+{length}")
         # The first block is here by the network as soon as its place would be known.
-        if offset + length > chunks.BLOCK or chunk_id in self.shortcut:
-            data = await self.shortcut.read(chunk_id, offset, length, partial(self.order, chunk_id))
+        if offset + length > chunks.BLOCK or chunk_id in self.short_circuit:
+            data = await self.short_circuit.read(
+                chunk_id, offset, length, partial(self.order, chunk_id)
+            )
             if data is not None:
                 return data
         first = offset // chunks.BLOCK
@@ -239,7 +241,7 @@ class ChunkReader:
             "read_bytes": self._bytes,
             "hedges": self._hedges,
             "corrupt": self._corrupt,
-            **self.shortcut.statistics(),
+            **self.short_circuit.statistics(),
         }
 
 

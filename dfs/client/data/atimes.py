@@ -39,7 +39,7 @@ class AccessTimes:
         """Number of access times not committed."""
         return len(self._noted)
 
-    def accessed(self, attr: Attr) -> bool:
+    def record_access(self, attr: Attr) -> bool:
         """Somebody reads the inode whose attributes these are; whether that moves its time."""
         if attr.ino >= PAST_INO:
             return False
@@ -58,7 +58,7 @@ class AccessTimes:
             attr.atime = noted
         return attr
 
-    def set(self, ino: int) -> None:
+    def discard(self, ino: int) -> None:
         """Somebody sets the access time: what was noted before is void."""
         self._noted.pop(ino, None)
 

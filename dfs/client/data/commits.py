@@ -81,7 +81,7 @@ class Commits:
         self._forget = forget
         self._clock = session.cluster.clock
 
-    def flush_here(self, file: File, *, settling: bool = False) -> bool:
+    def commit_nowait(self, file: File, *, settling: bool = False) -> bool:
         """Commit a few dirty bytes without waiting, under the delegation; False where it cannot be.
 
         `settling`: the caller then waits for the session to `sync`, in the same step.
@@ -101,9 +101,9 @@ class Commits:
             or buffer.uploading
         ):
             return False
-        segments, upto = buffer.segments(), self._dirty.unsaved.mark(file.ino)
+        segments, upto = buffer.segments(), self._dirty.unsaved.position(file.ino)
         try:
-            done = self._session.transact_here(
+            done = self._session.transact_nowait(
                 self._publication(file, buffer, segments, upto, here=True), settling=settling
             )
         except FsError:
@@ -113,7 +113,7 @@ class Commits:
         self._dirty.size -= buffer.size
         buffer.clear()  # nothing can have been written meanwhile
         self._note(file, segments, 0.0, *done[0])
-        self._dirty.unsaved.committed(file.ino, upto)
+        self._dirty.unsaved.data_committed(file.ino, upto)
         return True
 
     async def commit(self, file: File) -> None:
@@ -136,7 +136,7 @@ class Commits:
             while True:
                 if file.rest is not None:
                     await self._whole(file)
-                upto = self._dirty.unsaved.mark(file.ino)
+                upto = self._dirty.unsaved.position(file.ino)
                 segments, oldest = await self._store(buffer)
                 try:
                     segments, done = await self._publish(file, buffer, segments, oldest, upto)
@@ -156,7 +156,7 @@ class Commits:
         except DfsError as e:
             raise FsError(f"write-back of inode {file.ino:x}: {e}", e.errno) from e
         self._committed(file, segments, began, size, crowded)
-        self._dirty.unsaved.committed(file.ino, upto)
+        self._dirty.unsaved.data_committed(file.ino, upto)
 
     async def _publish(
         self, file: File, buffer: WriteBuffer, segments: list[Segment], oldest: int, upto: int
@@ -175,7 +175,9 @@ class Commits:
             part = segments if last else segments[: min(most, placed)]
             sent = Sent()
             if last:
-                sent = Sent(partial(self._dirty.unsaved.committing, file.ino, upto, file.tail >= 0))
+                sent = Sent(
+                    partial(self._dirty.unsaved.data_committing, file.ino, upto, file.tail >= 0)
+                )
             publish = self._publication(file, buffer, part, upto, last=last)
             try:
                 done = await self._transact(file, part, publish, oldest, sent, last=last)
@@ -222,7 +224,7 @@ class Commits:
             asked = True
             with trio.move_on_after(PATIENCE):
                 try:
-                    await locks.ask(WAIT, place, lock)
+                    await locks.request(WAIT, place, lock)
                 except FsError as e:
                     log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
 
@@ -231,12 +233,12 @@ class Commits:
                 publish, oldest=oldest, kept=True, sent=sent, turn=turn if appended else None
             )
         except DfsError:
-            if sent.open and file.buffer is buffer:
+            if sent.in_doubt and file.buffer is buffer:
                 file.doubt = sent, segments, appended
             raise
         finally:
             if asked:
-                locks.free(place, lock)
+                locks.unlock(place, lock)
 
     async def _decide(
         self, file: File, sent: Sent, segments: list[Segment], appended: bool
@@ -340,7 +342,7 @@ class Commits:
     ) -> Callable[[Txn], tuple[int, bool]]:
         """The transaction with the extents of stored segments of a buffer, the size and the times.
 
-        `upto`: the `Unsaved.mark` of the segments.  `here`: it is committed under the delegation;
+        `upto`: the `Unsaved.position` of the segments.  `here`: it is committed under the delegation;
         then only one of `LOOK` commits counts the extents that are there.  `last`: no more of the
         segments follow in another transaction.
         """
@@ -358,7 +360,7 @@ class Commits:
                 placed = moved(new, tail, by)
             done = self._contents.publish(txn, ino, placed, mtime, look=look, inode=inode)
             if tail >= 0 and isinstance(txn, LocalTxn):
-                self._dirty.unsaved.placing(ino, upto)
+                self._dirty.unsaved.append_placing(ino, upto)
             return done
 
         return publish

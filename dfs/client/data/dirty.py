@@ -35,7 +35,7 @@ class Dirty:
     @property
     def crowded(self) -> bool:
         """Whether who writes has to wait for commits."""
-        return self.size > MAX_DIRTY or self.unsaved.crowded
+        return self.size > MAX_DIRTY or self.unsaved.backlogged
 
     def add(self, file: File) -> None:
         """Something is written to a file that was clean."""
@@ -67,4 +67,4 @@ class Dirty:
         self._quota.release(file)
         file.buffer, file.tail, file.doubt = WriteBuffer(), -1, None
         self.files.pop(file.ino, None)
-        self.unsaved.committed(file.ino, self.unsaved.mark(file.ino))
+        self.unsaved.data_committed(file.ino, self.unsaved.position(file.ino))

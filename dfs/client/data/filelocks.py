@@ -58,18 +58,18 @@ class FileLocks:
             raise error  # a stronger lock would be given up
         # From now on, so that a loss of the session on the way is noticed.
         handle.locks = (handle.locks or frozenset()) | {(claim.flock, claim.owner)}
-        outcome = await self._locks.ask(WAIT if wait else TAKE, place, lock)
+        outcome = await self._locks.request(WAIT if wait else TAKE, place, lock)
         self.check(handle)
         if outcome != DONE:
             assert isinstance(outcome, int)  # noqa: S101 - only tests are answered otherwise
             raise fs_error(outcome)
 
-    def unlock_here(self, handle: FileHandle, claim: Claim) -> bool:
+    def unlock_nowait(self, handle: FileHandle, claim: Claim) -> bool:
         """`unlock` without a wait; False where there is something to wait for, or to tell."""
         place, lock = _parts(handle, claim, shared=True)
-        if handle.error or handle.lost or not self._commit_here(handle, place, claim.owner):
+        if handle.error or handle.locks_lost or not self._commit_here(handle, place, claim.owner):
             return False
-        self._locks.free(place, lock)
+        self._locks.unlock(place, lock)
         return True
 
     async def unlock(self, handle: FileHandle, claim: Claim) -> None:
@@ -79,12 +79,12 @@ class FileLocks:
         """
         place, lock = _parts(handle, claim, shared=True)
         error = await self._commit(handle, place, claim.owner)
-        self._locks.free(place, lock)
-        lost, handle.lost = handle.lost, handle.lost and self._is_lost(handle)
+        self._locks.unlock(place, lock)
+        lost, handle.locks_lost = handle.locks_lost, handle.locks_lost and self._is_lost(handle)
         if error is not None:
             raise error
-        if lost and not handle.lost:
-            handle.untold = False
+        if lost and not handle.locks_lost:
+            handle.loss_unreported = False
             self._files.told(handle.file.ino)
             raise fs_error(errno.EIO, _LOST)
 
@@ -94,7 +94,7 @@ class FileLocks:
         Its owner is (0, number), or `ELSEWHERE` for a number if that is another client's.
         """
         self.check(handle)
-        outcome = await self._locks.ask(TEST, *_parts(handle, claim, shared=shared))
+        outcome = await self._locks.request(TEST, *_parts(handle, claim, shared=shared))
         if isinstance(outcome, int):
             return None
         start, end, kind, owner = outcome
@@ -115,19 +115,19 @@ class FileLocks:
                 for other in self._handles.files()
                 if other.file is handle.file
             )
-            if not shared and (handle.lost or self._locks.holds(place, owner)):
+            if not shared and (handle.locks_lost or self._locks.holds(place, owner)):
                 try:
                     await self._commit(handle, place, owner)
                 except trio.Cancelled:
                     self._files.give_up(place.ino)
                     raise
                 finally:
-                    self._locks.free(place, Lock(0, END, SHARED, (0, owner)))
+                    self._locks.unlock(place, Lock(0, END, SHARED, (0, owner)))
 
     def check(self, handle: FileHandle) -> None:
         """Raise EIO if others may have what was locked through this handle."""
-        handle.lost = handle.lost and self._is_lost(handle)
-        if handle.lost:
+        handle.locks_lost = handle.locks_lost and self._is_lost(handle)
+        if handle.locks_lost:
             raise fs_error(errno.EIO, _LOST)
 
     async def _commit(self, handle: FileHandle, place: Place, owner: int) -> FsError | None:
@@ -136,7 +136,7 @@ class FileLocks:
         error, handle.error = handle.error, None
         if error is not None:
             handle.finish()
-            handle.untold = False
+            handle.loss_unreported = False
             return error
         if self._commit_here(handle, place, owner):
             return None
@@ -148,7 +148,7 @@ class FileLocks:
             for other in self._handles.files():  # others may have written there as well
                 if other.file is file and other.locks and other is not handle:
                     other.error = e
-            handle.untold = False
+            handle.loss_unreported = False
             return e
         return None
 
@@ -159,15 +159,15 @@ class FileLocks:
         """
         handle.finish()
         file, commits = handle.file, self._files.commits
-        if not file.buffer.size and commits.flush_here(file):  # there is nothing, whoever has it
+        if not file.buffer.size and commits.commit_nowait(file):  # there is nothing, whoever has it
             return True
-        return not self._locks.holds(place, owner) or commits.flush_here(file)
+        return not self._locks.holds(place, owner) or commits.commit_nowait(file)
 
     # ------------------------------------------------------------------ loss
 
     def _fenced(self, _held: bool, _inos: set[int]) -> None:
         for handle in self._handles.files():
-            handle.lost = handle.lost or self._is_lost(handle)
+            handle.locks_lost = handle.locks_lost or self._is_lost(handle)
         for place, _ in self._locks.lost.held():  # also where the handle is being closed
             self._files.give_up(place.ino)
 

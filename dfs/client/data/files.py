@@ -195,7 +195,7 @@ class Files:
 
         Without `purge`, that is left to the client that removed the file.
         """
-        if file.buffer and not file.orphan and not self.commits.flush_here(file):
+        if file.buffer and not file.orphan and not self.commits.commit_nowait(file):
             try:  # what went wrong before is left for who has it open still
                 await self.commits.commit(file)
             except FsError as e:
@@ -209,7 +209,7 @@ class Files:
             await self._purge(file.ino)
         self._maybe_forget(file)
 
-    async def unlinked(self, ino: int) -> None:
+    async def check_unlinked(self, ino: int) -> None:
         """A name of the file was removed; find out whether it was the last."""
         value = await self._session.read(lambda txn: txn.get(items.inode_key(ino)))
         if value is not None and Inode.decode(value).nlink:
@@ -290,7 +290,7 @@ class Files:
         file = self.dirty.files.get(ino)
         if file is not None:
             file.whole()
-        if file is not None and not self.commits.flush_here(file):
+        if file is not None and not self.commits.commit_nowait(file):
             await self.commits.commit(file)  # what went wrong before is left for who syncs
 
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
@@ -309,7 +309,7 @@ class Files:
                     if file_or_none is not None:
                         self._outlive(file_or_none)
 
-    def lose(self, inos: set[int], *, dirty: bool) -> None:
+    def record_loss(self, inos: set[int], *, dirty: bool) -> None:
         """Changes of these inodes were lost: told once; `dirty`: and with them all that waits."""
         self._on_fenced(dirty, inos)
 
@@ -340,7 +340,7 @@ class Files:
             return 0
         file.whole()
         while 0 <= file.tail < offset + length:  # it has to have its place first
-            if not self.commits.flush_here(file):
+            if not self.commits.commit_nowait(file):
                 await self.commits.commit(file)
         if self._quota.limited:
             await self._quota.hold(file, offset + length)
@@ -399,7 +399,7 @@ class Files:
             self.dirty.add(file)
         buffer.write(offset, data)
         floats = 0 <= file.tail <= offset and self._session.company
-        self.dirty.unsaved.wrote(file.ino, APPENDED if floats else offset, data)
+        self.dirty.unsaved.data_written(file.ino, APPENDED if floats else offset, data)
         self.dirty.size += buffer.size - before
         self._foresight.wrote(file)
         if not self._kernel_times:
@@ -409,7 +409,7 @@ class Files:
                 if buffer.loose.get(window, 0) == WINDOW:
                     self._upload_window(file, window)
 
-    async def rewrite(self, ino: int, pieces: Sequence[tuple[int, bytes]]) -> None:
+    async def replay_writes(self, ino: int, pieces: Sequence[tuple[int, bytes]]) -> None:
         """Take (offset, data) that another process had accepted for a file, and not committed."""
         file = self.open(ino)
         try:
@@ -490,7 +490,7 @@ class Files:
         file = self._files.get(ino)
         if file is not None and file.holds_below(size):
             file.whole()
-            self.commits.flush_here(file)
+            self.commits.commit_nowait(file)
         if self._truncation.here(file, ino, size, check):
             return
         if file is None:  # whoever opens it meanwhile shall know of this
@@ -508,7 +508,7 @@ class Files:
             file.pins -= 1
             self._maybe_forget(file)
 
-    def begin_expected(self) -> None:
+    def start_predicted_commits(self) -> None:
         """Begin the commits that somebody is about to wait for; see `dfs.client.data.foresight`.
 
         To be called when what was written is answered.
@@ -517,10 +517,10 @@ class Files:
         while due:
             file = due.popleft()
             # What came with its times is committed here already, and waits to be sent.
-            if (file.buffer.size or self._kernel_times) and self.commits.flush_here(
+            if (file.buffer.size or self._kernel_times) and self.commits.commit_nowait(
                 file, settling=True
             ):
-                self._session.hasten()
+                self._session.start_sync()
 
     def timed(self, ino: int) -> None:
         """The times of a file were set, which a kernel does that keeps writes back."""
@@ -648,7 +648,7 @@ class Files:
                 raise
             raise self.commits.gone(handle.file, e) from e
 
-    def whole_nowait(self, handle: FileHandle, limit: int, held: int) -> Buffer | None:
+    def read_whole_nowait(self, handle: FileHandle, limit: int, held: int) -> Buffer | None:
         """All of a small file whose only handle this is, if it is at hand and committed.
 
         But for so many that are `held` and read and write nothing.
@@ -656,7 +656,7 @@ class Files:
         file = handle.file
         if file.handles != 1 + held or self._reader is None:
             return None
-        return self._reader.whole_nowait(file, limit)
+        return self._reader.read_whole_nowait(file, limit)
 
 
 def _nameless(ino: int, txn: Txn) -> bool:

@@ -19,7 +19,7 @@ class FileHandle:
     """An open file: its shared `File`, how it was opened, and where its reader seems to go."""
 
     __slots__ = (
-        "ahead", "error", "file", "locks", "lost", "next", "readable", "run", "untold", "window",
+        "ahead", "error", "file", "locks", "locks_lost", "next", "readable", "run", "loss_unreported", "window",
         "writable",
     )  # fmt: skip
 
@@ -29,9 +29,13 @@ class FileHandle:
         self.readable = readable
         self.writable = writable
         self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those taken by it
-        self.lost = False  # some of them went with the session: see `dfs.client.data.filelocks`
+        self.locks_lost = (
+            False  # some of them went with the session: see `dfs.client.data.filelocks`
+        )
         self.error: FsError | None = None  # what was written under them is gone: to be told once
-        self.untold = False  # changes of the file were lost: each who has it open is told once
+        self.loss_unreported = (
+            False  # changes of the file were lost: each who has it open is told once
+        )
         self.next = 0  # where a sequential reader reads next
         self.run = 0  # sequential reads in a row
         self.ahead = 0  # what lies before this was asked for already
@@ -69,14 +73,14 @@ class DirHandle:
     so that a reader stopped inside a bucket continues there.
     """
 
-    __slots__ = ("cookie", "ino", "names", "untold")
+    __slots__ = ("cookie", "ino", "names", "loss_unreported")
 
     def __init__(self, ino: int) -> None:
         """At the beginning."""
         self.ino = ino
         self.cookie = 0
         self.names: set[bytes] = set()
-        self.untold = False  # as of a file
+        self.loss_unreported = False  # as of a file
 
 
 class HandleTable:
@@ -132,7 +136,7 @@ class HandleTable:
         """Changes of these inodes are lost, or may be."""
         for number, handle in self._handles.items():
             if (handle.ino if isinstance(handle, DirHandle) else handle.file.ino) in inos:
-                handle.untold = True
+                handle.loss_unreported = True
                 self.on_lost(number, handle)
 
     def files(self) -> list[FileHandle]:

@@ -179,8 +179,8 @@ class Orphans:
             return [i for i, left in self._waiting.items() if left.ours and left.since < before]
         for ino in held.inos:  # who closes it last will see to it, or it will be found
             self._waiting.pop(ino, None)
-        free = [ino for ino in self._waiting if held.frees(ino)]
-        return free if held.told else [ino for ino in free if self._waiting[ino].ours]
+        free = [ino for ino in self._waiting if held.allows_deleting(ino)]
+        return free if held.all_writers_report else [ino for ino in free if self._waiting[ino].ours]
 
     async def _purge(self, inos: Iterable[int]) -> int:
         """Remove orphans for good; returns how many there were."""

@@ -62,7 +62,7 @@ class Quota(Limits):
     def freed(self) -> None:
         """Something is deleted: whoever finds no room now waits for it."""
         missed = self.full or self.full_of_data
-        if missed and not self.coming and self.tell_freed is not None:
+        if missed and not self.space_coming and self.tell_freed is not None:
             self.tell_freed()
 
     def recount_held(self) -> None:
@@ -84,7 +84,7 @@ class Quota(Limits):
     async def wait_room(self) -> None:
         """Until there is room, none is coming, or somebody has waited for long enough."""
         with trio.move_on_after(ROOM_PATIENCE):
-            while self.coming and (self.full or self.full_of_data):
+            while self.space_coming and (self.full or self.full_of_data):
                 await self._news.wait()
 
     async def notice(self) -> bool:
@@ -95,7 +95,7 @@ class Quota(Limits):
         with trio.move_on_after(ROOM_NEWS):
             while not (self.full or self.full_of_data):
                 await self._news.wait()
-        if not self.coming:
+        if not self.space_coming:
             return False
         await self.wait_room()
         return not (self.full or self.full_of_data)
@@ -163,7 +163,7 @@ class Quota(Limits):
     def regain(self, file: "File", held: int) -> None:
         """Hold again what was released: what it was for is still there."""
         file.held += held
-        self.held += held
+        self.reserved += held
         if file.held:
             self._holders[file.ino] = file
         else:

@@ -73,7 +73,7 @@ class Reader:
             whole[begin - offset : end - offset] = b"".join(s.read(begin, end - begin))
         return whole
 
-    def whole_nowait(self, file: File, limit: int) -> Buffer | None:
+    def read_whole_nowait(self, file: File, limit: int) -> Buffer | None:
         """All of a file of up to `limit` bytes, if it is at hand and all of it is committed."""
         if file.buffer or file.cut >= 0 or not self._session.fresh:
             return None

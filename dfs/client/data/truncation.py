@@ -70,7 +70,7 @@ class Truncation:
         ):
             return False
         truncate, now = self._contents.truncate, self._clock.time_ns()
-        if self._session.transact_here(lambda txn: truncate(txn, ino, size, now)) is None:
+        if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:
             return False
         if file is not None:
             file.size, file.span = size, None
@@ -102,14 +102,14 @@ class Truncation:
         file.counted = before - (file.held - (size - before))
         cut = buffer.overlapping(size, sys.maxsize)
         self._dirty.resize(file, lambda: buffer.cut(size, sys.maxsize))
-        number = self._dirty.unsaved.cut(ino, size)
+        number = self._dirty.unsaved.data_truncated(ino, size)
         file.cut = self.sizes[ino] = size
         try:
             await self._session.transact(op)
         except BaseException:
             if file.buffer is buffer:
                 self._dirty.resize(file, lambda: buffer.restore(size, cut))
-                self._dirty.unsaved.restored(ino, number)
+                self._dirty.unsaved.truncation_undone(ino, number)
             file.size = -1
             if not file.buffer:
                 quota.release(file)

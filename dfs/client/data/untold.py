@@ -26,7 +26,7 @@ class Untold:
     def tell(self, handle: FileHandle | DirHandle) -> NoReturn:
         """Raise that changes of what is open were lost."""
         ino = _ino(handle)
-        handle.untold = False
+        handle.loss_unreported = False
         self._files.told(ino)
         raise fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
 
@@ -35,8 +35,8 @@ class Untold:
         try:
             await work
         except FsError:
-            if handle.untold:
-                handle.untold = False
+            if handle.loss_unreported:
+                handle.loss_unreported = False
                 self._files.told(_ino(handle))
             raise
 

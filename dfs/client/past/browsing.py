@@ -80,7 +80,7 @@ class BrowsingFileSystem(FileSystem):
         """Have something done in the state of an inode, with the number that it has there."""
         if ino == TOP:
             raise fs_error(errno.EINVAL)
-        place = self.numbers.place(ino)
+        place = self.numbers.resolve(ino)
         async with self._shelf.reading(place.state) as fs:
             return await work(fs, place.ino)
 
@@ -101,11 +101,11 @@ class BrowsingFileSystem(FileSystem):
             return self._top() if attr is None and (parent, name) == (ROOT_INO, NAME) else attr
         if parent == TOP:
             return await self._find_state(name)
-        place = self.numbers.place(parent)
+        place = self.numbers.resolve(parent)
         if name == b".." and place.ino == ROOT_INO:
             return self._top()
         attr = await self._at(parent, lambda fs, ino: fs.find(ino, name))
-        self.numbers.tidy()
+        self.numbers.prune()
         return None if attr is None else self._shown(attr, place)
 
     async def _find_state(self, name: bytes) -> Attr | None:
@@ -117,7 +117,7 @@ class BrowsingFileSystem(FileSystem):
         if state is None:
             return None
         attr = await self._root_of(state)
-        self.numbers.tidy()
+        self.numbers.prune()
         return self._shown(attr, Place(name, state, ROOT_INO))
 
     async def _root_of(self, state: State) -> Attr:
@@ -180,12 +180,12 @@ class BrowsingFileSystem(FileSystem):
         if ino == TOP:
             handle = _Handle(None)
         else:
-            place = self.numbers.place(ino)
-            opened = await self._shelf.take(place.state)
+            place = self.numbers.resolve(ino)
+            opened = await self._shelf.acquire(place.state)
             try:
                 handle = _Handle(place, opened, await work(opened.fs, place.ino))
             except BaseException:
-                self._shelf.give_back(opened)
+                self._shelf.release(opened)
                 raise
         number = PAST_INO | self.handles.reserve()
         self._past_handles[number] = handle
@@ -200,7 +200,7 @@ class BrowsingFileSystem(FileSystem):
         if place is None:
             self._past_handles[handle] = _Handle(None)
             return
-        opened = await self._shelf.take(place.state)
+        opened = await self._shelf.acquire(place.state)
         fs = opened.fs
         if directory:
             inner = fs.handles.add(DirHandle(place.ino))
@@ -254,12 +254,12 @@ class BrowsingFileSystem(FileSystem):
         fs, inner, _ = self._held(handle)
         return await fs.read(inner, offset, length)
 
-    def whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
-        """See `FileSystem.whole_nowait`."""
+    def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
+        """See `FileSystem.read_whole_nowait`."""
         if handle < PAST_INO:
-            return super().whole_nowait(handle, limit, held)
+            return super().read_whole_nowait(handle, limit, held)
         fs, inner, _ = self._held(handle)
-        return fs.whole_nowait(inner, limit, held)
+        return fs.read_whole_nowait(inner, limit, held)
 
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
         """See `FileSystem.flush`."""
@@ -279,12 +279,12 @@ class BrowsingFileSystem(FileSystem):
             fs, inner, _ = self._held(handle)
             await fs.lock(inner, claim, shared=shared, wait=wait)
 
-    def unlock_here(self, handle: int, claim: Claim) -> bool:
-        """See `FileSystem.unlock_here`."""
+    def unlock_nowait(self, handle: int, claim: Claim) -> bool:
+        """See `FileSystem.unlock_nowait`."""
         if handle < PAST_INO:
-            return super().unlock_here(handle, claim)
+            return super().unlock_nowait(handle, claim)
         fs, inner, _ = self._held(handle)
-        return fs.unlock_here(inner, claim)
+        return fs.unlock_nowait(inner, claim)
 
     async def unlock(self, handle: int, claim: Claim) -> None:
         """See `FileSystem.unlock`."""
@@ -321,9 +321,9 @@ class BrowsingFileSystem(FileSystem):
         fs, inner, _ = self._held(handle)
         return await fs.find_hole(inner, start)
 
-    def fsync_soon(self, handle: int, then: Callable[[bool], None]) -> bool:
-        """See `FileSystem.fsync_soon`."""
-        return handle < PAST_INO and super().fsync_soon(handle, then)
+    def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
+        """See `FileSystem.fsync_with_callback`."""
+        return handle < PAST_INO and super().fsync_with_callback(handle, then)
 
     async def fsync(self, handle: int) -> None:
         """See `FileSystem.fsync`."""
@@ -340,7 +340,7 @@ class BrowsingFileSystem(FileSystem):
             try:
                 await held.opened.fs.release(held.inner)
             finally:
-                self._shelf.give_back(held.opened)
+                self._shelf.release(held.opened)
 
     # ------------------------------------------------------------------ directories
 
@@ -370,7 +370,7 @@ class BrowsingFileSystem(FileSystem):
             return await self._list_states(cookie, limit)
         fs, inner, place = self._held(handle)
         entries = await fs.readdir(inner, cookie, limit)
-        self.numbers.tidy()
+        self.numbers.prune()
         return [(name, at, self._shown(attr, place)) for name, at, attr in entries]
 
     async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
@@ -393,7 +393,7 @@ class BrowsingFileSystem(FileSystem):
                 nursery.start_soon(look, name)
         if failed:
             raise failed[0]
-        self.numbers.tidy()
+        self.numbers.prune()
         return [
             (name, at, self._shown(found[name], Place(name, known[name], ROOT_INO)))
             for at, name in names
@@ -406,7 +406,7 @@ class BrowsingFileSystem(FileSystem):
             return await super().readdir_names(handle, cookie, limit)
         fs, inner, place = self._held(handle)
         names = await fs.readdir_names(inner, cookie, limit)
-        self.numbers.tidy()
+        self.numbers.prune()
         number = self.numbers.of
         return [(name, at, number(place._replace(ino=ino)), kind) for name, at, ino, kind in names]
 
@@ -426,7 +426,7 @@ class BrowsingFileSystem(FileSystem):
             return await super().list(ino, cookie, limit, taken)
         if ino == TOP:
             return await self._list_states(cookie, limit)
-        place = self.numbers.place(ino)
+        place = self.numbers.resolve(ino)
         entries = await self._at(ino, lambda fs, inner: fs.list(inner, cookie, limit, taken))
-        self.numbers.tidy()
+        self.numbers.prune()
         return [(name, at, self._shown(attr, place)) for name, at, attr in entries]

@@ -74,7 +74,7 @@ async def changes_between(session: FixedSession, old: bytes, new: bytes) -> list
     hints: dict[int, bytes] = {}
     was, now = (_Side(Places(session, root, hints)) for root in (old, new))
     last = b""
-    while page := await session.look(new, partial(_page, old=old, after=last)):
+    while page := await session.read_tree(new, partial(_page, old=old, after=last)):
         for last, before, after in page:
             if before is not None:
                 was.add(last, before)

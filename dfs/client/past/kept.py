@@ -116,4 +116,4 @@ async def present(cluster: Cluster, volume_id: bytes, *, deadline: float = DEADL
         await session.refresh()  # who holds the delegation hands over what was done under it
     marked = await mark(cluster, volume_id, deadline=deadline)
     _, writers = await wrote(cluster, volume_id)
-    return State(marked.seq, marked.stamp, marked.root, made_by=writers)
+    return State(marked.seq, marked.time_ns, marked.root, made_by=writers)

@@ -55,7 +55,7 @@ class Numbers:
         """Take over a number that an earlier process of the same mount gave out."""
         self._places[number] = place
 
-    def tidy(self) -> None:
+    def prune(self) -> None:
         """Forget what the kernel does not hold, if it is time for that.
 
         To be called before numbers are given out, which the kernel is told in the same step.
@@ -64,7 +64,7 @@ class Numbers:
             self._places = {n: place for n, place in self._places.items() if self.held(n)}
             self._look_at = 2 * len(self._places) + FEW
 
-    def place(self, number: int) -> Place:
+    def resolve(self, number: int) -> Place:
         """What a number stands for."""
         place = self._places.get(number)
         if place is None:

@@ -53,7 +53,7 @@ class Places:
             value = txn.get(items.inode_key(ino))
             return None if value is None else Inode.decode(value)
 
-        return await self._session.look(self._root, op)
+        return await self._session.read_tree(self._root, op)
 
     async def find(self, names: Names) -> Found | None:
         """What a path leads to, links not followed; None if nothing."""
@@ -69,16 +69,16 @@ class Places:
             value = txn.get(items.inode_key(ino))
             return None if value is None else (ino, value)
 
-        found = await self._session.look(self._root, op)
+        found = await self._session.read_tree(self._root, op)
         return None if found is None else Found(found[0], Inode.decode(found[1]))
 
     async def getattr(self, ino: int) -> Attr:
         """See `dfs.client.paths.Tree`."""
-        return await self._session.look(self._root, lambda txn: get_attr(txn, ino))
+        return await self._session.read_tree(self._root, lambda txn: get_attr(txn, ino))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         """See `dfs.client.paths.Tree`."""
-        attr = await self._session.look(
+        attr = await self._session.read_tree(
             self._root, lambda txn: self._namespace.lookup(txn, parent, name)
         )
         if attr is None:
@@ -87,7 +87,7 @@ class Places:
 
     async def readlink(self, ino: int) -> bytes:
         """See `dfs.client.paths.Tree`."""
-        return await self._session.look(self._root, lambda txn: get_target(txn, ino))
+        return await self._session.read_tree(self._root, lambda txn: get_target(txn, ino))
 
     async def names(self, parent: int, wanted: Collection[int], most: int = 0) -> dict[int, bytes]:
         """The names that inodes have in a directory, one each; those it does not have are left out.
@@ -103,7 +103,7 @@ class Places:
                 if record is not None and record[1] == ino:
                     found[ino] = record[0]
 
-        await self._session.look(self._root, hinted)
+        await self._session.read_tree(self._root, hinted)
         left -= found.keys()
         group, after, seen = items.group(parent, items.ENTRY), b"", 0
         while left and (not most or seen < most):
@@ -123,7 +123,7 @@ class Places:
 
     async def links(self, ino: int) -> list[tuple[int, bytes]]:
         """The names of a file besides its first one, as (directory, name)."""
-        found = await self._session.look(
+        found = await self._session.read_tree(
             self._root, lambda txn: txn.scan(items.group(ino, items.BACKLINK))
         )
         return [
@@ -142,10 +142,10 @@ class Places:
             found = txn.scan(items.group(ino, items.EXTENT), after and start + after, PAGE)
             return [(key[8:], extent) for key, extent in found]
 
-        return await self._session.look(self._root, op)
+        return await self._session.read_tree(self._root, op)
 
     async def _entries(self, group: bytes, after: bytes) -> Sequence[tuple[bytes, bytes]]:
-        return await self._session.look(self._root, lambda txn: txn.scan(group, after, PAGE))
+        return await self._session.read_tree(self._root, lambda txn: txn.scan(group, after, PAGE))
 
     async def path(self, parent: int, name: bytes, most: int = 0) -> Names | None:
         """The path of an entry; None if that takes a look at more than `most` entries somewhere."""
@@ -164,7 +164,7 @@ class Places:
             names.append(name)
         return tuple(reversed(names))
 
-    async def place(self, ino: int, most: int = 0) -> Names | None:
+    async def path_of(self, ino: int, most: int = 0) -> Names | None:
         """The path of an inode, by its first name; None if it has none, and as for `path`."""
         if ino == ROOT_INO:
             return ()

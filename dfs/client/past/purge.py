@@ -105,7 +105,7 @@ async def _check_gone(now: Places, inos: set[int]) -> None:
             raise InUse(
                 "the file is deleted, but a program still has it open: close it, then purge again"
             )
-        names = await now.place(ino)
+        names = await now.path_of(ino)
         where = "" if names is None else f" as /{os.fsdecode(b'/'.join(names))}"
         raise InUse(f"it still exists{where}: remove it first")
 

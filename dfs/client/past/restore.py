@@ -143,7 +143,7 @@ class Restore:
                     await remove_tree(fs, place)
             raise
 
-    async def make_way(self, path: bytes) -> None:
+    async def restore_parents(self, path: bytes) -> None:
         """Make the directories above a path as they were in the past, if they are missing now.
 
         The path leads over no links.  Raises `FsError`.

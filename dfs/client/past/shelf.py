@@ -148,13 +148,13 @@ class Shelf:
     @contextlib.asynccontextmanager
     async def reading(self, state: State) -> AsyncIterator[FileSystem]:
         """The file system of a state, for the length of the block."""
-        opened = await self.take(state)
+        opened = await self.acquire(state)
         try:
             yield opened.fs
         finally:
-            self.give_back(opened)
+            self.release(opened)
 
-    async def take(self, state: State) -> Opened:
+    async def acquire(self, state: State) -> Opened:
         """The file system of a state, until it is given back."""
         if state not in self._opened:
             async with self._opening:
@@ -164,7 +164,7 @@ class Shelf:
         opened.users += 1
         return opened
 
-    def give_back(self, opened: Opened) -> None:
+    def release(self, opened: Opened) -> None:
         """It is not used any more by one who took it."""
         opened.users -= 1
         opened.last = self._clock.monotonic()

@@ -143,14 +143,14 @@ async def _happened(
     if was is not None:
         there = await newer.inode(was.ino)
         moved = there is not None and there.nlink > 0
-        place = await newer.place(was.ino, most) if moved else None
+        place = await newer.path_of(was.ino, most) if moved else None
         return (REMOVED,), None if await _leads(older, place, was) else place, was
     if found is None:
         return (), None, None
     old = await older.inode(found.ino)
     if old is None or not old.nlink:
         return (CREATED,), None, None
-    place = await older.place(found.ino, most)
+    place = await older.path_of(found.ino, most)
     if await _leads(newer, place, found):
         return (CREATED,), None, None
     changed = (CHANGED,) if CHANGED in changes_of(old, found.inode) else ()

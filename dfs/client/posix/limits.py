@@ -28,16 +28,16 @@ class Limits:
     It is true as well while nobody looked since the limits may have changed.
     """
 
-    __slots__ = ("_params", "coming", "full", "full_of_data", "held", "limited")
+    __slots__ = ("_params", "space_coming", "full", "full_of_data", "reserved", "limited")
 
     def __init__(self, params: dict[str, Any]) -> None:
         """Of a volume with these genesis parameters."""
         self._params = params
-        self.held = 0  # bytes accepted and not committed, of all files
+        self.reserved = 0  # bytes accepted and not committed, of all files
         self.limited = True
         self.full = ""  # why nothing may be added to the volume,
         self.full_of_data = ""  # and why no file data that does not fit into an inode
-        self.coming = False  # the collector is about to make room: it is worth waiting
+        self.space_coming = False  # the collector is about to make room: it is worth waiting
 
     def limits(self, get: Get) -> tuple[int, int]:
         """(bytes, inodes) as items say, 0 = no limit.  May raise `Missing`, as `get` does."""
@@ -51,7 +51,7 @@ class Limits:
         What was accepted before is committed all the same, or that fails by itself.  `coming`: the
         cluster is giving up deleted data and history, so there may be room soon.
         """
-        self.full, self.full_of_data, self.coming = full, full_of_data, coming
+        self.full, self.full_of_data, self.space_coming = full, full_of_data, coming
         self.limited = True
 
     def admit(self, get: Get, size: int, inodes: int, freed: tuple[int, int] = (0, 0)) -> None:
@@ -67,10 +67,10 @@ class Limits:
         value = get(items.USAGE_KEY)
         used = items.decode_usage(value) if value is not None else (0, 0)
         used = used[0] - freed[0], used[1] - freed[1]
-        if size > 0 and 0 < limits[0] < used[0] + self.held + size:
+        if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
             self.recount_held()
-        if size > 0 and 0 < limits[0] < used[0] + self.held + size:
-            taken = human_size(used[0] + self.held)
+        if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
+            taken = human_size(used[0] + self.reserved)
             raise exceeded(human_size(limits[0]), taken, "in files")
         if inodes > 0 and 0 < limits[1] < used[1] + inodes:
             raise exceeded(str(limits[1]), str(used[1]), "files and directories")

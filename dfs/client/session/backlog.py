@@ -51,4 +51,4 @@ async def _watch(session: Session, have: int) -> Any:
             if clock.monotonic() > give_up:
                 raise homes.no_quorum(session.deadline, e) from e
             attempt += 1
-            await homes.pause(attempt)
+            await homes.back_off(attempt)

@@ -57,11 +57,11 @@ class Committer:
             ("commits", "transactions", "conflicts", "local_conflicts", "resends"), 0
         )
         self.settled_at = float("-inf")  # when somebody last waited for stable storage
-        self.stall = Stall(standing.cluster, standing.volume, standing.homes, self._refuse)
+        self.stall = Stall(standing.cluster, standing.volume, standing.router, self._refuse)
         self.before_commit: BeforeCommit | None = None  # see `Session.before_commit`
         self.intents = Intents(standing, self._settle_syncs)
         self._standing = standing
-        self._delegation = standing.delegation
+        self._delegation = standing.lease
         self._holder = holder
         self._clock = standing.clock
         self._queue: deque[Submission] = deque()
@@ -102,15 +102,15 @@ class Committer:
         if not self._lingering or len(batches) > 1 or batches[0].ripe:
             self._work.unpark_all()
 
-    def sync_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`sync` without a task that waits; as `settle_soon`."""
+    def sync_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
+        """`sync` without a task that waits; as `commit_pending_with_callback`."""
         held = self._delegation
         if not held.frail:
             then(True)
             return True
         now = self.settled_at = self._clock.monotonic()
         if self.stall.full or not self.intents.send(now):
-            return self.settle_soon(then)
+            return self.commit_pending_with_callback(then)
         held.syncs.append((held.no, then))
         self.wake()
         return True
@@ -118,7 +118,7 @@ class Committer:
     async def sync(self) -> None:
         """Wait until all that was done here is durable; raises `FsError`."""
         waiter = Waiter()
-        if not (self.sync_soon(waiter.resolve) and await waiter.wait()):
+        if not (self.sync_with_callback(waiter.resolve) and await waiter.wait()):
             await self._wait_settled()
 
     def _settle_syncs(self) -> None:
@@ -126,10 +126,10 @@ class Committer:
         syncs = self._delegation.syncs
         while syncs:
             then = syncs.popleft()[1]
-            if not self.settle_soon(then):
+            if not self.commit_pending_with_callback(then):
                 then(False)
 
-    def settle_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
+    def commit_pending_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
         """`settle` without a task that waits; whether it was begun.
 
         If so `then` is called once, perhaps before this returns: with True once all that was done
@@ -147,10 +147,10 @@ class Committer:
         waiters.pop()
         return False
 
-    async def settle(self) -> None:
+    async def commit_pending(self) -> None:
         """Wait until all that was done here is in the journal; raises `FsError`."""
         waiter = Waiter()
-        if not (self.settle_soon(waiter.resolve) and await waiter.wait()):
+        if not (self.commit_pending_with_callback(waiter.resolve) and await waiter.wait()):
             await self._wait_settled()
 
     async def _wait_settled(self) -> None:
@@ -181,7 +181,7 @@ class Committer:
 
     # ------------------------------------------------------------------ without the task
 
-    def hasten(self) -> None:
+    def start_sync(self) -> None:
         """Send what a sync will wait for, or see that it is sent in time."""
         if not self._delegation.frail:
             return
@@ -212,7 +212,7 @@ class Committer:
                 self._landed(batch, asked_at, answer)
 
         try:
-            standing.homes.launch("vol.commit", request, timeout=ATTEMPT, then=answered)
+            standing.router.ask_with_callback("vol.commit", request, timeout=ATTEMPT, then=answered)
         except DfsError:
             self._flight = None
             return False
@@ -307,7 +307,7 @@ class Committer:
         standing, request = self._standing, self._request(no, txns, oldest, 0)
         traced = [(index, s.sent) for index, s in enumerate(batch) if s.sent is not None]
         for index, sent in traced:
-            sent.going(standing.nonce, no, index)
+            sent.note_sending(standing.nonce, no, index)
         standing.doubtful = standing.nonce if traced else b""
         generation = standing.generation
         try:
@@ -315,14 +315,14 @@ class Committer:
         except Outdated as e:  # whoever is not concerned tries again, the others are told
             log.debug("volume %s: %s", standing.volume.hex(), e)
             for _, sent in traced:
-                sent.decide(False)
+                sent.note_result(False)
             for submission in batch:
                 submission.resolve(False)
             return
         except DfsError as e:
             if generation == standing.generation and not standing.over:  # it was refused
                 for _, sent in traced:
-                    sent.decide(False)
+                    sent.note_result(False)
             for submission in batch:
                 submission.resolve(e)
             return
@@ -330,7 +330,7 @@ class Committer:
             self._judged = []
             self.stall.decided()
         for index, sent in traced:
-            sent.decide(bool(verdicts[index]))
+            sent.note_result(bool(verdicts[index]))
         self.counts["transactions"] += len(batch)
         self._holder.round_trips += len(batch)
         for submission, verdict in zip(batch, verdicts, strict=True):
@@ -357,7 +357,7 @@ class Committer:
         held = self._delegation
         request = self._request(batch.last, (((), (), batch.effects),), batch.oldest, held.epoch)
         batch.request, held.sent = request, batch
-        held.unsaved.sending(batch.number, batch.last)
+        held.unsaved.batch_sending(batch.number, batch.last)
         return request
 
     def _request(self, no: int, txns: tuple[Any, ...], oldest: int, epoch: int) -> tuple[Any, ...]:
@@ -417,7 +417,7 @@ class Committer:
                 request = await self._renewed(batch)
                 renew_at = self._clock.monotonic() + RENEW
             try:
-                _, seq, verdicts, received, owner, state = await standing.homes.ask(
+                _, seq, verdicts, received, owner, state = await standing.router.ask(
                     "vol.commit", request, timeout=ATTEMPT
                 )
                 if generation != standing.generation:
@@ -432,14 +432,14 @@ class Committer:
                 number = e.details[0] if e.details else errno.EINVAL
                 raise FsError(f"commit refused: {e}", number) from e
             except Outdated as e:
-                standing.began(e.details[0] + 1 if e.details else 0)
+                standing.note_gc_cycle(e.details[0] + 1 if e.details else 0)
                 if batch is None:
                     raise
                 renew_at = asked_at
                 continue
             except DfsError as e:
                 log.debug("commit to volume %s: %s", standing.volume.hex(), e)
-                if isinstance(e, Forbidden) and standing.homes.unwelcome:
+                if isinstance(e, Forbidden) and standing.router.access_denied:
                     standing.lose(str(e), generation)
                     raise FsError(f"commit refused: {e}", errno.EACCES) from e
                 if batch is None and self._clock.monotonic() > give_up and self.stall.full:
@@ -448,10 +448,10 @@ class Committer:
                 elif batch is None and self._clock.monotonic() > give_up:
                     why = f"no commit result within {standing.deadline:g} s: {e}"
                     standing.lose(why, generation)
-                    raise standing.homes.no_quorum(standing.deadline, e) from e
+                    raise standing.router.no_quorum(standing.deadline, e) from e
                 attempt += 1
                 self.counts["resends"] += 1
-                await standing.homes.pause(attempt)
+                await standing.router.back_off(attempt)
                 continue
             self.counts["commits"] += 1
             self.stall.decided()

@@ -179,7 +179,7 @@ class Delegation:
         self.batches.clear()
         self._open = self.sent = None
         self.pending = 0
-        self.unsaved.lost()
+        self.unsaved.batches_lost()
         self.end()
         return lost
 
@@ -211,7 +211,7 @@ class Delegation:
             self._chunked = self.no
             self.frail_oldest = min(oldest, self.frail_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
-        self.unsaved.changed(batch.number, changes, ranges, oldest)
+        self.unsaved.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:
                 self._close(view)
@@ -261,7 +261,7 @@ class Delegation:
             self.sent = None
             self.saved += 1
             self.pending -= batch.size
-            self.unsaved.saved(batch.number)
+            self.unsaved.batch_committed(batch.number)
         if self._changed:
             self._changed.unpark_all()
 
@@ -269,7 +269,7 @@ class Delegation:
 
     def intent(self) -> tuple[Effect, ...]:
         """The effects of all that is not durable, which is about to be sent to witnesses."""
-        self.unsaved.sending(self._number, self.no)
+        self.unsaved.batch_sending(self._number, self.no)
         self.batches[-1].witnessed = True
         found: list[Effect] = []
         for txn, _, _ in self.frail:

@@ -51,7 +51,7 @@ async def end_volume(
             elif late:
                 raise homes.no_quorum(deadline, e) from e
             attempt += 1
-            await homes.pause(attempt)
+            await homes.back_off(attempt)
         else:
             return
 

@@ -42,7 +42,7 @@ class FixedSession(Session):
         self.time = time
         self._freshness.limit = inf
         self._standing.begin(0, root, seq, params)
-        self.locks.stay()
+        self.locks.keep_local()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """There is nothing to follow."""
@@ -67,9 +67,9 @@ class FixedSession(Session):
 
     async def read(self, op: Callable[[Txn], T]) -> T:
         """See `Session.read`."""
-        return await self.look(self.view.root, op)
+        return await self.read_tree(self.view.root, op)
 
-    async def look(self, root: bytes, op: Callable[[Txn], T]) -> T:
+    async def read_tree(self, root: bytes, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on any tree of the volume."""
         view = self.view
         if root != view.root:

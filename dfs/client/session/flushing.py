@@ -45,7 +45,7 @@ async def flush(
             if clock.monotonic() > give_up:
                 raise homes.no_quorum(deadline, e) from e
             attempt += 1
-            await homes.pause(attempt)
+            await homes.back_off(attempt)
             continue
         silent = dict(left)
         if not call:
@@ -94,12 +94,12 @@ class Flusher:
         for attempt in range(1, REPORTS + 1):
             try:
                 request = (standing.volume, standing.sid, call)
-                await standing.homes.ask("vol.flushed", request, timeout=ATTEMPT)
+                await standing.router.ask("vol.flushed", request, timeout=ATTEMPT)
             except (Fenced, InvalidArgument, UnknownMethod):
                 raise
             except DfsError:
                 if attempt == REPORTS:
                     raise
-                await standing.homes.pause(attempt)
+                await standing.router.back_off(attempt)
             else:
                 return

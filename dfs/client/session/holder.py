@@ -40,10 +40,10 @@ class Holder:
         self.stray = 0
         self.work = trio.lowlevel.ParkingLot()  # of the task that commits, asks and gives back
         self._standing = standing
-        self._delegation = standing.delegation
+        self._delegation = standing.lease
         self._delegate = delegate
         self._ask_at = 0.0
-        self._near = NearHome(standing.cluster, standing.volume, standing.homes)
+        self._near = NearHome(standing.cluster, standing.volume, standing.router)
         standing.on_opened.append(self._opened)
 
     def _opened(self) -> None:
@@ -59,7 +59,7 @@ class Holder:
         if it is not ours, whether the home wants to know our locks.
         """
         standing = self._standing
-        standing.homes.heard(owner)
+        standing.router.note_leader(owner)
         if standing.over:
             return
         renewed = self._hear(*state)
@@ -136,7 +136,7 @@ class Holder:
         self.round_trips = 0
         generation, asked_at = standing.generation, standing.clock.monotonic()
         try:
-            epoch, seq, wait, owner = await standing.homes.ask(
+            epoch, seq, wait, owner = await standing.router.ask(
                 "vol.delegate", (standing.volume, standing.sid), timeout=ATTEMPT
             )
             if generation != standing.generation or standing.over:
@@ -162,7 +162,7 @@ class Holder:
 
     def _lease(self, asked_at: float, owner: int | None) -> None:
         """The lease begins with the question, as every renewal does."""
-        self._standing.homes.heard(owner)
+        self._standing.router.note_leader(owner)
         self._standing.freshness.limit = LEASE
         self._standing.freshness.confirm(asked_at)
         self._near.look()
@@ -175,7 +175,7 @@ class Holder:
         attempt = 0
         while generation == standing.generation and not standing.over:
             try:
-                await standing.homes.ask(
+                await standing.router.ask(
                     "vol.return", (standing.volume, standing.sid, epoch), timeout=ATTEMPT
                 )
             except Fenced as e:
@@ -184,7 +184,7 @@ class Holder:
             except DfsError as e:
                 log.debug("returning the write lease of volume %s: %s", standing.volume.hex(), e)
                 attempt += 1
-                await standing.homes.pause(attempt)
+                await standing.router.back_off(attempt)
             else:
                 break
         if generation == standing.generation and not standing.over:

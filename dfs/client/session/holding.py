@@ -10,18 +10,18 @@ from dfs.errors import DfsError, UnknownMethod
 class Held(NamedTuple):
     """An answer of `vol.held`."""
 
-    read: bool  # whether all have read as far as was asked; else the rest says nothing
-    told: bool  # whether everybody who writes tells what he has open
+    caught_up: bool  # whether all have read as far as was asked; else the rest says nothing
+    all_writers_report: bool  # whether everybody who writes tells what he has open
     inos: frozenset[int]  # files that somebody has open; 0 for any
 
-    def frees(self, ino: int) -> bool:
+    def allows_deleting(self, ino: int) -> bool:
         """Whether nobody has a file open that is without a name since before the question."""
-        return self.read and ino not in self.inos and 0 not in self.inos
+        return self.caught_up and ino not in self.inos and 0 not in self.inos
 
 
 async def ask_held(standing: Standing, seq: int) -> Held | None:
     """See `Session.ask_held`."""
-    homes, give_up = standing.homes, standing.clock.monotonic() + standing.deadline
+    homes, give_up = standing.router, standing.clock.monotonic() + standing.deadline
     attempt = 0
     while True:
         try:
@@ -34,6 +34,6 @@ async def ask_held(standing: Standing, seq: int) -> Held | None:
             if standing.clock.monotonic() > give_up:
                 raise homes.no_quorum(standing.deadline, e) from e
             attempt += 1
-            await homes.pause(attempt)
+            await homes.back_off(attempt)
         else:
             return Held(read, told, frozenset(inos))

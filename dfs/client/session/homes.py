@@ -61,7 +61,7 @@ class HomeSelector:
         self._silence = silence_of(cluster.rpc, cluster.clock)
         self._latencies = latencies_of(cluster.rpc, cluster.clock)
         self._now = cluster.clock.monotonic
-        self.owner: int | None = None
+        self.leader: int | None = None
         self._timed_out: int | None = None  # the last owner, if all it did wrong was to be late
         self._rotation = 0
         self._map: ClusterMap | None = None  # which `_numbers` are of
@@ -73,8 +73,8 @@ class HomeSelector:
         """Numbers of the homes, by the newest map; while they move the new ones, then the old."""
         current = self._cluster.get_map()
         if current is not self._map:
-            old = current.old_homes(METADATA, partition_of(digest(self._volume)))
-            self._numbers = tuple(dict.fromkeys((*current.volume_homes(self._volume), *old)))
+            old = current.old_replicas(METADATA, partition_of(digest(self._volume)))
+            self._numbers = tuple(dict.fromkeys((*current.volume_replicas(self._volume), *old)))
             self._map = current
         return self._numbers
 
@@ -82,8 +82,8 @@ class HomeSelector:
     def latency(self) -> float:
         """Seconds that slow answers took lately: the owner's, or any home's if none is known."""
         current, homes = self._cluster.get_map(), self.numbers()
-        if self.owner in homes:
-            homes = (self.owner,)
+        if self.leader in homes:
+            homes = (self.leader,)
         return max(self._latencies.of(current.address(METADATA, home)).seconds for home in homes)
 
     def stretch(self, seconds: float) -> float:
@@ -92,7 +92,7 @@ class HomeSelector:
 
     def _choose(self) -> tuple[int, str, int]:
         """Whom to ask now: number and address of a node, and the epoch of the map that has them."""
-        current, home = self._cluster.get_map(), self.owner
+        current, home = self._cluster.get_map(), self.leader
         if self._told is not None:
             home, self._told = self._told, None
         elif home is None or home not in self.numbers():
@@ -121,10 +121,10 @@ class HomeSelector:
         avoids = self._silence.avoids
         return next((home for home in homes if not avoids(METADATA, home)), homes[0])
 
-    def heard(self, owner: int | None) -> None:
+    def note_leader(self, owner: int | None) -> None:
         """An answer named the owner (None or negative: it does not know)."""
         if owner is not None and owner >= 0:
-            self.owner, self._timed_out = owner, None
+            self.leader, self._timed_out = owner, None
 
     async def ask(
         self,
@@ -162,7 +162,7 @@ class HomeSelector:
 
         A request that another home forwards may wait for a failover, which is no sign of load.
         """
-        return self._now() if home == self.owner and method in MEASURED else inf
+        return self._now() if home == self.leader and method in MEASURED else inf
 
     def _measure(self, method: str, address: str, due: float, answer: object) -> None:
         """Learn a home's latency from its answer, or from a ping if the request has timed out."""
@@ -218,12 +218,12 @@ class HomeSelector:
         return answer[0]
 
     @property
-    def unwelcome(self) -> bool:
+    def access_denied(self) -> bool:
         """Whether too many homes refuse us for the others to be of use."""
         homes = self.numbers()
         return 2 * len(self._refused.intersection(homes)) >= len(homes)
 
-    def launch(
+    def ask_with_callback(
         self,
         method: str,
         args: tuple[Any, ...],
@@ -262,13 +262,13 @@ class HomeSelector:
             self._refused.add(home)
         if isinstance(error, Unreachable | DeadlineExceeded):
             self._silence.failed(METADATA, home)
-        if home in (self.owner, self._timed_out):
+        if home in (self.leader, self._timed_out):
             self._timed_out = home if isinstance(error, DeadlineExceeded) else None
-        if self.owner == home:
+        if self.leader == home:
             homes = self.numbers()
-            self.owner = None
+            self.leader = None
             self._rotation = homes.index(home) + 1 if home in homes else 0
-        elif self.owner is None:
+        elif self.leader is None:
             self._rotation += 1
 
     async def _learn(self, home: int, error: DfsError) -> None:
@@ -285,7 +285,7 @@ class HomeSelector:
             if told not in self.numbers():
                 await self._cluster.refresh_map()
 
-    async def pause(self, attempt: int) -> None:
+    async def back_off(self, attempt: int) -> None:
         """Wait before another attempt: exponential, with jitter, half a second at most."""
         await trio.sleep(
             self._cluster.random.uniform(0.5, 1.0) * min(0.5, 0.01 * 2 ** min(attempt, 8))

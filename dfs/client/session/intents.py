@@ -59,7 +59,7 @@ class _Flight:
         self, generation: _Generation, held: Delegation, effects: bytes, now: float
     ) -> None:
         self.generation = generation
-        self.upto, self.mark = held.no, held.unsaved.mark()
+        self.upto, self.mark = held.no, held.unsaved.position()
         self.args = generation.number, held.durable, held.no, held.journaled, effects
         self.sent_at = now
         self.acks = 0
@@ -74,7 +74,7 @@ class Intents:
         """`failed`: whoever waits in `Delegation.syncs` has to wait for the journal."""
         self.count = 0  # that were durable
         self._standing = standing
-        self._held = standing.delegation
+        self._held = standing.lease
         self._rpc = standing.cluster.rpc
         self._now = standing.clock.monotonic
         self._failed = failed
@@ -128,8 +128,8 @@ class Intents:
     def _is_young(self, stamp: int) -> bool:
         """Whether a home would take chunks of that stamp, in the round of the generation."""
         standing = self._standing
-        if stamp >= ROUNDS or standing.least_stamp:
-            return stamp >= standing.least_stamp
+        if stamp >= ROUNDS or standing.min_gc_epoch:
+            return stamp >= standing.min_gc_epoch
         return standing.clock.elapsed_ns() - stamp < YOUNG
 
     def _send(self, flight: _Flight, witness: int) -> None:
@@ -156,7 +156,7 @@ class Intents:
             return
         self._flight = None
         held.made_durable(flight.upto)
-        held.unsaved.witnessed(flight.mark)
+        held.unsaved.operations_witnessed(flight.mark)
         self.count += 1
         now = self._now()
         wanted = max(PATIENCE[0], SLOWER * (now - flight.sent_at), 0.9 * self._patience)
@@ -191,7 +191,7 @@ class Intents:
         standing = self._standing
         self._ask_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE[1])
         current = standing.cluster.get_map()
-        for home in standing.homes.numbers():
+        for home in standing.router.numbers():
             if home not in self._generation.witnesses and home not in self._asking:
                 self._asking.add(home)
                 address = current.address(METADATA, home)
@@ -213,7 +213,7 @@ class Intents:
             )
             return
         number, members, collector_round = answer[0]
-        self._standing.began(collector_round)
+        self._standing.note_gc_cycle(collector_round)
         if number > self._generation.number:  # those of the last one have to be asked again
             self._generation = _Generation(number, len(members))
             self._ask_at, self._pause = float("-inf"), PAUSE[0]

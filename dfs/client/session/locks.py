@@ -67,13 +67,13 @@ class Locks:
 
     # ------------------------------------------------------------------ for files
 
-    async def ask(self, what: int, place: Place, lock: Lock) -> Outcome:
+    async def request(self, what: int, place: Place, lock: Lock) -> Outcome:
         """TAKE, WAIT for or TEST a lock; outcomes are those of `dfs.volume.lockasks`.
 
         Whoever is cancelled has not got it.  Raises `FsError` EIO without an answer of a majority.
         """
         self._standing.check()
-        if what != TEST and self.alone and self._here.take(place, lock):
+        if what != TEST and self.answers_locally and self._here.take(place, lock):
             return DONE
         wish = self._wish(what, place, lock)
         self._begin(wish)
@@ -84,17 +84,17 @@ class Locks:
             raise
         return wish.outcome
 
-    def free(self, place: Place, lock: Lock) -> None:
+    def unlock(self, place: Place, lock: Lock) -> None:
         """Unlock a range; the home hears of it in time."""
         if self.lost:
             self.lost.free(place, lock)
-        if self.alone:
+        if self.answers_locally:
             self._here.free(place, lock)
             return
         self._here.table.drop(place, lock)  # what is told before it is sent must not have it
         self._begin(self._wish(FREE, place, lock))
 
-    def stay(self) -> None:
+    def keep_local(self) -> None:
         """No home is ever asked: locks hold among the users of this session."""
         self._apart = float("inf")
 
@@ -106,19 +106,19 @@ class Locks:
         """Whether an owner has a lock."""
         return owner in [lock.owner[1] for lock in self._here.table.at(place)]
 
-    def held(self, ino: int) -> list[tuple[Place, Lock]]:
+    def locks_on(self, ino: int) -> list[tuple[Place, Lock]]:
         """What is locked of a file, by whomever here."""
         table = self._here.table
         return [(p, lock) for p in (Place(ino, False), Place(ino, True)) for lock in table.at(p)]
 
-    def resume(self, held: Sequence[tuple[Place, Lock]]) -> None:
+    def adopt(self, held: Sequence[tuple[Place, Lock]]) -> None:
         """The programs of the session before are ours, and this is what they have locked."""
         for place, lock in held:
             self._here.table.put(place, lock)
         if self._apart < float("inf"):  # else no home is ever asked
             self._known, self._wanted = False, bool(held)
 
-    def stir(self) -> None:
+    def wake(self) -> None:
         """The home may hear of us from now on."""
         self._work.unpark_all()
 
@@ -129,7 +129,7 @@ class Locks:
         return Wish(ask(what, self._tickets, place, lock))
 
     def _begin(self, wish: Wish) -> None:
-        if self.alone:
+        if self.answers_locally:
             self._here.do(wish)
         else:
             self._asks.append(wish)
@@ -141,7 +141,7 @@ class Locks:
         self._asks.extendleft(reversed(left))
 
     @property
-    def alone(self) -> bool:
+    def answers_locally(self) -> bool:
         """Whether what is asked now is answered here, at once."""
         if self._asks or self._wanted:
             return False
@@ -149,7 +149,7 @@ class Locks:
 
     @property
     def _is_lent(self) -> bool:
-        held = self._standing.delegation
+        held = self._standing.lease
         return self._lent > 0 and held.epoch == self._lent and not held.recalled
 
     @property
@@ -210,7 +210,7 @@ class Locks:
         standing = self._standing
         while True:
             idle = not (self._asks or self._wanted)
-            if standing.over or idle or not standing.succession.settled:
+            if standing.over or idle or not standing.recovery.recovered:
                 await self._work.park()
             elif self._is_lent or (self._is_apart and not self._wanted):
                 try:
@@ -249,10 +249,10 @@ class Locks:
         while generation == standing.generation and not standing.over:
             request = (standing.volume, standing.sid, self._no, standing.view.seq, book, asks)
             try:
-                outcomes, epoch, seq, news, owner = await standing.homes.ask(
+                outcomes, epoch, seq, news, owner = await standing.router.ask(
                     "vol.lock", request, timeout=ATTEMPT
                 )
-                standing.homes.heard(owner)
+                standing.router.note_leader(owner)
                 if not await self._see(seq, news, generation):
                     return
             except Fenced as e:
@@ -264,10 +264,10 @@ class Locks:
                 log.debug("locks of volume %s: %s", standing.volume.hex(), e)
                 if self._clock.monotonic() > give_up:
                     self._known, self._wanted = False, True  # who knows what became of it
-                    self._refuse(standing.homes.no_quorum(standing.deadline, e))
+                    self._refuse(standing.router.no_quorum(standing.deadline, e))
                     return
                 attempt += 1
-                await standing.homes.pause(attempt)
+                await standing.router.back_off(attempt)
             else:
                 self._landed(outcomes, epoch, whole=whole)
                 return
@@ -366,19 +366,19 @@ class Locks:
                     if isinstance(e, UnknownMethod):
                         self._asked()
                     attempt += 1
-                    await standing.homes.pause(attempt)
+                    await standing.router.back_off(attempt)
 
     async def _take_turns(self) -> None:
         standing, generation, told = self._standing, self._standing.generation, self._told
         question: tuple[Any, ...] = (standing.volume, standing.sid, standing.view.seq)
         question += (tuple(self._waits), POLL)
-        found, seq, news, owner = await standing.homes.ask(
+        found, seq, news, owner = await standing.router.ask(
             "vol.granted", question, timeout=POLL + ATTEMPT
         )
-        standing.homes.heard(owner)
+        standing.router.note_leader(owner)
         if found is None and told == self._told:
             self._asked()
-            await standing.homes.pause(8)
+            await standing.router.back_off(8)
         if not found or not await self._see(seq, news, generation):
             return
         if told != self._told or not self._known:

@@ -18,10 +18,10 @@ WAITS = 0.5  # seconds that a home waits for the fold before it answers
 class Marked(NamedTuple):
     """A state that was folded into a tree of its own."""
 
-    round: int
+    gc_cycle: int
     seq: int  # of the last journal entry in it
     root: bytes  # b"" is the empty tree
-    stamp: int  # ns: of the newest entry when it was made
+    time_ns: int  # ns: of the newest entry when it was made
     writers: tuple[tuple[str, bool], ...]  # sessions open for writing, and whether they tell rounds
 
 
@@ -67,7 +67,7 @@ async def mark(
             if now > since + limit:
                 raise homes.no_quorum(limit, last) from last
         attempt += 1
-        await homes.pause(attempt)
+        await homes.back_off(attempt)
 
 
 async def wrote(
@@ -80,7 +80,7 @@ async def wrote(
     """
     homes = HomeSelector(cluster, volume)
     with trio.move_on_after(patience):
-        for _ in cluster.get_map().volume_homes(volume):  # one may be down
+        for _ in cluster.get_map().volume_replicas(volume):  # one may be down
             with contextlib.suppress(DfsError):
                 before, since, _ = await homes.ask_any("vol.wrote", (volume,), timeout=ATTEMPT)
                 return before, since

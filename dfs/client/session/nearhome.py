@@ -44,8 +44,8 @@ class NearHome:
     def look(self) -> None:
         """The volume is ours alone: ask for a nearer home if there is one and it is time to."""
         current = self._cluster.get_map()
-        if self._homes.owner != self._owner or current is not self._map:
-            self._compare(current, self._homes.owner)
+        if self._homes.leader != self._owner or current is not self._map:
+            self._compare(current, self._homes.leader)
         if self._better is not None and self._cluster.clock.monotonic() >= self._ask_at:
             self._ask(current, self._better)
 
@@ -53,7 +53,7 @@ class NearHome:
         if current is not self._map:
             self._near = nearness(current, self._cluster.is_here)
         self._map, self._owner, self._better = current, owner, None
-        homes = current.volume_homes(self._volume)
+        homes = current.volume_replicas(self._volume)
         if owner in homes:
             best = max(homes, key=self._near)
             self._better = best if self._near(best) > self._near(owner) else None
@@ -79,7 +79,7 @@ class NearHome:
                 self._volume.hex(),
                 name,
             )
-            self._homes.heard(home)
+            self._homes.note_leader(home)
 
         try:
             cluster.rpc.request(

@@ -32,6 +32,6 @@ async def replace_tree(alone: Session, root: bytes, *, force: bool = False) -> N
                 raise homes.no_quorum(alone.deadline, e) from e
             log.debug("rollback of volume %s: %s", alone.volume.hex(), e)
             attempt += 1
-            await homes.pause(attempt)
+            await homes.back_off(attempt)
         else:
             return

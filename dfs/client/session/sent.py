@@ -8,7 +8,7 @@ from dfs.client.session.succession import Outcome
 class Sent:
     """How a transaction went to the home last, and its verdict once there is one."""
 
-    __slots__ = ("_index", "_no", "_note", "nonce", "verdict")
+    __slots__ = ("_index", "_no", "_note", "nonce", "committed")
 
     def __init__(self, note: Callable[[int, int], None] = lambda _no, _index: None) -> None:
         """Not sent yet; `note` is told in which request it goes, and where in that.
@@ -19,25 +19,25 @@ class Sent:
         self.nonce = b""  # of the session that sent it
         self._no = 0  # of its request
         self._index = 0  # in that
-        self.verdict: bool | None = None
+        self.committed: bool | None = None
 
     @property
-    def open(self) -> bool:
+    def in_doubt(self) -> bool:
         """Whether it may have taken effect without our knowledge."""
-        return self._no > 0 and self.verdict is None
+        return self._no > 0 and self.committed is None
 
-    def going(self, nonce: bytes, no: int, index: int) -> None:
+    def note_sending(self, nonce: bytes, no: int, index: int) -> None:
         """It is about to be sent."""
-        self.nonce, self._no, self._index, self.verdict = nonce, no, index, None
+        self.nonce, self._no, self._index, self.committed = nonce, no, index, None
         self._note(no, index)
 
-    def decide(self, verdict: bool) -> None:
+    def note_result(self, verdict: bool) -> None:
         """The home has judged it."""
-        self.verdict = verdict
+        self.committed = verdict
         if not verdict:
             self._note(0, 0)
 
-    def judge(self, outcome: Outcome) -> bool | None:
+    def result_from(self, outcome: Outcome) -> bool | None:
         """Whether it took effect, by the last request of its session, which is over.
 
         None: nobody knows.

@@ -88,18 +88,18 @@ class Session:
         the sessions end that keep it out.  `nodes`: see there.  `succession`: whose place it takes.
         """
         self._standing = standing = Standing(cluster, volume, mode=mode, deadline=deadline)
-        standing.succession = succession or standing.succession
+        standing.recovery = succession or standing.recovery
         self.locks = Locks(standing)
         if standing.exclusive:
-            self.locks.stay()
+            self.locks.keep_local()
         self._holder = Holder(standing, delegate=delegate)
         self._committer = Committer(standing, self._holder)
         self._watcher = Watcher(standing, self._holder, name, force=force)
-        self._flusher = Flusher(standing, self._committer.settle)
+        self._flusher = Flusher(standing, self._committer.commit_pending)
         self.cluster = cluster
         self.volume = volume
         self.name = name
-        self.homes = standing.homes  # COMPAT(0.1)
+        self.homes = standing.router  # COMPAT(0.1)
         self.mode = standing.mode
         self.exclusive = standing.exclusive
         self.deadline = deadline
@@ -108,7 +108,7 @@ class Session:
         if nodes is not None:
             self._feed.nodes = nodes
         self._freshness = standing.freshness
-        self._delegation = standing.delegation
+        self._delegation = standing.lease
 
     # ------------------------------------------------------------------ life
 
@@ -140,7 +140,7 @@ class Session:
         if standing.over:
             await self._watcher.withdraw()
         else:
-            await closing.close(standing.homes, self.volume, self.sid)
+            await closing.close(standing.router, self.volume, self.sid)
 
     def lose(self, why: str, generation: int = 0) -> None:
         """COMPAT(0.1): give the session up; see `Standing.lose`."""
@@ -217,7 +217,7 @@ class Session:
             await self._holder.inherit(self._clock.monotonic() + INHERIT)
         for oldest, ranges, changes in done:
             await self.transact(partial(again, ranges, changes), oldest=oldest)
-        await self.settle()
+        await self.commit_pending()
 
     def forfeit(self, inos: set[int], *, dirty: bool) -> None:
         """The session that this one succeeds was lost before: all hear of it, as of any.
@@ -230,7 +230,7 @@ class Session:
     @property
     def least_stamp(self) -> int:
         """The oldest stamp of chunks that a commit may name, as far as is known here; 0: any."""
-        return self._standing.least_stamp
+        return self._standing.min_gc_epoch
 
     @property
     def sid(self) -> ids.SessionId:
@@ -364,7 +364,7 @@ class Session:
             standing.lose("the session has used up its inode numbers")  # the next one has new ones
         standing.minted += 1
         ino = ids.first_ino(standing.sid) + standing.minted
-        self._delegation.unsaved.minted(ino)
+        self._delegation.unsaved.inode_allocated(ino)
         return ino
 
     def statistics(self) -> dict[str, Any]:
@@ -380,7 +380,7 @@ class Session:
             "warmed": self._feed.warmup.fetched,
             "sid": self.sid,
             "seq": self.view.seq,
-            "owner": self._standing.homes.owner,
+            "owner": self._standing.router.leader,
             "age": round(self._freshness.age, 3),
         }
 
@@ -437,7 +437,7 @@ class Session:
                 )
                 if held.held and not self._freshness.now:
                     continue
-            if 0 < oldest < self._standing.least_stamp:
+            if 0 < oldest < self._standing.min_gc_epoch:
                 raise Outdated("a GC cycle has started since the chunks were stored")
             if held.held:
                 if held.recalled or held.crowded:
@@ -462,7 +462,7 @@ class Session:
                 txn.effects.clear()
             if txn.effects and self.mode != "rw" and not sets_limits(txn.effects):
                 raise FsError("volume is mounted read-only", errno.EROFS)
-            traced = sent or (held.unsaved.trace() if txn.effects else None)
+            traced = sent or (held.unsaved.trace_next_commit() if txn.effects else None)
             submission: Submission = Submission(txn, oldest, kept=kept, sent=traced)
             self._committer.submit(submission)
             if await submission.wait():
@@ -478,7 +478,7 @@ class Session:
             elif conflicts > 4:  # others are faster than our round trip: spread out
                 await trio.sleep(self.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
 
-    def transact_here(
+    def transact_nowait(
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
     ) -> tuple[T] | None:
         """`transact` without a wait, for who holds the delegation; None where that cannot be.
@@ -508,40 +508,40 @@ class Session:
         Raises `FsError` while that may still change: EIO, or ENOSPC when the homes' disks are full.
         """
         standing, give_up = self._standing, self._clock.monotonic() + self.deadline
-        while sent.open:
+        while sent.in_doubt:
             standing.check()
             if sent.nonce != standing.nonce and not standing.over:
-                return sent.judge(standing.fates.get(sent.nonce, ()))
+                return sent.result_from(standing.fates.get(sent.nonce, ()))
             if self._clock.monotonic() >= give_up:
-                raise standing.homes.no_quorum(self.deadline)
+                raise standing.router.no_quorum(self.deadline)
             if self.full:
                 raise no_space(self.full)
             with trio.move_on_after(STALLED):
                 await self._freshness.wait_news()
-        return sent.verdict
+        return sent.committed
 
-    async def settle(self) -> None:
+    async def commit_pending(self) -> None:
         """Wait until the journal holds all that was committed here.
 
         Raises `FsError` EIO, or ENOSPC when the homes' disks are full: it is kept then, and
         committed once there is room.
         """
         self._standing.check()
-        await self._committer.settle()
+        await self._committer.commit_pending()
 
     async def sync(self) -> None:
         """Wait until a majority holds it, in the journal or as intents; raises as `settle`."""
         self._standing.check()
         await self._committer.sync()
 
-    def sync_soon(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`sync` without a task that waits, see `Committer.settle_soon`; raises `FsError`."""
+    def sync_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
+        """`sync` without a task that waits, see `Committer.commit_pending_with_callback`; raises `FsError`."""
         self._standing.check()
-        return self._committer.sync_soon(then)
+        return self._committer.sync_with_callback(then)
 
-    def hasten(self) -> None:
+    def start_sync(self) -> None:
         """Somebody is about to `sync`: send what was done here, if nothing is on its way."""
-        self._committer.hasten()
+        self._committer.start_sync()
 
     @property
     def calm(self) -> float:
@@ -561,7 +561,7 @@ class Session:
                     raise no_space(self.full)
                 await held.wait_change()
             return
-        raise self._standing.homes.no_quorum(self.deadline)
+        raise self._standing.router.no_quorum(self.deadline)
 
     def check(self) -> None:
         """Raise `FsError` EIO if nothing can be committed any more, ever.

@@ -55,16 +55,16 @@ class Standing:
         self.over = True
         self.closing = False
         self.renew: Renew | None = None
-        self.succession = Succession()
+        self.recovery = Succession()
         self.nonce = b""  # of the present session
         self.doubtful = b""  # of the last one that sent what must not be repeated blindly
         self.fates: dict[bytes, Outcome] = {}  # of last requests, by the session's nonce
         self._round = 0  # of the collector, by the newest MARK seen here
         self.ended = ""  # why no other session takes the place of this one, if none does
         self._deleted: VolumeDeleted | None = None  # if that is why
-        self.homes = HomeSelector(cluster, volume)
+        self.router = HomeSelector(cluster, volume)
         self.freshness = Freshness(cluster.clock)
-        self.delegation = Delegation()
+        self.lease = Delegation()
         self.writers = Writers()
         self.feed = Feed(cluster.blobs, volume, self._known, self._note, deadline)
         self.view: View  # since the first open
@@ -88,7 +88,7 @@ class Standing:
         """A session was opened; its view begins at the checkpoint `root`, which covers `seq`."""
         rolled_back = self.generation > 0 and _timeline(params) != _timeline(self.params)
         self.params = params
-        self.began(params.get("round", 0))
+        self.note_gc_cycle(params.get("round", 0))
         self.writers.forget()
         self.feed.start(root, seq, params["salt"])
         self.view = self.feed.view
@@ -102,12 +102,12 @@ class Standing:
             for fn in self.on_fenced:
                 fn(True, set())
 
-    def began(self, number: int) -> None:
+    def note_gc_cycle(self, number: int) -> None:
         """A round of the collector has begun in the volume."""
         self._round = max(self._round, number)
 
     @property
-    def least_stamp(self) -> int:
+    def min_gc_epoch(self) -> int:
         """See `Session.least_stamp`."""
         return stamp_of(self._round - 1) if self._round > 1 else 0
 
@@ -125,13 +125,13 @@ class Standing:
         if self.exclusive:
             self._end("the exclusive session has ended: mount again")
         self.freshness.limit = FRESH
-        self.homes.owner = None
-        held = self.delegation.held
+        self.router.leader = None
+        held = self.lease.held
         error = FsError(
             "the session was lost, together with changes that were not yet on stable storage",
             errno.EIO,
         )
-        lost = self.delegation.lose(error)
+        lost = self.lease.lose(error)
         for fn in self.on_fenced:
             fn(held or bool(self.ended), lost)
 
@@ -165,7 +165,7 @@ class Standing:
             self.check()
             if self.freshness.refused:
                 raise FsError(self.freshness.refused, errno.EACCES)
-            raise self.homes.no_quorum(self.deadline)
+            raise self.router.no_quorum(self.deadline)
 
     # ------------------------------------------------------------------ entries
 
@@ -199,7 +199,7 @@ class Standing:
         if self.view.root != root or self.over:
             return  # somebody else has been here, or the next session will begin with the newest
         try:
-            _, _, covered, newest, *_ = await self.homes.ask_any(
+            _, _, covered, newest, *_ = await self.router.ask_any(
                 "vol.mark", (self.volume, entries.SAME), timeout=ATTEMPT
             )
         except UnknownMethod:  # homes of that version delete nothing
@@ -222,7 +222,7 @@ class Standing:
 
     def _known(self, entry: entries.Entry, seq: int) -> bool:
         """Whether the view's next entry holds what was done here; then the view has it."""
-        held = self.delegation
+        held = self.lease
         if entry.kind != entries.DATA or not held.batches:
             return False
         sid, no, *_ = entry.body[0][0]
@@ -245,7 +245,7 @@ class Standing:
             for asked in self.on_flush:
                 asked(self.view.seq)
         self.writers.note(entry)
-        self.began(entries.marked(entry))
+        self.note_gc_cycle(entries.marked(entry))
         ended = entries.closed(entry)
         if self.sid in ended:
             self.lose("the volume's leader closed it")

@@ -14,17 +14,17 @@ Outcome = tuple[Any, ...]  # of the last commit in the journal: (no, seq, verdic
 class Succession:
     """Takes the place of nobody, and leaves no trace; see `dfs.fuse.lineage` for one that does.
 
-    `before` are the nonces of sessions that are over once the next one is opened, `outcomes` what
+    `before` are the nonces of sessions that are over once the next one is opened, `last_commits` what
     is known then of each of them.
     """
 
-    before: tuple[bytes, ...] = ()
-    outcomes: Sequence[Outcome] = ()
-    settled = True  # False while this client may have open whatever those had, and cannot tell
+    predecessors: tuple[bytes, ...] = ()
+    last_commits: Sequence[Outcome] = ()
+    recovered = True  # False while this client may have open whatever those had, and cannot tell
 
-    def asking(self, nonce: bytes) -> None:
+    def before_open(self, nonce: bytes) -> None:
         """A session is about to be opened under this nonce."""
 
-    def opened(self, outcomes: Sequence[Outcome]) -> None:
+    def after_open(self, outcomes: Sequence[Outcome]) -> None:
         """It is open."""
-        self.before, self.outcomes = (), outcomes
+        self.predecessors, self.last_commits = (), outcomes

@@ -166,7 +166,7 @@ class Warmup:
         self._room = view.nodes.budget // SHARE
         while True:
             try:
-                view.leave_former()
+                view.evict_old_trees()
             except Missing as e:
                 if not await self._bring(view, e.hashes):
                     return

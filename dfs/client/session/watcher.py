@@ -83,7 +83,7 @@ class Watcher:
 
         async def look(scope: trio.CancelScope) -> None:
             nonlocal answer
-            answer = await wait_full(standing.cluster, standing.volume, standing.homes)
+            answer = await wait_full(standing.cluster, standing.volume, standing.router)
             scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -94,9 +94,9 @@ class Watcher:
         if isinstance(answer, DfsError):
             raise answer
         asked_at, (sid, seq, base, root, tail, owner, params, *outcomes) = answer
-        standing.fates.update(zip(standing.succession.before, *outcomes or [()], strict=False))
+        standing.fates.update(zip(standing.recovery.predecessors, *outcomes or [()], strict=False))
         standing.nonce, standing.doubtful, self._nonce = self._nonce, b"", b""
-        standing.succession.opened(*outcomes or [()])
+        standing.recovery.after_open(*outcomes or [()])
         standing.begin(sid, root, base, dict(params))
         # Before anything is waited for: the session is open, even if its tree cannot be read yet.
         for opened in standing.on_opened:
@@ -108,7 +108,7 @@ class Watcher:
         if standing.view.seq >= seq:
             self._holder.heard(asked_at, owner, NOBODY)
         else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
-            standing.homes.heard(owner)
+            standing.router.note_leader(owner)
 
     async def withdraw(self) -> None:
         """End the session that an open without an answer may have made.
@@ -116,25 +116,25 @@ class Watcher:
         Not if it succeeds a dead process: then it may hold what the next successor has to know.
         """
         standing = self._standing
-        if self._nonce and (standing.generation or not standing.succession.before):
-            await closing.withdraw(standing.homes, standing.volume, self._mode, self._nonce)
+        if self._nonce and (standing.generation or not standing.recovery.predecessors):
+            await closing.withdraw(standing.router, standing.volume, self._mode, self._nonce)
 
     async def _ask_open(self, give_up: float) -> tuple[float, Any]:
         """(when the question was asked that was answered, the answer)."""
-        standing, homes = self._standing, self._standing.homes
+        standing, homes = self._standing, self._standing.router
         if not self._nonce:  # else the last open may have made a session: this one will find it
             prefix = entries.TELLS_LOCKS
             self._nonce = prefix + standing.cluster.random.randbytes(16 - len(prefix))
-            standing.succession.asking(self._nonce)
+            standing.recovery.before_open(self._nonce)
         nonce, mode = self._nonce, self._mode
-        if standing.doubtful and standing.over and not standing.succession.before:
+        if standing.doubtful and standing.over and not standing.recovery.predecessors:
             # What became of its last request is known as long as it is open.
-            standing.succession.before = (standing.doubtful,)
+            standing.recovery.predecessors = (standing.doubtful,)
         args: tuple[Any, ...]
         method, args = "vol.open", (standing.volume, mode, nonce, self._name)
         if self._force:
             method, args = "vol.take", (standing.volume, nonce, self._name)
-        elif before := standing.succession.before:
+        elif before := standing.recovery.predecessors:
             method, args = "vol.succeed", (*args, before)
         attempt, began = 0, self._clock.monotonic()
         while True:
@@ -149,7 +149,7 @@ class Watcher:
                     continue
                 if self._force and isinstance(e, UnknownMethod):
                     raise
-                if isinstance(e, Forbidden) and homes.unwelcome:
+                if isinstance(e, Forbidden) and homes.access_denied:
                     raise
                 late = self._clock.monotonic() > give_up
                 if isinstance(e, InUse) and (late or lives(e, began, self._clock.monotonic())):
@@ -157,7 +157,7 @@ class Watcher:
                 if late:
                     raise homes.no_quorum(standing.deadline, e) from e
                 attempt += 1
-                await homes.pause(attempt)
+                await homes.back_off(attempt)
 
     # ------------------------------------------------------------------ following
 
@@ -189,14 +189,14 @@ class Watcher:
                 attempt, timed_out = attempt + 1, isinstance(e, DeadlineExceeded)
                 if self._refused(e):
                     await trio.sleep(REFUSED)
-                await standing.homes.pause(attempt)
-                if standing.homes.latency > SLOW:
+                await standing.router.back_off(attempt)
+                if standing.router.latency > SLOW:
                     await self._stand_back()
 
     async def _watch_once(self, *, long: bool) -> None:
         """One watch, and the pause after it; `long` also if the home is not known to be slow."""
         standing = self._standing
-        latency = standing.homes.latency
+        latency = standing.router.latency
         self.seldom = latency > SLOW / 2  # it takes two short watches to be fresh again
         if long or latency > SLOW:
             answer = await self._ask(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT)
@@ -205,7 +205,7 @@ class Watcher:
         if answer is None:
             return
         # The holder of the delegation keeps watching: it has a lease to renew and recalls to hear.
-        spare = not standing.delegation.held and standing.view.seq >= answer.seq
+        spare = not standing.lease.held and standing.view.seq >= answer.seq
         if spare and latency > (SLOW if answer.received else VERY_SLOW):
             await self._stand_back()
         elif answer.received:
@@ -219,11 +219,11 @@ class Watcher:
         The home takes a session for dead after 15 s of silence.
         """
         standing = self._standing
-        await trio.sleep(standing.cluster.random.uniform(1, 2) * standing.homes.latency)
+        await trio.sleep(standing.cluster.random.uniform(1, 2) * standing.router.latency)
 
     def _refused(self, error: DfsError) -> bool:
         """Whether we may not use the volume any more; then whoever waits for news is told."""
-        refused = isinstance(error, Forbidden) and self._standing.homes.unwelcome
+        refused = isinstance(error, Forbidden) and self._standing.router.access_denied
         if refused:
             self._standing.freshness.refuse(str(error))
         return refused
@@ -257,11 +257,11 @@ class Watcher:
                 if self._refused(e):
                     continue
                 if self._clock.monotonic() > give_up:
-                    return standing.homes.no_quorum(standing.deadline, e)
+                    return standing.router.no_quorum(standing.deadline, e)
                 if isinstance(e, Fenced):
                     standing.lose(str(e), generation)
                 attempt += 1
-                await standing.homes.pause(attempt)
+                await standing.router.back_off(attempt)
 
     async def _ask(self, wait: float, *, timeout: float) -> "_Answer | None":
         """Send a watch and take what it brings; None if it was to a session that is over by now."""
@@ -283,10 +283,10 @@ class Watcher:
 
         What is held is told together with how far we have read, so there is no await in between.
         """
-        standing, homes = self._standing, self._standing.homes
+        standing, homes = self._standing, self._standing.router
         ask = homes.ask if wait else homes.ask_any  # somebody waits for a look
         if standing.company and self._clock.monotonic() >= self._plain_until:
-            held = standing.holding() if standing.succession.settled else (0,)  # any
+            held = standing.holding() if standing.recovery.recovered else (0,)  # any
             told = (standing.volume, standing.sid, standing.view.seq, wait, held)
             try:
                 return await ask("vol.follow", told, timeout=timeout, waits=wait)

@@ -224,7 +224,7 @@ def test_stop_kills_what_does_not_listen(tmp_path):
     process = sleeper(tmp_path, "deaf", deaf)
     child = spawn(process, [])
     end = time.monotonic() + 20
-    while "deaf" not in process.last_words():
+    while "deaf" not in process.log_tail():
         assert time.monotonic() < end
         time.sleep(0.01)
     assert stop([process], timeout=0.1) == ["deaf"]
@@ -305,9 +305,9 @@ def test_a_useless_pid_file_means_not_running(tmp_path, content):
 
 def test_last_words(tmp_path):
     process = sleeper(tmp_path, "p")
-    assert "no log" in process.last_words()
+    assert "no log" in process.log_tail()
     process.log.write_text("\n".join(map(str, range(100))))
-    assert process.last_words(2) == "  98\n  99"
+    assert process.log_tail(2) == "  98\n  99"
 
 
 def test_programs_that_move_megabytes_do_it_in_huge_pages(monkeypatch):

@@ -19,7 +19,7 @@ class Server:
         self.accounts = Accounts(
             lambda: self.now, lambda: self.room, self.held.__contains__, self.hurry
         )
-        self.accounts.show(0, 10)
+        self.accounts.page_for_gc(0, 10)
 
     def hurry(self):
         self.hurried += 1
@@ -56,13 +56,13 @@ def test_a_user_takes_no_more_than_she_leaves_to_others():
 def test_what_is_named_or_deleted_is_taken_off():
     server = Server()
     server.fill(ALICE)
-    _, found = server.accounts.show(0, 100)
+    _, found = server.accounts.page_for_gc(0, 100)
     names = [name for name, _ in found]
     assert len(names) == 2 * ALWAYS // (64 * MIB)
     assert all(hurry for _, hurry in found)
-    server.accounts.take_off([*names[1:], b"unknown"])
+    server.accounts.release([*names[1:], b"unknown"])
     server.room = 4 * ALWAYS
-    assert server.accounts.show(0, 100) == (1, [(names[0], False)])
+    assert server.accounts.page_for_gc(0, 100) == (1, [(names[0], False)])
     server.put(ALICE, b"more")
 
 
@@ -70,12 +70,12 @@ def test_the_collector_gets_pages():
     server = Server()
     for n in range(5):
         server.put(ALICE, b"%d" % n)
-    at, first = server.accounts.show(0, 3)
-    server.accounts.take_off([b"0", b"4"])
+    at, first = server.accounts.page_for_gc(0, 3)
+    server.accounts.release([b"0", b"4"])
     server.put(ALICE, b"new")
-    after, second = server.accounts.show(at, 3)
+    after, second = server.accounts.page_for_gc(at, 3)
     assert [name for name, _ in (*first, *second)] == [b"0", b"1", b"2", b"3"]
-    assert server.accounts.show(after, 3) == (after, [])
+    assert server.accounts.page_for_gc(after, 3) == (after, [])
 
 
 def test_who_is_over_the_limit_renews_nothing():
@@ -95,14 +95,14 @@ def test_garbage_that_somebody_keeps_alive_is_on_his_account():
     server = Server()
     server.held.add(b"old")
     server.put(ALICE, b"old")
-    assert server.accounts.show(0, 10)[1] == []
-    server.accounts.spare([b"old"])
+    assert server.accounts.page_for_gc(0, 10)[1] == []
+    server.accounts.note_spared([b"old"])
     server.put(ALICE, b"old")
-    server.accounts.spare([b"old"])
-    assert server.accounts.show(0, 10)[1] == [(b"old", False)]
-    server.accounts.take_off([b"old"])
+    server.accounts.note_spared([b"old"])
+    assert server.accounts.page_for_gc(0, 10)[1] == [(b"old", False)]
+    server.accounts.release([b"old"])
     server.put(ALICE, b"old")
-    assert server.accounts.show(0, 10)[1] == []
+    assert server.accounts.page_for_gc(0, 10)[1] == []
 
 
 def test_small_chunks_count_for_the_memory_that_they_take(monkeypatch):
@@ -119,9 +119,9 @@ def test_what_was_handed_over_counts_for_a_day():
     server.put(ALICE, b"moved")
     server.put(ALICE, b"here")
     server.held.remove(b"moved")
-    assert len(server.accounts.show(0, 10)[1]) == 2
+    assert len(server.accounts.page_for_gc(0, 10)[1]) == 2
     server.now += GONE + 1
-    assert server.accounts.show(0, 10)[1] == [(b"here", False)]
+    assert server.accounts.page_for_gc(0, 10)[1] == [(b"here", False)]
 
 
 def test_nobody_is_refused_while_nobody_collects():
@@ -129,6 +129,6 @@ def test_nobody_is_refused_while_nobody_collects():
     server.fill(ALICE)
     server.now += TRUST
     server.put(ALICE, b"more")
-    server.accounts.show(0, 1)
+    server.accounts.page_for_gc(0, 1)
     with pytest.raises(DiskFull):
         server.put(ALICE, b"and more")

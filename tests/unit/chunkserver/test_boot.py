@@ -37,7 +37,7 @@ async def started(cluster, disk, kind=ChunkBoot, seed=1):
 
 
 class NeverLater(ChunkBoot):
-    def rule_later(self, boot, nonce):
+    def is_superseded_by(self, boot, nonce):
         return False
 
 

@@ -35,7 +35,7 @@ class Kit:
 
     async def found_bad(self, chunk_id, reason):
         self.bad.append((chunk_id, reason))
-        await self.store.set_aside(chunk_id, reason)
+        await self.store.quarantine_chunk(chunk_id, reason)
 
     async def put(self, size=30_000, data=None, stamp=10):
         data = data or self.rng.randbytes(size)
@@ -124,7 +124,7 @@ async def test_a_segment_goes_with_stamps_and_tombstones_written_again():
 async def test_a_dead_copy_is_answered_when_the_newer_one_dies(mutant, monkeypatch):
     """A tombstone need not be kept for a chunk that is held again, until that dies as well."""
     if mutant:
-        monkeypatch.setattr(Ledger, "outlive", lambda *_: None)
+        monkeypatch.setattr(Ledger, "note_dead_put", lambda *_: None)
     kit = Kit()
     store = await kit.open()
     chunk_id, *kept = [await kit.put() for _ in range(3)]  # segment 1
@@ -139,7 +139,7 @@ async def test_a_dead_copy_is_answered_when_the_newer_one_dies(mutant, monkeypat
     assert 1 in store._segments
     kit.env.disk.crash()
     await kit.open()
-    assert kit.store.held(chunk_id) == mutant
+    assert kit.store.has(chunk_id) == mutant
     if not mutant:
         await kit.check(kept)
 
@@ -165,7 +165,7 @@ async def test_a_torn_copy_gives_way_to_the_older_one(torn, mutant, monkeypatch)
     for _ in range(2):
         store = await kit.open()
         if mutant:
-            assert store.recovery.suspects or not store.held(ids[2])
+            assert store.recovery.suspects or not store.has(ids[2])
             return
         assert (store.recovery.suspects, store.recovery.errors) == ([], [])
         await kit.check(ids)
@@ -189,7 +189,7 @@ async def test_a_bad_copy_is_told_and_not_copied():
     assert [i for i, _ in kit.bad] == [ids[1]]
     assert 1 not in store._segments
     assert store.quarantine.ids == {ids[1]}
-    assert store.held(ids[2])
+    assert store.has(ids[2])
 
 
 async def test_a_chunk_that_moves_is_held_all_the_time():

@@ -40,7 +40,7 @@ def misplaced(cluster, ids):
     return [
         i
         for i in ids
-        if {n for n, node in cluster.nodes.items() if node.store.held(i)}
+        if {n for n, node in cluster.nodes.items() if node.store.has(i)}
         != set(homes_of(cluster.map, i))
     ]
 
@@ -116,7 +116,7 @@ async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_n
         for number in homes[1:]:
             await cluster.nodes[number].store.drop([chunk_id])
         await renewed(writer, cluster.clock, {chunk_id: 2000})
-        assert all(cluster.nodes[number].store.held(chunk_id) for number in homes)
+        assert all(cluster.nodes[number].store.has(chunk_id) for number in homes)
         nursery.cancel_scope.cancel()
 
 
@@ -145,9 +145,11 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=leaving), {})
         for node in cluster.nodes.values():
-            node.catch_up.seen = lambda number: "alive" if number in cluster.nodes else "dead"
+            node.catch_up.peer_status = lambda number: (
+                "alive" if number in cluster.nodes else "dead"
+            )
         moved = [i for i in only if set(cluster.map.homes(CHUNK, partition_of(i))) >= {3}]
-        moved = [i for i in moved if 3 not in cluster.map.old_homes(CHUNK, partition_of(i))]
+        moved = [i for i in moved if 3 not in cluster.map.old_replicas(CHUNK, partition_of(i))]
         assert moved
         cluster.crash(3)
         cluster.publish(cluster.map)
@@ -169,7 +171,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
         only = [i for i in ids if homes_of(cluster.map, i) == (1,)]
         seen = {}
         for node in cluster.nodes.values():
-            node.catch_up.seen = lambda number: seen.get(number, "alive")
+            node.catch_up.peer_status = lambda number: seen.get(number, "alive")
             node.catch_up._pull_from = late(node.catch_up._pull_from, 1)
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=[1]))
@@ -194,7 +196,9 @@ async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, mo
     monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():
-            node.catch_up.seen = lambda number: "alive" if number in cluster.nodes else "dead"
+            node.catch_up.peer_status = lambda number: (
+                "alive" if number in cluster.nodes else "dead"
+            )
             node.catch_up._pull_from = late(node.catch_up._pull_from, 1)
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=[1]))

@@ -36,7 +36,7 @@ async def test_an_acknowledged_chunk_is_on_two_machines(seed, durable):
         for _ in range(20):
             chunk_id = await client.put(cluster.random.randbytes(2000), durable=durable)
             await client.sync()
-            holders = (n for n, node in cluster.nodes.items() if node.store.held(chunk_id))
+            holders = (n for n, node in cluster.nodes.items() if node.store.has(chunk_id))
             assert {cluster.map.node(n).host for n in holders} == {"h2", "h3"}
 
 
@@ -47,7 +47,7 @@ async def test_a_sync_is_not_proven_by_two_disks_of_one_machine():
         for _ in range(20):
             chunk_id = await client.put(cluster.random.randbytes(2000))
             await trio.sleep(1)
-            if sum(bool(cluster.nodes[n].store.held(chunk_id)) for n in (7, 8, 9)) == 2:
+            if sum(bool(cluster.nodes[n].store.has(chunk_id)) for n in (7, 8, 9)) == 2:
                 break
             await client.sync()
         else:

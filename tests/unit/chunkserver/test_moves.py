@@ -80,8 +80,8 @@ class KeptCluster(ChunkCluster):
         return [
             i
             for i in ids
-            if {n for n, node in self.nodes.items() if node.store.held(i)}
-            != set(self.map.homes(CHUNK, partition_of(i)))
+            if {n for n, node in self.nodes.items() if node.store.has(i)}
+            != set(self.map.replicas(CHUNK, partition_of(i)))
         ]
 
 
@@ -121,7 +121,7 @@ async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
         assert not cluster.lacking()
         moved = [i for i in ids if 5 in cluster.map.homes(CHUNK, partition_of(i))]
         assert len(moved) > 10
-        assert all(cluster.nodes[5].store.held(i) for i in moved)
+        assert all(cluster.nodes[5].store.has(i) for i in moved)
         assert cluster.nodes[1].hand_over.foreign() == before  # readers may come with old maps
         cluster.publish(cluster.map.finish_chunks())
         await trio.sleep(60)
@@ -164,8 +164,8 @@ async def test_it_is_not_complete_before_the_old_homes_refuse_old_writes():
         await trio.sleep(100)
         _, complete = cluster.nodes[5].catch_up.complete()
         for p in new.changed(CHUNK):
-            if 5 in new.homes(CHUNK, p):
-                assert has(complete, p) == ({1, 4} <= set(new.old_homes(CHUNK, p)))
+            if 5 in new.replicas(CHUNK, p):
+                assert has(complete, p) == ({1, 4} <= set(new.old_replicas(CHUNK, p)))
         for work in working[1:]:
             work.__exit__(None, None, None)
         await trio.sleep(100)
@@ -272,10 +272,10 @@ async def test_a_copy_that_somebody_counts_meanwhile_stays():
 
         node.hand_over._push = slow_push
         await node.hand_over.run_once()
-        assert node.store.held(chunk_id)
+        assert node.store.has(chunk_id)
         node.hand_over._push = push
         await node.hand_over.run_once()
-        assert not node.store.held(chunk_id)
+        assert not node.store.has(chunk_id)
         for home in homes:  # and the stamp went with it
             assert cluster.nodes[home].store.index.get(chunk_id).stamp == renewed[-1] > stamp
 
@@ -283,14 +283,14 @@ async def test_a_copy_that_somebody_counts_meanwhile_stays():
 @pytest.mark.full
 async def test_a_nearly_full_server_takes_clients_chunks_but_no_moved_ones():
     async with kept_cluster(capacity=400_000) as (cluster, client):
-        cluster.nodes[5].store.room.limits = replace(
-            cluster.nodes[5].store.room.limits, backfill=1, near=1
+        cluster.nodes[5].store.disk_watch.limits = replace(
+            cluster.nodes[5].store.disk_watch.limits, backfill=1, near=1
         )
-        cluster.nodes[4].store.room.limits = replace(
-            cluster.nodes[4].store.room.limits, backfill=1, near=1
+        cluster.nodes[4].store.disk_watch.limits = replace(
+            cluster.nodes[4].store.disk_watch.limits, backfill=1, near=1
         )
         ids = await put_some(cluster, client, 20)
-        assert any(cluster.nodes[4].store.held(i) for i in ids)
+        assert any(cluster.nodes[4].store.has(i) for i in ids)
         cluster.publish(cluster.weights(n5=1.0))
         await trio.sleep(60)
         assert cluster.nodes[5].status()["disk_level"] in ("ok", "backfill")
@@ -309,7 +309,7 @@ async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
         await trio.sleep(60)
         assert not cluster.lacking()
         theirs = {i for i in ids if 3 in cluster.map.homes(CHUNK, partition_of(i))}
-        refused = cluster.nodes[3].store.room
+        refused = cluster.nodes[3].store.disk_watch
         if why == "silent":
             cluster.network.isolate("n3")
         else:
@@ -342,7 +342,7 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
         for chunk_id in ids:
             homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
             assert 2 not in homes
-            assert all(cluster.nodes[home].store.held(chunk_id) for home in homes)
+            assert all(cluster.nodes[home].store.has(chunk_id) for home in homes)
         assert len(node.store.index) == held
         assert node.status()["to_move"] == 0
         ids |= await put_some(cluster, client, 20)
@@ -359,7 +359,7 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
 async def test_what_has_the_fewest_live_copies_is_pulled_first():
     async with kept_cluster(9) as (cluster, _client):
         node = cluster.nodes[4]
-        node.catch_up.seen = lambda number: "dead" if number in {1, 2} else "alive"
+        node.catch_up.peer_status = lambda number: "dead" if number in {1, 2} else "alive"
         assert node.catch_up.stages() == [None]
         cluster.publish(with_out(cluster, 1, 2))
         first, last = node.catch_up.stages()
@@ -368,8 +368,8 @@ async def test_what_has_the_fewest_live_copies_is_pulled_first():
             p
             for p in cluster.map.changed(CHUNK)
             if 4 in cluster.map.homes(CHUNK, p)
-            and 4 not in cluster.map.old_homes(CHUNK, p)
-            and {1, 2} <= set(cluster.map.old_homes(CHUNK, p))
+            and 4 not in cluster.map.old_replicas(CHUNK, p)
+            and {1, 2} <= set(cluster.map.old_replicas(CHUNK, p))
         }
         await trio.sleep(60)
         assert node.catch_up.stages() == [None]
@@ -481,7 +481,7 @@ async def spoil(cluster, chunk_id, numbers):
 
 def moving(cluster, ids, new):
     """A chunk that gets new homes, and its old ones."""
-    chunk_id = next(i for i in ids if new.old_homes(CHUNK, partition_of(i)))
+    chunk_id = next(i for i in ids if new.old_replicas(CHUNK, partition_of(i)))
     return chunk_id, cluster.map.homes(CHUNK, partition_of(chunk_id))
 
 
@@ -518,7 +518,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
         await cluster.start(2)
         await trio.sleep(400)
         assert not cluster.lacking()
-        assert any(n.store.held(chunk_id) for i, n in cluster.nodes.items() if i != 2)
+        assert any(n.store.has(chunk_id) for i, n in cluster.nodes.items() if i != 2)
 
 
 @pytest.mark.full
@@ -547,7 +547,7 @@ async def test_a_server_that_is_down_and_stays_brings_its_copy_along_later():
             i
             for i in ids
             if 1 in cluster.map.homes(CHUNK, partition_of(i))
-            and 5 in new.homes(CHUNK, partition_of(i))
+            and 5 in new.replicas(CHUNK, partition_of(i))
         )
         cluster.crash(1)
         others = [n for n in cluster.map.homes(CHUNK, partition_of(chunk_id)) if n != 1]

@@ -109,7 +109,7 @@ async def test_every_answer_has_the_form_of_the_catalogue():
         (paused,), _ = await call("node.steer", "scrub", "pause")
         assert paused["state"] == "paused"
         assert (await call("chunk.delete", (chunk_id,), touched))[0] == ((chunk_id,),)  # no older
-        assert node.store.held(chunk_id)
+        assert node.store.has(chunk_id)
         assert (await call("chunk.delete", (chunk_id,)))[0] == ((),)
         with pytest.raises(NotFound):
             await call("chunk.get", chunk_id, 0, -1)
@@ -260,7 +260,7 @@ async def test_a_mute_server_delays_repairs_once_and_not_for_each_chunk():
         for chunk_id in ids:
             await node.bad(chunk_id, "spoilt")
         await trio.sleep(30)
-        assert all(map(node.store.held, ids))
+        assert all(map(node.store.has, ids))
 
 
 async def test_whoever_asks_about_a_copy_waits_until_it_was_looked_at():
@@ -303,12 +303,12 @@ async def test_a_home_that_was_down_catches_up_and_the_fallback_hands_over():
             ids.append(chunk_id)
         await trio.sleep(30)
         for chunk_id in ids:  # a fallback stands in: three copies without node 1
-            assert sum(n.store.held(chunk_id) for n in cluster.nodes.values()) == 3
+            assert sum(n.store.has(chunk_id) for n in cluster.nodes.values()) == 3
         node = await cluster.start(1)
         await trio.sleep(400)
         for chunk_id in ids:
             homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
-            holders = {i for i, n in cluster.nodes.items() if n.store.held(chunk_id)}
+            holders = {i for i, n in cluster.nodes.items() if n.store.has(chunk_id)}
             assert holders == set(homes)
         moved = node.catch_up.pulled + sum(n.hand_over.pushed for n in cluster.nodes.values())
         assert moved >= 10
@@ -323,10 +323,10 @@ async def test_catch_up_copies_nothing_that_was_condemned():
         for number in (1, 2):
             await Caller(cluster, number)("chunk.delete", (chunk_id,))
         await trio.sleep(400)
-        assert [n.store.held(chunk_id) for n in cluster.nodes.values()] == [False, False, True]
+        assert [n.store.has(chunk_id) for n in cluster.nodes.values()] == [False, False, True]
         await client.put(b"garbage" * 100, durable=True)  # a writer wants it again
         await trio.sleep(1)
-        assert all(n.store.held(chunk_id) for n in cluster.nodes.values())
+        assert all(n.store.has(chunk_id) for n in cluster.nodes.values())
 
 
 # ---------------------------------------------------------------------------------------- client
@@ -400,7 +400,7 @@ async def test_sync_puts_again_what_a_server_had_that_left():
         gone = cluster.map.homes(CHUNK, partition_of(chunk_id))[0]
         cluster.map = cluster.map.successor(n for n in cluster.map.nodes if n.number != gone)
         await client.sync()
-        held = [i for i, node in cluster.nodes.items() if i != gone and node.store.held(chunk_id)]
+        held = [i for i, node in cluster.nodes.items() if i != gone and node.store.has(chunk_id)]
         assert len(held) >= 2
 
 
@@ -415,7 +415,7 @@ async def test_sync_puts_again_what_a_restart_lost():
             await cluster.start(number)
         await client.sync()
         assert client.statistics()["reputs"] == 1
-        held = [n.store.held(chunk_id) for n in cluster.nodes.values()]
+        held = [n.store.has(chunk_id) for n in cluster.nodes.values()]
         assert sum(held) >= 2
         for number in (1, 2, 3):
             cluster.crash(number)
@@ -470,7 +470,7 @@ async def test_sync_raises_while_disks_fail_and_keeps_the_chunks():
             cluster.crash(number)
             await cluster.start(number)
         await client.sync()
-        assert sum(n.store.held(chunk_id) for n in cluster.nodes.values()) >= 2
+        assert sum(n.store.has(chunk_id) for n in cluster.nodes.values()) >= 2
 
 
 async def test_touch_counts_servers_that_hold_the_chunk():
@@ -566,8 +566,8 @@ async def test_what_a_crash_tore_is_fetched_again_or_forgotten():
         node = await cluster.start(1)
         assert len(node.store.recovery.suspects) == 2
         await trio.sleep(30)
-        assert node.store.held(shared)
-        assert not node.store.held(alone)
+        assert node.store.has(shared)
+        assert not node.store.has(alone)
         assert node.status()["errors"] == ()
         assert not node.repair.queue
 

@@ -130,7 +130,7 @@ async def test_synced_chunks_survive_power_loss_and_others_are_whole_or_absent()
         suspects = {chunk_id for chunk_id, _ in kit.store.recovery.suspects}
         torn += len(suspects) + len(kit.store.recovery.notes)
         for chunk_id in loose:
-            if kit.store.held(chunk_id) and chunk_id not in suspects:
+            if kit.store.has(chunk_id) and chunk_id not in suspects:
                 await kit.check(chunk_id)
             else:
                 lost += 1
@@ -150,8 +150,8 @@ async def test_a_torn_tail_is_cut_and_said(kit):
     store = await kit.open()
     assert end - records.ALIGN < store._active.size <= end  # less some padding, if there was any
     assert "torn" in store.recovery.notes[0]
-    assert store.held(first)
-    assert not store.held(second)
+    assert store.has(first)
+    assert not store.has(second)
 
 
 async def test_bad_data_at_the_end_is_cut_and_in_the_middle_is_a_suspect(kit):
@@ -162,8 +162,8 @@ async def test_bad_data_at_the_end_is_cut_and_in_the_middle_is_a_suspect(kit):
     kit.env.disk.flip(FIRST, places[c] + 3000)
     store = await kit.open()
     assert [i for i, _ in store.recovery.suspects] == [a]
-    assert store.held(b)
-    assert not store.held(c)
+    assert store.has(b)
+    assert not store.has(c)
     assert store._active.size == places[c] - records.RECORD_HEADER
 
 
@@ -172,7 +172,7 @@ async def test_a_damaged_record_header_is_skipped_and_said(kit):
     a, b, c = [await kit.put() for _ in range(3)]
     kit.env.disk.flip(FIRST, store.index.get(b).offset - 20)
     store = await kit.open()
-    assert [store.held(i) for i in (a, b, c)] == [True, False, True]
+    assert [store.has(i) for i in (a, b, c)] == [True, False, True]
     assert "damaged bytes skipped" in store.recovery.errors[0]
     await kit.check(c)
 
@@ -187,7 +187,7 @@ async def test_stored_data_cannot_pose_as_a_record(kit):
     await store.put(chunk_id, buffers, sum(map(len, buffers)), len(data), 1)
     kit.env.disk.flip(FIRST, store.index.get(chunk_id).offset - 20)
     store = await kit.open()
-    assert store.held(victim)
+    assert store.has(victim)
 
 
 async def test_a_damaged_hint_costs_a_scan(kit):
@@ -217,7 +217,7 @@ async def test_a_damaged_segment_header_is_read_by_its_hint_or_moved_away(kit):
     store = await kit.open()
     assert "moved to" in store.recovery.errors[0]
     assert kit.env.disk.listdir("quarantine") == ["00000001.seg"]
-    assert {i for i in ids if not store.held(i)} == in_first
+    assert {i for i in ids if not store.has(i)} == in_first
 
 
 async def test_a_vanished_segment_is_told_and_its_chunks_are_suspects(kit):
@@ -248,14 +248,14 @@ async def test_deletion_gives_space_back_and_stays():
     free = kit.env.disk.usage()[1]
     await store.delete(ids[:4], now)
     assert kit.env.disk.usage()[1] > free + 4 * 20_000  # whole blocks of what was freed
-    assert [store.held(i) for i in ids] == [False] * 4 + [True] * 5
+    assert [store.has(i) for i in ids] == [False] * 4 + [True] * 5
     for restart in ("none", "clean", "crash"):
         if restart == "clean":
             await store.close()
             store = await kit.open()
         elif restart == "crash":
             store = await kit.crash()
-        assert [store.held(i) for i in ids] == [False] * 4 + [True] * 5
+        assert [store.has(i) for i in ids] == [False] * 4 + [True] * 5
         assert store.condemned(ids[0], now)
         assert not store.condemned(ids[0], now + 1)
         assert not store.recovery.suspects
@@ -286,7 +286,7 @@ async def test_a_tombstone_outlives_what_it_kills():
     await store.drop(middle)
     assert sorted(store._segments) == [1, 2, 3]  # 2 is empty, but it kills in 1
     store = await kit.crash()
-    assert not store.held(old[0])
+    assert not store.has(old[0])
     await store.drop(old[1:])
     assert sorted(store._segments) == [3]
     assert list(store.index) == sorted(rest)
@@ -405,7 +405,7 @@ async def test_a_segment_is_not_sealed_by_a_sync_beside_one_that_failed(seed):
         nursery.start_soon(attempt, store.seal, 1)
     disk.kill()
     store = await kit.open()
-    assert store.held(chunk_id)  # so who puts it again is told that it is here
+    assert store.has(chunk_id)  # so who puts it again is told that it is here
     await store.sync()
     await kit.crash()
     await kit.check(chunk_id)
@@ -417,12 +417,12 @@ async def test_an_unreadable_copy_is_corrupt_and_can_be_set_aside(kit):
     kit.env.disk.fail_next("read", "segments/", count=2)
     with pytest.raises(Corrupt):
         await store.check(chunk_id)
-    assert await store.set_aside(chunk_id, "cannot be read")
-    assert not store.held(chunk_id)
+    assert await store.quarantine_chunk(chunk_id, "cannot be read")
+    assert not store.has(chunk_id)
     assert kit.env.disk.listdir("quarantine") == [f"{chunk_id.hex()}.bad"]
     store = await kit.crash()
     assert store.quarantine.ids == {chunk_id}
-    assert not store.held(chunk_id)
+    assert not store.has(chunk_id)
 
 
 async def test_a_quarantined_copy_keeps_its_bytes_until_healed(kit):
@@ -431,12 +431,12 @@ async def test_a_quarantined_copy_keeps_its_bytes_until_healed(kit):
     kit.env.disk.flip(FIRST, store.index.get(chunk_id).offset + 1000)
     with pytest.raises(Corrupt):
         await store.check(chunk_id)
-    await store.set_aside(chunk_id, "rotten")
-    await store.healed(chunk_id)  # not held: stays listed
+    await store.quarantine_chunk(chunk_id, "rotten")
+    await store.release_quarantine(chunk_id)  # not held: stays listed
     assert kit.env.disk.open(f"quarantine/{chunk_id.hex()}.bad").size() > 5000
     _, buffers = chunks.encode(kit.data[chunk_id], SALT)
     assert await store.put(chunk_id, buffers, sum(map(len, buffers)), 5000, 1)
-    await store.healed(chunk_id)
+    await store.release_quarantine(chunk_id)
     assert kit.env.disk.listdir("quarantine") == []
     await kit.check(chunk_id)
 

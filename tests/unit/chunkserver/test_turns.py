@@ -64,7 +64,7 @@ async def test_a_delete_of_the_unwanted_spares_what_was_touched_while_it_waited(
         delete=lambda: store.delete(ids, 499, unwanted=True),
     )
     assert answers["put"]
-    assert [store.held(i) for i in ids] == [True, False]
+    assert [store.has(i) for i in ids] == [True, False]
     _, buffers = await store.read(wanted[0])  # and its space was not given back
     assert len(chunks.decode(b"".join(buffers), wanted[0])) == 5000
 
@@ -92,11 +92,11 @@ async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
         "copy": lambda: store.put(*old[3], 1000, copy=True),
     }
     answers = await busy.together(**ways, delete=lambda: store.delete(ids, 499, unwanted=True))
-    stayed = [i for i in ids if store.held(i)]
+    stayed = [i for i in ids if store.has(i)]
     assert stayed == ([] if store_class is JudgesEarly else ids[:4])
     assert answers["delete"] == stayed
     assert answers["renew"]
-    assert answers["touch"] == [store.held(ids[1])]
+    assert answers["touch"] == [store.has(ids[1])]
     # The other way round: what comes after the deletion finds nothing to renew, and is told.
     again = [busy.chunk() for _ in range(4)]
     for chunk in again:
@@ -110,7 +110,7 @@ async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
         copy=lambda: store.put(*again[3], 1000, copy=True),
     )
     assert answers == {"delete": [], "renew": False, "touch": [False], "put": True, "copy": True}
-    assert [store.held(i) for i in ids] == [False, False, True, True]
+    assert [store.has(i) for i in ids] == [False, False, True, True]
 
 
 async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
@@ -120,7 +120,7 @@ async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
     for bad in (chunk, other):
         await store.put(*bad, 10)
         await store.touch([bad[0]], 1000)
-        await store.set_aside(bad[0], "rotten")
+        await store.quarantine_chunk(bad[0], "rotten")
     store = await Segments.open(busy.env)
     assert await store.delete([chunk[0]], 499, unwanted=True) == [chunk[0]]
     assert await store.put(*chunk, 20, copy=True)
@@ -140,7 +140,7 @@ async def test_a_drop_asks_about_each_copy_at_its_turn(busy):
         drop=lambda: store.drop(ids, lambda _, now: now.stamp == 10),
     )
     assert answers == {"touch": [True], "drop": [other[0]]}
-    assert [store.held(i) for i in ids] == [True, False]
+    assert [store.has(i) for i in ids] == [True, False]
 
 
 async def test_a_copy_of_garbage_is_not_stored_after_the_verdict(busy):
@@ -152,7 +152,7 @@ async def test_a_copy_of_garbage_is_not_stored_after_the_verdict(busy):
         put=lambda: store.put(*new, 50),  # a client's own: somebody wants it again
     )
     assert answers["copy"] is False
-    assert [store.held(c[0]) for c in (copy, new)] == [False, True]
+    assert [store.has(c[0]) for c in (copy, new)] == [False, True]
 
 
 async def test_a_bad_copy_that_is_replaced_meanwhile_is_not_dropped_for_the_old_one(busy):
@@ -161,12 +161,12 @@ async def test_a_bad_copy_that_is_replaced_meanwhile_is_not_dropped_for_the_old_
     await store.put(*chunk, 10)
 
     async with trio.open_nursery() as nursery, store._turn:
-        nursery.start_soon(store.set_aside, chunk[0], "rotten")
+        nursery.start_soon(store.quarantine_chunk, chunk[0], "rotten")
         await trio.sleep(1)  # it has listed the copy
         await store._write([Write(DROP, chunk[0], 0, 0)])
         chunk_id, buffers, size, plain = chunk
         await store._write([Write(PUT, chunk_id, plain, 20, buffers, size)])
-    assert store.held(chunk[0])
+    assert store.has(chunk[0])
 
 
 async def test_a_touch_does_not_vouch_for_a_put_that_its_sync_missed(busy, monkeypatch):
@@ -202,4 +202,4 @@ async def test_nobody_counts_on_a_chunk_whose_space_is_needed_to_delete_it(busy,
         await wait_all_tasks_blocked()
         assert not await store.renew(chunk[0], 1000)
     assert refused == [True]
-    assert not store.held(chunk[0])
+    assert not store.has(chunk[0])

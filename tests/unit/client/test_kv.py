@@ -57,7 +57,7 @@ class World:
         await endpoint.serve(address, handlers, started=task_status.started)
 
     def homes(self, key: bytes) -> tuple[int, ...]:
-        return self.map.homes(METADATA, partition_of(digest(b"\0" + key)))
+        return self.map.replicas(METADATA, partition_of(digest(b"\0" + key)))
 
 
 @asynccontextmanager

@@ -77,7 +77,7 @@ async def test_a_turn_that_comes_while_all_is_told_does_not_count():
     """The home forgets it: what it is told then does not have it."""
     async with filesystem(new_home()) as fs:
         handle, locks = await opened(fs), fs.session.locks
-        homes, telling, heard = fs.session._standing.homes, trio.Event(), trio.Event()
+        homes, telling, heard = fs.session._standing.router, trio.Event(), trio.Event()
         asked = homes.ask
 
         async def ask(method, args, **kw):
@@ -110,7 +110,7 @@ async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
     """Else another one here would get the same lock."""
     async with filesystem(new_home()) as fs:
         one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
-        homes = fs.session._standing.homes
+        homes = fs.session._standing.router
         asked = homes.ask
 
         async def ask(method, args, **kw):

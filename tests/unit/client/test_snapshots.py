@@ -202,7 +202,7 @@ async def test_a_clone_has_everything_and_goes_its_own_way(of_snapshot):
                 await fs.release(await write(fs, b"kept", b"k" * 70_000))
                 gone = await write(fs, b"gone", b"g" * 70_000)
                 await fs.unlink(ROOT_INO, b"gone")  # and still open
-                await fs.session.settle()
+                await fs.session.commit_pending()
                 kept = await create_snapshot(volumes, "v", "s")
                 made = await clone_volume(volumes, "v", "new", kept if of_snapshot else None)
                 usage = (await fs.statfs()).used

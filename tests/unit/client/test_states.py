@@ -56,15 +56,15 @@ async def test_a_mark_has_all_that_was_committed_and_nothing_later():
         info = await open_volume_by_name(cluster, "v")
         async with world.filesystem(cluster, "v") as fs:
             await fs.mkdir(ROOT_INO, b"before", 0o755)
-            await fs.session.settle()
+            await fs.session.commit_pending()
             first = await mark(cluster, info.volume_id)
             again = await mark(cluster, info.volume_id)
             assert (again.seq, again.root) == (first.seq, first.root)
             await fs.mkdir(ROOT_INO, b"after", 0o755)
-            await fs.session.settle()
+            await fs.session.commit_pending()
             second = await mark(cluster, info.volume_id, NEXT)
         assert first.root != second.root
-        assert (first.round, second.round) == (0, 1)
+        assert (first.gc_cycle, second.gc_cycle) == (0, 1)
         assert first.seq < second.seq
         assert [tells for _, tells in second.writers] == [True]
 

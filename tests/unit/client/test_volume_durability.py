@@ -58,7 +58,7 @@ async def test_a_change_survives_the_end_of_the_program(name):
         volume = Volume(fs, None)
         await volume.mkdir("d")
         await volume.write_bytes("d/old", b"old")
-        await fs.session.settle()
+        await fs.session.commit_pending()
         await change(volume)
         fs.rpc.down = {1, 2, 3}  # the program sends nothing more
         home.revoke(VOLUME)
@@ -80,7 +80,7 @@ async def test_a_change_that_is_lost_before_the_sync_is_reported(monkeypatch):
             home.revoke(VOLUME)
             await trio.sleep(3)
 
-        monkeypatch.setattr(fs.files, "unlinked", lose_the_session)
+        monkeypatch.setattr(fs.files, "check_unlinked", lose_the_session)
         with pytest.raises(FsError) as caught:
             await volume.remove("old")
         assert caught.value.errno == errno.EIO

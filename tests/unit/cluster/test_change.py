@@ -93,7 +93,7 @@ def numbers(m):
 
 
 def homes(m):
-    return {x for role in ROLES for p in range(PARTITIONS) for x in m.homes(role, p)}
+    return {x for role in ROLES for p in range(PARTITIONS) for x in m.replicas(role, p)}
 
 
 def test_add():
@@ -133,7 +133,7 @@ def test_replace_is_one_move():
     assert m.transition.leaving == (2,)
     for role in ROLES:
         for p in m.changed(role):
-            lost = set(m.old_homes(role, p)) - set(m.homes(role, p))
+            lost = set(m.old_replicas(role, p)) - set(m.replicas(role, p))
             assert len(lost) == 1
     assert m.address(METADATA, 2) == "tcp://10.0.0.2:7000"
 

@@ -13,7 +13,7 @@ from dfs.testing.chunkcluster import cluster_map
 def test_fewer_are_the_first_homes_and_more_have_all_of_them():
     m = cluster_map(7)
     for p in range(0, PARTITIONS, 17):
-        row = m.homes(CHUNK, p)
+        row = m.replicas(CHUNK, p)
         assert chunkhomes.homes(m, p) == row
         for copies in range(1, 8):
             found = chunkhomes.homes(m, p, copies)

@@ -102,7 +102,7 @@ def test_thresholds_follow_the_quorums():
 
 def test_journals_must_have_moved():
     ready = {1: pushed(4, 5), 2: pushed(4, 5)}
-    new = ONE.homes(METADATA, PARTITION)
+    new = ONE.replicas(METADATA, PARTITION)
 
     def found(**more):
         reports = dict(ready)
@@ -135,7 +135,7 @@ def test_a_list_of_journals_that_is_not_complete_counts_for_nothing():
 def test_journals_of_partitions_that_stay_are_of_no_concern():
     m = ClusterMap.create(bytes(16), map(member, range(1, 9)))
     one = m.begin(map(member, range(1, 10)))
-    at = next(i for i in range(100) if not one.old_homes(METADATA, _partition(i)))
+    at = next(i for i in range(100) if not one.old_replicas(METADATA, _partition(i)))
     reports = {x: Progress(2, dict.fromkeys(range(1, 10), ALL)) for x in range(1, 9)}
     reports[1] = Progress(
         2, reports[1].pushed, journal((1, 2, 3), 1, volume=at.to_bytes(16, "big"))

@@ -67,7 +67,7 @@ def test_order_of_the_nodes_does_not_matter():
 def test_lookups():
     for role in (METADATA, CHUNK):
         for p in (0, 1, 77, PARTITIONS - 1):
-            homes = MAP.homes(role, p)
+            homes = MAP.replicas(role, p)
             assert len(set(homes)) == 3 == MAP.n
             assert len({MAP.node(x).zone for x in homes}) == 3
             preference = MAP.preference(role, p)
@@ -78,7 +78,7 @@ def test_lookups():
     assert MAP.address(METADATA, 2) == "tcp://127.0.0.1:7004"
     assert MAP.address(CHUNK, 2) == "tcp://127.0.0.1:7005"
     volume = bytes(16)
-    assert MAP.volume_homes(volume) == MAP.homes(METADATA, partition_of(digest(volume)))
+    assert MAP.volume_replicas(volume) == MAP.replicas(METADATA, partition_of(digest(volume)))
     with pytest.raises(ConfigError, match="no node 9"):
         MAP.node(9)
     assert (MAP.name_of(2), MAP.name_of(9)) == (MAP.node(2).name, "node 9")
@@ -86,16 +86,16 @@ def test_lookups():
 
 def test_a_role_that_is_absent_gets_nothing():
     m = ClusterMap.create(CLUSTER, [*NODES, node(6, metadata_addr=""), node(7, chunk_addr="")])
-    assert all(6 not in m.homes(METADATA, p) for p in range(PARTITIONS))
-    assert all(7 not in m.homes(CHUNK, p) for p in range(PARTITIONS))
-    assert any(6 in m.homes(CHUNK, p) for p in range(PARTITIONS))
+    assert all(6 not in m.replicas(METADATA, p) for p in range(PARTITIONS))
+    assert all(7 not in m.replicas(CHUNK, p) for p in range(PARTITIONS))
+    assert any(6 in m.replicas(CHUNK, p) for p in range(PARTITIONS))
     assert 6 not in m.preference(METADATA, 0)
     assert m.voters == (1, 2, 3, 4, 5, 7)
 
 
 def test_a_node_of_weight_zero_comes_last():
     m = ClusterMap.create(CLUSTER, [*NODES, node(6, chunk_weight=0.0)])
-    assert all(6 not in m.homes(CHUNK, p) for p in range(PARTITIONS))
+    assert all(6 not in m.replicas(CHUNK, p) for p in range(PARTITIONS))
     assert m.preference(CHUNK, 3)[-1] == 6
 
 
@@ -125,7 +125,7 @@ def test_successor_moves_only_what_it_must_and_remembers_when():
     m = MAP.successor([*NODES, node(6)])
     assert m.epoch == 2
     assert m.prev_hash == MAP.digest
-    moved = [p for p in range(PARTITIONS) if m.homes(CHUNK, p) != MAP.homes(CHUNK, p)]
+    moved = [p for p in range(PARTITIONS) if m.replicas(CHUNK, p) != MAP.replicas(CHUNK, p)]
     assert 0 < len(moved) < PARTITIONS
     assert {p for p in range(PARTITIONS) if m.last_change(CHUNK, p) == 2} == set(moved)
     assert ClusterMap.decode(m.encode()) == m

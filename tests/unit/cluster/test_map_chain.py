@@ -63,10 +63,10 @@ def check_pair(before, after):
     for role in ROLES:
         for p in PROBES:
             sets = [
-                ({frozenset(row) for row in m.write_sets(role, p)}, set(m.read_homes(role, p)))
+                ({frozenset(row) for row in m.write_sets(role, p)}, set(m.read_replicas(role, p)))
                 for m in (before, after)
             ]
-            ends = [set(m.old_homes(role, p)) for m in (before, after)]
+            ends = [set(m.old_replicas(role, p)) for m in (before, after)]
             moved = sets[0] != sets[1] or ends[0] != ends[1]
             assert after.last_change(role, p) == (
                 after.epoch if moved else before.last_change(role, p)
@@ -96,6 +96,6 @@ def test_a_random_life(seed):
             for p in PROBES:
                 order = after.preference(role, p)
                 assert sorted(order) == [x.number for x in after.nodes if x.address(role)]
-                assert order[: after.n] == after.homes(role, p)
+                assert order[: after.n] == after.replicas(role, p)
         m = after
     assert m.epoch > 5

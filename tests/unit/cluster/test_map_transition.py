@@ -75,32 +75,32 @@ def test_phases():
 
 
 def test_sets_of_a_changed_partition():
-    a, b = MAP.homes(METADATA, MOVED), ONE.homes(METADATA, MOVED)
+    a, b = MAP.replicas(METADATA, MOVED), ONE.replicas(METADATA, MOVED)
     assert set(a) != set(b)
-    assert b == END.homes(METADATA, MOVED)
+    assert b == END.replicas(METADATA, MOVED)
     sets = [m.write_sets(METADATA, MOVED) for m in CHAIN]
     assert sets == [(a,), (a, b), (a, b), (b,), (b,)]
-    assert [m.read_homes(METADATA, MOVED) for m in CHAIN] == [a, a, b, b, b]
-    assert [m.old_homes(METADATA, MOVED) for m in CHAIN] == [(), a, a, (), ()]
+    assert [m.read_replicas(METADATA, MOVED) for m in CHAIN] == [a, a, b, b, b]
+    assert [m.old_replicas(METADATA, MOVED) for m in CHAIN] == [(), a, a, (), ()]
     assert [m.last_change(METADATA, MOVED) for m in CHAIN] == [1, 2, 3, 4, 4]
 
 
 def test_an_unchanged_partition_is_not_touched():
-    row = MAP.homes(METADATA, SAME)
+    row = MAP.replicas(METADATA, SAME)
     for m in CHAIN:
         assert m.write_sets(METADATA, SAME) == (row,)
-        assert m.read_homes(METADATA, SAME) == row
-        assert m.old_homes(METADATA, SAME) == ()
+        assert m.read_replicas(METADATA, SAME) == row
+        assert m.old_replicas(METADATA, SAME) == ()
         assert m.last_change(METADATA, SAME) == 1
 
 
 def test_chunks_are_written_and_read_at_b_at_once():
     p = ONE.changed(CHUNK)[0]
-    b = ONE.homes(CHUNK, p)
+    b = ONE.replicas(CHUNK, p)
     for m in CHAIN[1:]:
         assert m.write_sets(CHUNK, p) == (b,)
-        assert m.read_homes(CHUNK, p) == b
-    assert ONE.old_homes(CHUNK, p) == MAP.homes(CHUNK, p)
+        assert m.read_replicas(CHUNK, p) == b
+    assert ONE.old_replicas(CHUNK, p) == MAP.replicas(CHUNK, p)
     assert [m.last_change(CHUNK, p) for m in CHAIN] == [1, 2, 2, 2, 5]
 
 
@@ -108,7 +108,7 @@ def test_chunks_are_written_and_read_at_b_at_once():
 def test_preference_is_b_then_a_then_everybody_else():
     for role in ROLES:
         for p in (*ONE.changed(role)[:50], 0, 1, 2):
-            b, a = ONE.homes(role, p), ONE.old_homes(role, p)
+            b, a = ONE.replicas(role, p), ONE.old_replicas(role, p)
             preference = ONE.preference(role, p)
             only_a = tuple(x for x in a if x not in b)
             assert preference[: len(b) + len(only_a)] == b + only_a
@@ -182,7 +182,7 @@ def test_a_change_of_one_role_leaves_the_other_alone():
 def test_a_drained_node_is_removed_in_one_step():
     drained = replace(node(1), metadata_weight=0.0, chunk_weight=0.0)
     m = MAP.begin([drained, *NODES[1:]]).advance().advance().finish_chunks()
-    assert all(1 not in m.homes(role, p) for role in ROLES for p in range(PARTITIONS))
+    assert all(1 not in m.replicas(role, p) for role in ROLES for p in range(PARTITIONS))
     assert 1 not in m.voters  # nobody who is to go decides
     gone = m.begin(m.nodes, leaving=[1])
     assert gone.transition is None
@@ -292,7 +292,7 @@ def test_uneven_weights_are_calibrated_and_kept_in_the_map():
     weights = dict(m.calibrated[0])
     assert sorted(weights) == list(range(1, 11))
     assert weights[1] > 5.0
-    got = sum(1 in m.homes(METADATA, p) for p in range(PARTITIONS))
+    got = sum(1 in m.replicas(METADATA, p) for p in range(PARTITIONS))
     assert got == pytest.approx(PARTITIONS * 2 * 5 / 14, rel=0.02)
 
 

@@ -46,7 +46,7 @@ def test_one_survivor_holds_everything_and_the_others_are_banned():
 def test_a_stored_map_of_format_3_stays_readable():
     stored = (Path(__file__).parents[2] / "data" / "cluster-map-3.bin").read_bytes()
     m = ClusterMap.decode(stored)
-    assert (stored[7], m.n, m.homes(METADATA, 0), m.homes(CHUNK, 0)) == (3, 3, (2,), (2,))
+    assert (stored[7], m.n, m.replicas(METADATA, 0), m.replicas(CHUNK, 0)) == (3, 3, (2,), (2,))
 
 
 @pytest.mark.full
@@ -89,7 +89,7 @@ def test_several_survivors_copy_from_those_that_hold_each_partition():
 
 def test_a_survivor_that_was_being_replaced_carries_on():
     old = apply_edits(cluster(3), [Add(NewNode(*fields(4))), Remove("n1")])
-    assert recovered(old, 1).homes(METADATA, 0) == (1,)
+    assert recovered(old, 1).replicas(METADATA, 0) == (1,)
     with pytest.raises(ConfigError, match="list of volumes"):
         recovered(old, 4)  # it was still being filled
 

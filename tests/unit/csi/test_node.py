@@ -26,7 +26,7 @@ def starting(monkeypatch, after, memory=None, machines=3):
         yield SimpleNamespace(get_map=lambda: SimpleNamespace(nodes=nodes))
 
     monkeypatch.setattr(node, "acting", acting)
-    return Node(None, None, None, Place("m1", memory=memory))
+    return Node(None, None, None, Place("m1", zone_file=memory))
 
 
 async def test_a_cluster_that_starts_together_with_the_driver_is_waited_for(monkeypatch):

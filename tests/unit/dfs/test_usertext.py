@@ -31,7 +31,7 @@ def test_the_configuration_file(save, tmp_path):
     (path := tmp_path / "dfs.toml").write_bytes(save("[mount]\nxattrs = true\n"))
     file = configfile.read(path)
     assert file.table("mount") == {"xattrs": True}
-    assert "line 2" in file.where("mount", "xattrs")
+    assert "line 2" in file.location("mount", "xattrs")
 
 
 @pytest.mark.parametrize("save", PASTED.values(), ids=PASTED)

@@ -228,11 +228,11 @@ def test_the_queue_of_invalidations_coalesces_and_is_bounded():
         seen.append(ino)
 
     queue = Invalidator(limit=5, invalidate_inode=inode, invalidate_entry=lambda *_: None)
-    queue.inode(0)
+    queue.queue_inode(0)
     assert started.wait(10)
     for _ in range(3):
         for n in range(1, 9):
-            queue.inode(n)
+            queue.queue_inode(n)
     assert queue.statistics()["pending"] == 5
     assert queue.statistics()["dropped"] > 0
     gate.set()
@@ -309,7 +309,7 @@ def test_whoever_started_us_is_told_why_not(tmp_path, capsys):
     with os.fdopen(read) as line:
         assert line.readline().startswith("error 27: cluster file")
     assert "dfs cluster init" in capsys.readouterr().err
-    Ready(None).tell("nobody listens")
+    Ready(None).report("nobody listens")
 
 
 async def test_a_file_that_another_client_made_first_is_not_opened_without_a_look():

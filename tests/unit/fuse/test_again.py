@@ -128,9 +128,9 @@ async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
         handle = wire.OPEN_OUT.unpack_from(answer, wire.ENTRY_OUT.size)[0]
         assert await operations.write(handle, 0, b"x") == 1
         await operations.release(handle)
-        await operations.contention.end()
+        await operations.contention.unpin_all()
         await trio.sleep(60)  # now it is purged
         with pytest.raises(FUSEError) as e:
             await repeat(operations, None, head, body, entry.st_ino, done=True)
         assert e.value.errno == errno.EIO
-        await operations.contention.end()
+        await operations.contention.unpin_all()

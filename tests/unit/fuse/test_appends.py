@@ -38,16 +38,16 @@ async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
     file, sizes, inodes = File(b"by others"), Sizes(), OpenInodes()
     appends = Appends(file, inodes, sizes, file)
     sizes.changed(INO)
-    sizes.send_back(THREAD, INO)
+    sizes.expect_reopen(THREAD, INO)
     sizes.looked_up(THREAD, INO)
-    assert sizes.is_back(THREAD, INO)
+    assert sizes.take_retry(THREAD, INO)
     assert INO not in sizes  # it has been told the new size, but another thread undid that
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 0, b"+1")
     await appends.write(HANDLE, 2, b"+2")
     assert file.data == b"by others+1+2"
-    appends.told(INO, 13)
+    appends.size_reported(INO, 13)
     await appends.write(HANDLE, 4, b"+3")  # and again
     assert file.data == b"by others+1+2+3"
     assert file.invalidated == 3
@@ -59,7 +59,7 @@ async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_ne
     appends = Appends(file, inodes, Sizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
-    appends.told(INO, 9)  # the kernel has already chosen offset 0 for the first append
+    appends.size_reported(INO, 9)  # the kernel has already chosen offset 0 for the first append
     await appends.write(HANDLE, 0, b"+1")
     await appends.write(HANDLE, 9, b"+2")
     assert file.data == b"by others+1+2"
@@ -89,11 +89,11 @@ async def test_pages_in_the_wrong_place_are_gone_before_a_close_is_answered():
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 5, b"6")
-    await appends.settle(HANDLE)
+    await appends.drop_misplaced_pages(HANDLE)
     assert not waited
     file.files.commits.moved(INO)
-    await appends.settle(HANDLE)
-    await appends.settle(HANDLE)
+    await appends.drop_misplaced_pages(HANDLE)
+    await appends.drop_misplaced_pages(HANDLE)
     assert waited == [INO]
 
 
@@ -101,16 +101,16 @@ async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
     file, inodes = File(b"12345"), OpenInodes()
     appends = Appends(file, inodes, Sizes(), file)
     inodes.opened(HANDLE, INO)
-    appends.mark(HANDLE, os.O_APPEND)  # it was given by fcntl
+    appends.set_flags(HANDLE, os.O_APPEND)  # it was given by fcntl
     await appends.write(HANDLE, 1, b"6")
-    appends.mark(HANDLE, os.O_APPEND)
+    appends.set_flags(HANDLE, os.O_APPEND)
     await appends.write(HANDLE, 0, b"7")
-    appends.mark(HANDLE, 0)
+    appends.set_flags(HANDLE, 0)
     await appends.write(HANDLE, 7, b"8")
     await appends.write(HANDLE, 0, b"0")
     assert file.data == b"02345678"
     file.session.exclusive = True
-    appends.mark(HANDLE, os.O_APPEND)
+    appends.set_flags(HANDLE, os.O_APPEND)
     assert not appends
 
 

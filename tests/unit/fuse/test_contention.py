@@ -31,7 +31,7 @@ async def mount(home, **options):
         nursery.start_soon(ops.contention.run)
         yield ops
         nursery.cancel_scope.cancel()
-        await ops.contention.end()
+        await ops.contention.unpin_all()
 
 
 async def make(ops, name, data):
@@ -87,7 +87,7 @@ async def test_nothing_is_held_while_no_open_fails():
         await make(ops, b"f", b"first")
         await look_up(ops, b"f")
         assert not ops._fs.files._files
-        ops.contention.failed()
+        ops.contention.open_failed()
         ino = await look_up(ops, b"f")
         assert ops._fs.files.is_open(ino)
         await trio.sleep(2 * contention.MOMENT)
@@ -100,7 +100,7 @@ async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
-        ops.contention.failed()
+        ops.contention.open_failed()
         ino = await look_up(ops, b"f")
         await trio.sleep(contention.MOMENT / 2)
         trio.lowlevel.current_clock().jump(5)
@@ -117,7 +117,7 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
     monkeypatch.setattr(contention, "HELD", 3)
     home = new_home()
     async with mount(home) as ops:
-        ops.contention.failed()
+        ops.contention.open_failed()
         for i in range(10):
             name = b"f%d" % i
             await make(ops, name, b"x")
@@ -141,7 +141,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         await make(ops, b"f", b"first")
         ino = await look_up(ops, b"f")
         if held:
-            ops.contention.failed()
+            ops.contention.open_failed()
         done = {}
 
         async def open_it():
@@ -295,5 +295,5 @@ async def test_who_was_told_to_look_again_elsewhere_finds_a_file_as_others_left_
         handle = await other.open(ino, writable=True)
         await other.write(handle, 0, b"other")
         await other.release(handle)
-        ops._sizes.led_astray(Root.pid)
+        ops._sizes.expect_retry(Root.pid)
         assert bytes(await ops.read(await opened(ops, ino), 0, 99)) == b"other"

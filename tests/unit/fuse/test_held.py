@@ -51,15 +51,15 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
         closed.append(number)
 
     desk.operations = SimpleNamespace(release=release)
-    desk.made((left.request, left.number) for left in KeptHandles(slate, int, 1).left)
-    (left,) = desk.left()
+    desk.made((left.request, left.number) for left in KeptHandles(slate, int, 1).inherited)
+    (left,) = desk.inherited()
 
     async def handler(_head, _body):
         assert not closed  # or the file might be gone before it is opened again
         return b"answer"
 
     head = wire.HEAD.unpack_from(left)
-    assert await desk.repeat(handler, head, memoryview(b"")) == b"answer"
+    assert await desk.replay(handler, head, memoryview(b"")) == b"answer"
     assert closed == [2]
 
 
@@ -121,12 +121,12 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
 def test_who_left_changes_is_named_however_many_died_since(file):
     slate = Slate(file)
     first = held._Heir(slate, Succession())
-    first.asking(b"owner")
-    first.opened([])
+    first.before_open(b"owner")
+    first.after_open([])
     for n in range(9):  # each is killed before it serves
-        assert b"owner" in held._Heir(slate, Succession()).before
-        held._Heir(slate, Succession()).asking(b"%d" % n)
-    assert held._Heir(slate, Succession()).before[0] == b"8"
+        assert b"owner" in held._Heir(slate, Succession()).predecessors
+        held._Heir(slate, Succession()).before_open(b"%d" % n)
+    assert held._Heir(slate, Succession()).predecessors[0] == b"8"
 
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
@@ -187,7 +187,7 @@ async def test_what_was_done_and_not_answered_is_known_though_others_use_the_nam
         async def handler(*_):
             return await make(operations)
 
-        answer = await desk.repeat(handler, head, body)
+        answer = await desk.replay(handler, head, body)
         if arrived:
             moved = await operations.lookup(1, b"moved", CALLER)
             assert wire.ENTRY_OUT.unpack_from(answer)[0] == moved.st_ino
@@ -227,7 +227,7 @@ async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
             await remove(operations)
             return b""
 
-        work = desk.repeat(handler, wire.Head(0, opcode, 4, 1, 0, 0, 7, 0), memoryview(body))
+        work = desk.replay(handler, wire.Head(0, opcode, 4, 1, 0, 0, 7, 0), memoryview(body))
         if arrived:
             assert await work == b""
         else:
@@ -256,7 +256,7 @@ async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(fi
             await create(operations)
     async with process(home, file, 2, delegate=delegate) as (desk, operations):
         head = wire.Head(0, Opcode.SETXATTR, 4, 1, 0, 0, 7, 0)
-        work = desk.repeat(lambda *_: create(operations), head, memoryview(b""))
+        work = desk.replay(lambda *_: create(operations), head, memoryview(b""))
         if ours:
             assert await work == b""
         else:
@@ -270,7 +270,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
     home = new_home()
     async with process(home, file, 1) as (_, operations):
         await write_file(operations._fs, 1, b"f", b"content")
-        operations.contention.failed()  # somebody's open
+        operations.contention.open_failed()  # somebody's open
         ino = (await operations.lookup(1, b"f", CALLER)).st_ino
     async with process(home, file, 2) as (_, operations):  # the first one was killed
         async with filesystem(home, seed=9) as other:
@@ -278,7 +278,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
         await operations._fs.session.refresh()
         info = await operations.open(ino, os.O_RDONLY, CALLER)
         assert bytes(await operations.read(info.fh, 0, 100)) == b"content"
-        await operations.contention.end()
+        await operations.contention.unpin_all()
         assert not [*Slate(file).records(held.AWAITED)]
 
 
@@ -322,9 +322,9 @@ async def test_an_interrupted_append_succeeds_once_beside_another_client(file, m
                 with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Killed):
                     patch.setattr(Slate, "put", put)
                     if moment != "read":
-                        await (desk.repeat(handler, *APPEND) if seed else handler())
+                        await (desk.replay(handler, *APPEND) if seed else handler())
         async with process(home, file, kills) as (desk, operations):
-            answer = await desk.repeat(await appender(operations, ino), *APPEND)
+            answer = await desk.replay(await appender(operations, ino), *APPEND)
             assert answer == wire.WRITE_OUT.pack(4)
             await operations._fs.shut_down()
         assert await read_file(other, ino) == b"line"
@@ -350,7 +350,7 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
         await operations._fs.files.commit(ino)
     async with process(home, file, 2) as (desk, operations):
         with pytest.raises(FUSEError) as e:
-            await desk.repeat(await appender(operations, ino), *APPEND)
+            await desk.replay(await appender(operations, ino), *APPEND)
         assert e.value.errno == errno.EIO
         assert "may have been appended already" in caplog.text
 
@@ -366,4 +366,4 @@ async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(fil
     async with process(home, file, 2) as (desk, operations):
         head = wire.Head(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
         body = memoryview(wire.RENAME2_IN.pack(1, 2) + b"a\0b\0")
-        assert await desk.repeat(None, head, body) == b""
+        assert await desk.replay(None, head, body) == b""

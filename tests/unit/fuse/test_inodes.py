@@ -22,7 +22,7 @@ def test_a_renamed_inode_is_found_by_its_new_name_only():
     assert table.find(B, b"new") == 10
     assert table.names(A) == []
     assert table.names(B) == [b"new"]
-    assert table.places() == [(5, b"new")]
+    assert table.all_names() == [(5, b"new")]
     assert table.forget(10, 1)
     assert table.names(B) == []
 
@@ -36,7 +36,7 @@ def test_exchanged_inodes_keep_one_name_each():
     assert (table.find(A, b"a"), table.find(B, b"b")) == (11, 10)
     table.forget(10, 1)
     table.forget(11, 1)
-    assert table.places() == []
+    assert table.all_names() == []
 
 
 def test_what_the_kernel_does_not_hold_does_not_move():

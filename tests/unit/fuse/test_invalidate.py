@@ -49,7 +49,7 @@ class Kernel:
         invalidator = self.invalidator()
         invalidator.device = 7
         self.free.clear()
-        invalidator.inode(1)
+        invalidator.queue_inode(1)
         assert self.entered.wait(5)
         return invalidator
 
@@ -60,8 +60,8 @@ def test_pruning_waits_until_everything_else_is_told():
     inos = [*range(1000, 1000 + PRUNE_AT_ONCE), 0]
     invalidator.prune(inos[:5])
     invalidator.prune(inos[5:])
-    invalidator.inode(2)
-    invalidator.entry(1, b"x")
+    invalidator.queue_inode(2)
+    invalidator.queue_entry(1, b"x")
     kernel.free.set()
     assert kernel.done.wait(5)
     invalidator.stop()
@@ -75,7 +75,7 @@ async def test_who_waits_for_the_kernel_waits_however_much_there_is_to_tell():
         limit=3, invalidate_inode=kernel.inode, invalidate_entry=kernel.entry, prune=kernel.prune
     )
     kernel.free.clear()
-    invalidator.inode(1)
+    invalidator.queue_inode(1)
     assert kernel.entered.wait(5)
     async with trio.open_nursery() as nursery:
 
@@ -87,7 +87,7 @@ async def test_who_waits_for_the_kernel_waits_however_much_there_is_to_tell():
         while not invalidator.statistics()["pending"]:
             await trio.lowlevel.checkpoint()
         for ino in range(3, 10):
-            invalidator.inode(ino)
+            invalidator.queue_inode(ino)
         assert invalidator.statistics()["dropped"] == 5
         assert not await invalidator.wait_inode(11, timeout=0)
         kernel.free.set()
@@ -109,7 +109,7 @@ def test_without_a_device_nothing_is_pruned():
     kernel = Kernel()
     invalidator = kernel.invalidator()
     invalidator.prune([1, 2])
-    invalidator.entry(1, b"last")
+    invalidator.queue_entry(1, b"last")
     assert kernel.done.wait(5)
     assert kernel.told == [(1, b"last")]
     invalidator.device = 3
@@ -125,11 +125,11 @@ def test_a_kernel_that_cannot_prune_is_asked_once():
     invalidator.prune([1, *range(2, 2000)])
     assert kernel.done.wait(5)
     kernel.done.clear()
-    invalidator.entry(1, b"last")  # told after that
+    invalidator.queue_entry(1, b"last")  # told after that
     assert kernel.done.wait(5)
     invalidator.prune([9])
     kernel.done.clear()
-    invalidator.entry(2, b"last")
+    invalidator.queue_entry(2, b"last")
     assert kernel.done.wait(5)
     invalidator.stop()
     assert kernel.told == [(7, [1, *range(2, PRUNE_AT_ONCE + 1)]), (1, b"last"), (2, b"last")]
@@ -142,21 +142,21 @@ async def test_what_the_kernel_forgot_it_is_not_told_again():
     invalidator = Invalidator(
         limit=2, invalidate_inode=kernel.inode, invalidate_entry=kernel.entry, prune=kernel.prune
     )
-    assert await invalidator.forgotten(1)
+    assert await invalidator.wait_current(1)
     kernel.free.clear()
-    invalidator.inode(1)
+    invalidator.queue_inode(1)
     assert kernel.entered.wait(5)
-    assert not await invalidator.forgotten(1, timeout=0)
+    assert not await invalidator.wait_current(1, timeout=0)
     for ino in (2, 3, 4):  # there is room for two
-        invalidator.inode(ino)
-    assert not await invalidator.forgotten(2, timeout=0)
+        invalidator.queue_inode(ino)
+    assert not await invalidator.wait_current(2, timeout=0)
     kernel.free.set()
     for ino in (1, 2, 3, 4):
-        assert await invalidator.forgotten(ino, timeout=5)
+        assert await invalidator.wait_current(ino, timeout=5)
     told = list(kernel.told)
     assert {1, 2, 3, 4} <= set(told)
     for ino in (1, 2, 3, 4):
-        assert await invalidator.forgotten(ino)
+        assert await invalidator.wait_current(ino)
     assert kernel.told == told
     invalidator.stop()
 
@@ -173,13 +173,13 @@ async def test_what_the_kernel_did_not_know_yet_it_is_told_again():
 
     invalidator = Invalidator(invalidate_inode=inode, invalidate_entry=lambda *_: None)
     assert await invalidator.wait_inode(5)
-    assert await invalidator.forgotten(5)
-    assert await invalidator.forgotten(5)
+    assert await invalidator.wait_current(5)
+    assert await invalidator.wait_current(5)
     assert told == [5, 5]
     told.clear()
     assert await invalidator.wait_inode(5)
     invalidator.forget(5)
-    assert await invalidator.forgotten(5)
+    assert await invalidator.wait_current(5)
     assert told == [5]
     invalidator.stop()
 
@@ -188,9 +188,9 @@ async def test_what_the_kernel_did_not_know_yet_it_is_told_again():
 async def test_a_drain_ends_when_all_that_was_queued_before_is_told():
     kernel = Kernel()
     invalidator = kernel.busy_invalidator()
-    invalidator.entry(1, b"lock")
-    invalidator.inode(5)
-    assert not invalidator.settled(9)
+    invalidator.queue_entry(1, b"lock")
+    invalidator.queue_inode(5)
+    assert not invalidator.is_drained(9)
     with trio.move_on_after(0.05) as waited:
         await invalidator.drain(9)
     assert waited.cancelled_caught

@@ -33,11 +33,11 @@ async def process(home, file, starts):
     """(file system, handles, locks) of the process after `starts` others."""
     slate = Slate(file)
     async with filesystem(home, seed=starts, flush=False) as fs:
-        fs.session.locks.stay()  # the fake home has no locks
+        fs.session.locks.keep_local()  # the fake home has no locks
         handles = KeptHandles(slate, int, starts)
         handles.reopen(fs)
         locks = KeptLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), slate)
-        locks.restore({left.number: left.ino for left in handles.left})
+        locks.restore({left.number: left.ino for left in handles.inherited})
         yield fs, handles, locks
 
 
@@ -65,7 +65,7 @@ async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process
     home = new_home()
     async with process(home, file, 0) as (fs, handles, _):
         ino, handle = await create(fs, handles)
-        fs.files.lose({ino}, dirty=False)
+        fs.files.record_loss({ino}, dirty=False)
     async with process(home, file, 1) as (fs, handles, _):
         assert await error_of(fs.fsync(handle)) == errno.EIO
         handles.answered()

@@ -92,6 +92,6 @@ def test_a_mount_without_a_place_for_it_goes_on(tmp_path, caplog):
     (tmp_path / "file").touch()
     for directory in (None, str(tmp_path / "file" / "run")):
         with lineage(directory, "v") as nobody:
-            assert nobody.before == ()
-            nobody.asking(A)
+            assert nobody.predecessors == ()
+            nobody.before_open(A)
     assert "wait for 15 s" in caplog.text

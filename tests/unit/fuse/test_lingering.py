@@ -65,7 +65,7 @@ async def test_what_lingers_is_purged_when_the_mount_ends():
     async with mounted(new_home()) as (fs, operations, _):
         await operations.unlink(1, b"f", CALLER)
         assert await used(fs) == 1000
-        await operations.lingering.end()
+        await operations.lingering.release_all()
         assert await used(fs) == 0
 
 

@@ -13,7 +13,7 @@ from tests.pinned import violates
 def names_only(listing, pages):
     """Nobody looks."""
     for n in range(pages):
-        assert listing.turn(), n
+        assert listing.next_page(), n
         listing.shown(100)
 
 
@@ -23,19 +23,19 @@ def test_who_reads_names_only_is_shown_names_only():
 
 def follow_who_looks(listing):
     """It gets attributes as long as it looks."""
-    assert listing.turn()
+    assert listing.next_page()
     listing.shown(100)
     for n in range(100 // SHARE - 1):
         listing.looked_up(b"%d" % n)
-    assert listing.turn()  # one in four it must be
+    assert listing.next_page()  # one in four it must be
     listing.shown(100)
     for n in range(100 // SHARE):
         listing.looked_up(b"%d" % n)
     for page in range(3):
-        assert not listing.turn()
+        assert not listing.next_page()
         listing.shown(1, b"first%d" % page)
         listing.looked_up(b"first%d" % page)
-    assert not listing.turn()
+    assert not listing.next_page()
     listing.shown(1, b"first")
     for n in range(100):  # somebody makes files meanwhile
         listing.looked_up(b"other%d" % n)
@@ -60,9 +60,9 @@ class FirstLookup(Listing):
 
     __slots__ = ()
 
-    def turn(self):
+    def next_page(self):
         self._looked *= SHARE
-        return super().turn()
+        return super().next_page()
 
 
 class Deaf(Listing):
@@ -96,13 +96,13 @@ def test_readers_of_large_directories_are_told_apart():
     listings.begin(3, 8, LARGE + 1)
     assert len(listings) == 3
     for fh in (1, 2, 3):
-        listings.get(fh).turn()
+        listings.get(fh).next_page()
         listings.get(fh).shown(2)
     listings.looked_up(7, b"x")
     listings.looked_up(9, b"x")
-    assert [listings.get(fh).turn() for fh in (1, 2, 3)] == [False, False, True]
+    assert [listings.get(fh).next_page() for fh in (1, 2, 3)] == [False, False, True]
     listings.begin(1, 7, LARGE + 1)  # rewinddir
-    assert listings.get(1).turn()
+    assert listings.get(1).next_page()
     for fh in (1, 2, 3, 4):
         listings.end(fh)
     assert (len(listings), listings._by_ino) == (0, {})

@@ -76,7 +76,7 @@ async def test_a_lock_is_given_back_if_the_kernel_does_not_catch_up():
         with pytest.raises(FsError) as caught:
             await take(1)
         assert caught.value.errno == errno.EIO
-        assert not fs.session.locks.held(ino)
+        assert not fs.session.locks.locks_on(ino)
         kernel.free.set()
         await take(1)
         assert kernel.asked == [(ino, 5), b"/f", "granted"]
@@ -89,4 +89,4 @@ async def test_a_close_concerns_the_locks_of_its_own_file_only():
             for name in (b"database", b"database", b"journal")
         ]
         await fs.lock(handles[0], Claim(1))
-        assert [*map(MountLocks(fs, None).idle, handles)] == [False, False, True]
+        assert [*map(MountLocks(fs, None).has_no_locks, handles)] == [False, False, True]

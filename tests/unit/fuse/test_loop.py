@@ -42,7 +42,7 @@ class Kernel:
         if said == b"bug":
             raise KeyError("bug")
         if said in self.gates:
-            await first_wait(self.gates[said].wait(), self.loop.pass_on)
+            await first_wait(self.gates[said].wait(), self.loop.hand_over_listener)
         return b"did " + said
 
     async def forget(self, head, body):

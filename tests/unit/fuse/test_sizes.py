@@ -9,11 +9,11 @@ from dfs.fuse.sizes import BACK, DOUBT, MOMENT, MOST, Sizes
 
 def opens(sizes, thread, ino):
     """What `open` does; whether it lets the thread in."""
-    back = sizes.is_back(thread, ino)
+    back = sizes.take_retry(thread, ino)
     if ino in sizes and not back:
         if not thread:
-            sizes.led_astray(thread)
-        sizes.send_back(thread, ino)
+            sizes.expect_retry(thread)
+        sizes.expect_reopen(thread, ino)
         return False
     return True
 
@@ -47,14 +47,14 @@ async def test_a_change_that_comes_meanwhile_counts_for_the_next():
 
 async def test_a_new_size_is_in_doubt_while_another_thread_may_have_an_old_one():
     sizes = Sizes()
-    assert not sizes.doubtful(1)
+    assert not sizes.may_be_stale(1)
     sizes.changed(1)
     assert not opens(sizes, 5, 1)
     sizes.looked_up(5, 1)
     assert opens(sizes, 5, 1)
-    assert sizes.doubtful(1)
+    assert sizes.may_be_stale(1)
     await trio.sleep(DOUBT)
-    assert not sizes.doubtful(1)
+    assert not sizes.may_be_stale(1)
 
 
 @pytest.mark.parametrize("inos", [(1, 1), (1, 2)])
@@ -81,7 +81,7 @@ async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():
     assert opens(sizes, 0, 2)  # the retry
     assert not opens(sizes, 0, 3)  # this one was not looked up, so it is no retry
     await trio.sleep(CAREFUL)
-    assert not sizes.careful
+    assert not sizes.names_uncached
     assert not opens(sizes, 0, 2)
 
 
@@ -101,7 +101,7 @@ async def test_who_was_sent_back_may_have_to_wait_for_the_cluster():
     await trio.sleep(BACK / 2)
     sizes.looked_up(5, 1)
     assert opens(sizes, 5, 1)
-    sizes.led_astray(5)
+    sizes.expect_retry(5)
     await trio.sleep(BACK / 2)
     sizes.looked_up(5, 0)  # there is nothing: so the program goes on to something else
     await trio.sleep(MOMENT)
@@ -113,7 +113,7 @@ async def test_a_mount_may_stand_still_before_who_was_sent_back_comes():
     sizes = Sizes()
     sizes.changed(1, 2)
     assert not opens(sizes, 5, 1)
-    sizes.led_astray(6)
+    sizes.expect_retry(6)
     sizes.looked_up(5, 1)
     sizes.looked_up(6, 2)
     await trio.sleep(BACK / 2)

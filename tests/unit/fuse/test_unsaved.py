@@ -16,9 +16,9 @@ class Heir(Succession):
     """Of the client that opened its session under the last of these nonces."""
 
     def __init__(self, nonces):
-        self.before, self.nonces = tuple(nonces[-1:]), nonces
+        self.predecessors, self.nonces = tuple(nonces[-1:]), nonces
 
-    def asking(self, nonce):
+    def before_open(self, nonce):
         self.nonces.append(nonce)
 
 
@@ -33,7 +33,7 @@ async def restored(fs, slate, heir):
     changes = KeptChanges(slate())
     fs.files.dirty.unsaved = changes
     fs.session.keep(changes)
-    return await changes.restore(fs, next(iter(heir.outcomes), ()), lambda _known: None)
+    return await changes.restore(fs, next(iter(heir.last_commits), ()), lambda _known: None)
 
 
 @pytest.mark.parametrize("arrived", [True, False])
@@ -44,7 +44,7 @@ async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(sla
         ino = await write_file(other, 1, b"f", b"first")
         options = {"flush": False, "deadline": 3.0}
         async with filesystem(home, seed=1, succession=Heir(nonces), **options) as fs:
-            assert not await restored(fs, slate, fs.session._standing.succession)
+            assert not await restored(fs, slate, fs.session._standing.recovery)
             handle = await fs.open(ino, writable=True)
             await fs.write(handle, 0, b"OLD")
             knob = "lose_answer" if arrived else "lose_request"
@@ -165,7 +165,7 @@ async def test_what_an_operation_has_is_not_appended_again(slate, size, monkeypa
         def killed(*_):
             raise Killed
 
-        monkeypatch.setattr(fs.files.dirty.unsaved, "committed", killed)
+        monkeypatch.setattr(fs.files.dirty.unsaved, "data_committed", killed)
         with pytest.raises(Killed):
             await fs.flush(handle)
     heir = Heir(nonces)

@@ -49,10 +49,10 @@ async def test_nobody_changes_a_name_that_the_kernel_relies_on():
         told.append((dict(names), list(changed)))
 
     async with delegated(expire) as (home, fs, known):
-        assert LEASE - 2 < known.of(ROOT_INO, b"f1", 7) <= LEASE
-        assert LEASE - 2 < known.of(ROOT_INO, b"none", 0) <= LEASE
-        assert LEASE - 2 < known.of(7, b"", 7) <= LEASE
-        assert LEASE - 2 < known.of_all(5, entries(b"a", b"b")) <= LEASE
+        assert LEASE - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE
+        assert LEASE - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE
+        assert LEASE - 2 < known.for_entry(7, b"", 7) <= LEASE
+        assert LEASE - 2 < known.for_listing(5, entries(b"a", b"b")) <= LEASE
         known.renamed((5, b"b"), (6, b"new name"), 9)
         known.renamed((8, b"not told"), (6, b"neither"), 9)
         assert not told
@@ -65,7 +65,7 @@ async def test_nobody_changes_a_name_that_the_kernel_relies_on():
                 told[0] == (names | {(5, b"a"): 8, (5, b"b"): 9, (6, b"new name"): 9}, ["opened"])
                 or told[0][1] == []
             )
-            assert known.of(ROOT_INO, b"f2", 7) == SHORT
+            assert known.for_entry(ROOT_INO, b"f2", 7) == SHORT
             await trio.sleep(validity.LATE + 0.1)
             assert len(told) == 2  # once more, for who was late
         assert fs.session.statistics()["delegation"] == 0
@@ -75,7 +75,7 @@ async def test_a_page_that_is_being_filled_is_waited_for():
     told = []
     async with delegated(told.append) as (home, _, known):
         with known.filling():
-            known.of_all(ROOT_INO, entries(b"f1"))
+            known.for_listing(ROOT_INO, entries(b"f1"))
             home.recall(b"v" * 16)
             await trio.sleep(0.7)
             assert not told
@@ -88,25 +88,25 @@ async def test_a_page_that_is_being_filled_is_waited_for():
 async def test_what_is_valid_for_a_second_only(monkeypatch):
     monkeypatch.setattr(validity, "MOST", 3)
     async with delegated(lambda names: None) as (_, _, known):
-        assert known.of(PAST_INO + 1, b"new state", 0) == SHORT
-        assert known.of(ROOT_INO, b".snapshots", PAST_INO) == SHORT
-        assert known.of_all(ROOT_INO, entries(b"1", b"2", b"3", b"4")) == SHORT
+        assert known.for_entry(PAST_INO + 1, b"new state", 0) == SHORT
+        assert known.for_entry(ROOT_INO, b".snapshots", PAST_INO) == SHORT
+        assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3", b"4")) == SHORT
         for n in range(3):
-            assert known.of(ROOT_INO, b"%d" % n, 7) > SHORT
-        assert known.of(ROOT_INO, b"too many", 7) == SHORT
+            assert known.for_entry(ROOT_INO, b"%d" % n, 7) > SHORT
+        assert known.for_entry(ROOT_INO, b"too many", 7) == SHORT
     async with delegated(lambda names: None) as (_, _, known):
         for _ in range(5):  # the same again
-            assert known.of_all(ROOT_INO, entries(b"1", b"2", b"3")) > SHORT
+            assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3")) > SHORT
     async with delegated(lambda names: None, expires=False) as (_, _, known):
-        assert known.of(ROOT_INO, b"f1", 7) == SHORT
+        assert known.for_entry(ROOT_INO, b"f1", 7) == SHORT
     async with filesystem(new_home()) as fs:
-        assert Validity(fs.session, None).of(ROOT_INO, b"f1", 7) == SHORT
+        assert Validity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == SHORT
 
 
 async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
     async with delegated(lambda names: None) as (home, _, known):
         assert known.keeps(5) == Keeps.NEXT
-        known.listing(5, known.of_all(5, entries(b"a")))
+        known.listing(5, known.for_listing(5, entries(b"a")))
         assert (known.keeps(5), known.keeps(6)) == (Keeps.OLD, Keeps.NEXT)
         known.listing(5, 1.001)
         await trio.sleep(0.01)
@@ -132,5 +132,5 @@ async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed()
 async def test_an_exclusive_mount_is_told_nothing():
     async with filesystem(new_home(), mode="rwx") as fs:
         known = Validity(fs.session, None)
-        assert known.of(ROOT_INO, b"f1", 7) > LEASE - 2
-        assert Validity(fs.session, None, brief=True).of(ROOT_INO, b"f1", 7) == SHORT
+        assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE - 2
+        assert Validity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT

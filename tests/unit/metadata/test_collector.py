@@ -36,7 +36,7 @@ async def test_another_node_collects_after_the_one_that_did_has_died():
         async def see_each_other():
             """Who starts and is the first in the map's order may take over, which others notice."""
             for machine in world.machines:
-                await machine.services["metadata"].homes.see_to_owner(SYSTEM_VOLUME)
+                await machine.services["metadata"].homes.ensure_leader(SYSTEM_VOLUME)
 
         for _ in world.machines:  # whoever is the first in the map's order dies, too
             before = await look()
@@ -52,7 +52,7 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
         await collector._homes.find(SYSTEM_VOLUME).take_over()
-        assert (collector.gives_back, collector.searched) == (True, (0, 0))
+        assert (collector.can_free_space, collector.searched) == (True, (0, 0))
         for found, waiting, told in (
             ({}, 0, (1, 0)),  # deletes nothing yet
             ({"swept": True}, 0, (2, 2)),
@@ -64,9 +64,9 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
             collector._collect = partial(answer, report)
             await collector.run_once()
             assert collector.searched == told
-            assert collector.gives_back is (told[1] == 0)
+            assert collector.can_free_space is (told[1] == 0)
         collector.pause()
-        assert (collector.gives_back, collector.searched) == (False, (0, 0))
+        assert (collector.can_free_space, collector.searched) == (False, (0, 0))
 
 
 @pytest.mark.full

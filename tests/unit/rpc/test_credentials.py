@@ -242,7 +242,7 @@ async def test_much_comes_through_small_and_large_buffers(credential, buffer, fa
         connection = Connection(role, ID, role.value)
         context = mine.client if role is Role.CLIENT else mine.server
         channel = SecureChannel(sock, connection, context, server=role is Role.SERVER)
-        await channel.shake_hands()
+        await channel.handshake()
         channel.flush()
         events = []
         while connection.state is State.GREETING:
@@ -284,7 +284,7 @@ async def test_sending_just_after_the_peer_has_closed_raises_nothing(credential)
             context = mine.server if server else mine.client
             context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # as in Pythons newer than Debian 12's
             channels.append(SecureChannel(sock, Connection(role, ID, "n"), context, server=server))
-            nursery.start_soon(channels[-1].shake_hands)
+            nursery.start_soon(channels[-1].handshake)
     channel, peer = channels
     peer.sock.shutdown(socket.SHUT_WR)
     with pytest.raises((EOFError, DfsError)):

@@ -109,17 +109,17 @@ async def test_only_ends_on_this_machine_are_asked_for(monkeypatch):
     client, server = connected()
     with client, server:
         nobody = Trust(frozenset())
-        assert "uid 0" in await nobody.find_stranger(server)
-        assert await Trust(frozenset(), everybody=True).find_stranger(server) == ""
+        assert "uid 0" in await nobody.find_untrusted(server)
+        assert await Trust(frozenset(), everybody=True).find_untrusted(server) == ""
         monkeypatch.setattr(identity, "_ends", lambda _: ((b"\x0a\0\0\1", 1), (b"\x0a\0\0\2", 2)))
-        assert await nobody.find_stranger(server) == ""
+        assert await nobody.find_untrusted(server) == ""
 
 
 async def test_who_has_no_number_here_is_nobodys_friend(monkeypatch):
     client, server = connected()
     with client, server:
         monkeypatch.setattr(identity, "find_user", lambda _: 65534)
-        told = await Trust(frozenset({65534})).find_stranger(server)
+        told = await Trust(frozenset({65534})).find_untrusted(server)
         assert "uid 65534" in told
         assert "only 'any' admits it" in told
 
@@ -134,8 +134,8 @@ async def test_users_and_groups_are_named():
         Trust.of("@nosuchgroup")
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        assert await Trust(frozenset(), frozenset({0})).find_stranger(ours) == ""  # root's group
-        assert await Trust(frozenset(), frozenset({1})).find_stranger(ours) != ""
+        assert await Trust(frozenset(), frozenset({0})).find_untrusted(ours) == ""  # root's group
+        assert await Trust(frozenset(), frozenset({1})).find_untrusted(ours) != ""
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ async def test_who_is_gone_is_no_stranger():
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
         with pytest.raises(ConnectionError, match="no process owns the other end"):
-            await Trust.of("").find_stranger(server)
+            await Trust.of("").find_untrusted(server)
 
 
 @pytest.mark.full

@@ -94,7 +94,7 @@ class Patient(InFlight):
 
 class Unforgiving(InFlight):
     def slow(self, peer, now):
-        return peer in self._full and now - self._full[peer][0] >= self.patience
+        return peer in self._full and now - self._full[peer][0] >= self.slow_after
 
 
 class NoPeerLimit(InFlight):

@@ -100,7 +100,7 @@ async def test_what_is_sent_stays_until_it_is(pinned):
                     directory = await fs.lookup(ROOT_INO, b"d%d" % number)
                     await fs.unlink(directory.ino, b"file")
                     await fs.unlink(ROOT_INO, b"link%d" % number)
-                await fs.session.settle()
+                await fs.session.commit_pending()
             assert len(reports) > 10
         if not pinned:
             return
@@ -180,11 +180,11 @@ async def test_deleted_files_that_were_open_are_no_change(monkeypatch):
             attr, _ = await fs.create(ROOT_INO, b"log", 0o644)
             await fs.setxattr(attr.ino, b"user.a", b"b")
             await fs.unlink(ROOT_INO, b"log")
-            await fs.session.settle()
+            await fs.session.commit_pending()
             async with registry(world) as volumes:
                 await create_snapshot(volumes, "photos", "monday")
             await fs.mkdir(ROOT_INO, b"later", 0o755)
-            await fs.session.settle()
+            await fs.session.commit_pending()
             async with registry(world) as volumes:
                 await create_snapshot(volumes, "photos", "tuesday")
             monday = (await send(world, "photos", at="snapshot:monday")).all()

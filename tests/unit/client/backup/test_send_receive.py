@@ -180,7 +180,7 @@ async def test_no_session_gives_out_numbers_that_a_file_from_elsewhere_has(broke
 
 async def owner_of(world, volume):
     info = await open_volume_by_name(world.connect("asker"), volume)
-    return world.map.volume_homes(info.volume_id)[0]
+    return world.map.volume_replicas(info.volume_id)[0]
 
 
 @pytest.mark.full
@@ -498,7 +498,7 @@ async def test_nobody_finishes_a_volume_that_has_not_arrived():
                 await volumes.create("copy")
             info = next(v for v in await volumes.list() if v.name == "copy")
             # as the released version asks for it
-            homes = tuple(world.map.volume_homes(info.volume_id))
+            homes = tuple(world.map.volume_replicas(info.volume_id))
             entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
             for home in homes:
                 address = world.map.address(METADATA, home)

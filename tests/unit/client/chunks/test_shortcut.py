@@ -218,7 +218,7 @@ async def test_a_server_that_ends_takes_its_descriptors_along(tmp_path):
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
         assert w.held() == 2
-        (place,) = w.client._reader.shortcut._places.values()
+        (place,) = w.client._reader.short_circuit._places.values()
         other = 3 - place.node
         await w.stop(place.node)
         await settle(lambda: w.held() == 0)
@@ -241,7 +241,7 @@ async def test_a_server_that_stands_still_does_not_stop_readers(tmp_path):
         async def silent(*_args, **_options):
             await trio.sleep_forever()
 
-        w.client._reader.shortcut._rpc.call = silent
+        w.client._reader.short_circuit._rpc.call = silent
         w.client._reader._rpc.request = None  # would raise
         with trio.fail_after(3):
             assert bytes(await w.client.read(chunk_id, 5, SIZE - 5)) == data[5:]
@@ -278,7 +278,7 @@ async def test_a_bad_copy_is_reported_and_repaired_and_never_returned(tmp_path):
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
-        (place,) = w.client._reader.shortcut._places.values()
+        (place,) = w.client._reader.short_circuit._places.values()
         path, entry = w.segment_of(place.node, chunk_id)
         fd = os.open(path, os.O_WRONLY)
         os.pwrite(fd, b"rotten", entry.offset + 500_000)
@@ -288,12 +288,12 @@ async def test_a_bad_copy_is_reported_and_repaired_and_never_returned(tmp_path):
         assert bytes(await w.client.read(chunk_id, 0, SIZE)) == data
         assert w.client.statistics()["local_corrupt"] == 1
         await settle(
-            lambda: w.nodes[place.node].repair.queue or w.nodes[place.node].store.held(chunk_id)
+            lambda: w.nodes[place.node].repair.queue or w.nodes[place.node].store.has(chunk_id)
         )
         w.nodes[place.node].repair.wake()
         await settle(
             lambda: (
-                w.nodes[place.node].store.held(chunk_id)
+                w.nodes[place.node].store.has(chunk_id)
                 and not w.nodes[place.node].store.quarantine.ids
             )
         )
@@ -400,7 +400,7 @@ async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monke
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
-        local = w.client._reader.shortcut
+        local = w.client._reader.short_circuit
         assert not local._quick.inline(4096)
         for k in range(shortcut.READS + 1):  # the slow way, on threads
             assert bytes(await w.client.read(chunk_id, 65_536 + k, 100)) == data[65_536 + k :][:100]
@@ -438,7 +438,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         await w.opened(ids[0])
         for chunk_id in ids:
             await w.client.read(chunk_id, 0, SIZE)
-        node = w.client._reader.shortcut._places[ids[0]].node
+        node = w.client._reader.short_circuit._places[ids[0]].node
         path, entry = w.segment_of(node, ids[0])
         fd = os.open(path, os.O_WRONLY)
         os.pwrite(fd, b"rotten", entry.offset + 500_000)

@@ -37,14 +37,14 @@ async def test_a_chunk_is_readable_before_during_and_after_its_put():
         data = rng.randbytes(200_000)
         prepared = await client.prepare([data[:70_000], data[70_000:]])
         assert bytes(await client.read(prepared.chunk_id, 69_990, 20)) == data[69_990:70_010]
-        assert not any(node.store.held(prepared.chunk_id) for node in cluster.nodes.values())
+        assert not any(node.store.has(prepared.chunk_id) for node in cluster.nodes.values())
         assert client.statistics()["reads"] == 0
 
         async with trio.open_nursery() as putting:
             putting.start_soon(client.put_prepared, prepared)
             await trio.lowlevel.checkpoint()
             assert bytes(await client.read(prepared.chunk_id, 0, 200_000)) == data
-        assert sum(n.store.held(prepared.chunk_id) for n in cluster.nodes.values()) >= 2
+        assert sum(n.store.has(prepared.chunk_id) for n in cluster.nodes.values()) >= 2
         await client.sync()
         assert bytes(await client.read(prepared.chunk_id, 0, 200_000)) == data
         assert client.statistics()["reads"] == 1

@@ -17,8 +17,8 @@ async def test_they_move_when_older_than_a_change_or_a_day():
 
         async def moves(atime, mtime, ctime):
             attr = await fs.setattr(ino, atime=atime, mtime=mtime, ctime=ctime)
-            times.set(ino)
-            times.accessed(attr)
+            times.discard(ino)
+            times.record_access(attr)
             return len(times) == 1
 
         assert await moves(now - 10, now - 10, now - 20)  # not newer than mtime
@@ -34,11 +34,11 @@ async def test_they_are_shown_at_once_and_committed_later():
         ino = await write_file(fs, 1, b"f", b"x")
         gone = await write_file(fs, 1, b"g", b"x")
         for i in (ino, gone):
-            times.accessed(await fs.getattr(i))
+            times.record_access(await fs.getattr(i))
         committed = (await fs.getattr(ino)).atime
         shown = times.overlay(await fs.getattr(ino)).atime
         assert shown >= committed
-        times.accessed(times.overlay(await fs.getattr(ino)))
+        times.record_access(times.overlay(await fs.getattr(ino)))
         assert len(times) == 2
         await fs.unlink(1, b"g")
         before = (await fs.getattr(ino)).ctime
@@ -56,8 +56,8 @@ async def test_one_that_was_set_meanwhile_stays():
     async with filesystem(new_home()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
-        times.accessed(await fs.getattr(ino))
-        times.set(ino)
+        times.record_access(await fs.getattr(ino))
+        times.discard(ino)
         await fs.setattr(ino, atime=5)
         await times.commit()
         assert (await fs.getattr(ino)).atime == 5

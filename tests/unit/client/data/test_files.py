@@ -592,7 +592,7 @@ async def test_data_given_up_while_its_chunks_are_sent_is_not_committed_after_al
             await trio.sleep(0.2)
         assert fs.session.here
         fh = await fs.open(ino, writable=True)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         home.chunks.delay = 3.0
         await fs.write(fh, 0, b"b" * 50_000)
 

@@ -75,12 +75,12 @@ async def test_the_commit_is_on_its_way_before_the_sync():
     home = delegating()
     async with holder(home) as fs:
         _, fh = await fs.create(ROOT_INO, b"log", 0o644)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         home.latency = 0.1
         times = []
         for at in range(5):
             await fs.write(fh, at, b"x")
-            fs.files.begin_expected()
+            fs.files.start_predicted_commits()
             await trio.sleep(0.05)  # the program is on its way to call fsync
             began = trio.current_time()
             await fs.fsync(fh)
@@ -88,7 +88,7 @@ async def test_the_commit_is_on_its_way_before_the_sync():
         assert times == [0.1, 0.1, 0.05, 0.05, 0.05]
         commits = fs.session.statistics()["commits"]
         await fs.write(fh, 5, b"x")
-        fs.files.begin_expected()
+        fs.files.start_predicted_commits()
         await trio.sleep(1)  # this one is not synced: it was committed all the same, and once
         assert fs.session.statistics()["commits"] == commits + 1
         assert fs.session.statistics()["pending"] == 0
@@ -105,7 +105,7 @@ async def test_a_sync_that_comes_early_waits_for_the_same_commit():
         home.latency = 0.1
         commits = fs.session.statistics()["commits"]
         await fs.write(fh, 2, b"x")
-        fs.files.begin_expected()
+        fs.files.start_predicted_commits()
         await fs.fsync(fh)
         assert fs.session.statistics()["commits"] == commits + 1
         await fs.release(fh)
@@ -116,17 +116,17 @@ async def test_a_sync_behind_a_kernel_that_keeps_writes_back_is_one_commit():
     home = delegating()
     async with holder(home, kernel_times=True) as fs:
         attr, fh = await fs.create(ROOT_INO, b"log", 0o644)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         home.latency = 0.1
         commits, times = [], []
         for at in range(6):
             before = fs.session.statistics()["commits"]
             await fs.write(fh, at, b"x")
-            fs.files.begin_expected()
+            fs.files.start_predicted_commits()
             await trio.sleep(0.01)
             now = fs.session.cluster.clock.time_ns()
             await fs.setattr(attr.ino, mtime=now, ctime=now)
-            fs.files.begin_expected()
+            fs.files.start_predicted_commits()
             await trio.sleep(0.04)
             began = trio.current_time()
             await fs.fsync(fh)

@@ -159,7 +159,7 @@ async def test_too_much_that_is_pending_is_refused_and_not_waited_for():
         assert told.code == errno.ENOSPC
         assert told.seconds < SOON
         home.full = set()
-        await fs.session.settle()
+        await fs.session.commit_pending()
         assert len([n for n in await names(fs, ROOT_INO) if b"y" in n]) == count - 1
 
 
@@ -224,7 +224,7 @@ async def test_nobody_looks_for_a_reason_while_commits_are_answered():
         before = home.calls.get("node.status", 0)
         for i in range(20):
             await write_file(fs, ROOT_INO, b"f%d" % i, b"x")
-            await fs.session.settle()
+            await fs.session.commit_pending()
             await trio.sleep(stall.STALLED / 3)
         await trio.sleep(60)
         assert home.calls.get("node.status", 0) == before

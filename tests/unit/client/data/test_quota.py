@@ -43,7 +43,7 @@ async def test_a_write_over_the_quota_is_refused_at_once_and_what_was_accepted_i
         await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 50_000 + b"z" * 50_000
-        assert fs.namespace.quota.held == 0
+        assert fs.namespace.quota.reserved == 0
         assert (await fs.statfs()).free == 0
 
 
@@ -87,12 +87,12 @@ async def test_dirty_data_that_is_given_up_is_given_back():
         await fs.write(fh, 0, b"x" * 90_000)
         await fs.unlink(1, b"a")
         await fs.release(fh)
-        assert fs.namespace.quota.held == 0
+        assert fs.namespace.quota.reserved == 0
         _, fh = await fs.create(1, b"b", 0o644)
         await fs.write(fh, 0, b"x" * 90_000)
         attr = await fs.lookup(1, b"b")
         await fs.setattr(attr.ino, size=20_000)
-        assert fs.namespace.quota.held == 0
+        assert fs.namespace.quota.reserved == 0
         await fs.setattr(attr.ino, size=100_000)
         with over_quota():
             await fs.setattr(attr.ino, size=100_001)
@@ -109,7 +109,7 @@ async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
             await fs.setattr(attr.ino, size=100_001)
         assert (await fs.statfs()).used == 60_000
         await fs.setattr(attr.ino, size=100_000)
-        assert fs.namespace.quota.held == 0
+        assert fs.namespace.quota.reserved == 0
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 60_000 + bytes(40_000)
 

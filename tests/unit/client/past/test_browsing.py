@@ -211,13 +211,13 @@ def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
     given = [numbers.of(place) for place in places]
     assert len({*given}) == 200
     assert min(given) > PAST_INO
-    assert [numbers.place(number) for number in given] == places
+    assert [numbers.resolve(number) for number in given] == places
     numbers.held = {*given[::2]}.__contains__
-    numbers.tidy()
+    numbers.prune()
     assert len(numbers) == 100
-    assert [numbers.place(number) for number in given[::2]] == places[::2]
+    assert [numbers.resolve(number) for number in given[::2]] == places[::2]
     with pytest.raises(FsError):
-        numbers.place(given[1])
+        numbers.resolve(given[1])
 
 
 def test_every_operation_on_a_handle_knows_of_the_past():
@@ -241,5 +241,5 @@ async def test_a_file_of_the_past_is_locked_and_unlocked():
         first, second = await fs.open(attr.ino), await fs.open(attr.ino)
         await fs.lock(first, Claim(1, flock=True))
         assert await fs.find_lock(second, Claim(2, flock=True)) is not None
-        assert fs.unlock_here(first, Claim(1, flock=True))
+        assert fs.unlock_nowait(first, Claim(1, flock=True))
         await fs.lock(second, Claim(2, flock=True), wait=False)

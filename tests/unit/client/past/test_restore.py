@@ -70,7 +70,7 @@ async def restore(p, v, state, source, target=None, *, force=False, unreadable=r
 
 async def sound(p, v):
     """Whether the volume's links, names and usage are right, and all chunks are there."""
-    await v.fs.session.settle()
+    await v.fs.session.commit_pending()
     report = await fsck(p.cluster, "v")
     return report.problems + report.lost
 
@@ -149,7 +149,7 @@ async def test_directories_above_are_made_as_they_were():
         await v.remove("a", recursive=True)
         async with p.open(at=reference(state)) as old:
             job = Restore(old.fs, v.fs, v.chunks, Restored(), unreadable=refuse)
-            await job.make_way(b"a/b/big")
+            await job.restore_parents(b"a/b/big")
             await job.run(await old.stat("a/b/big"), b"a/b/big")
         now = await v.stat("a/b")
         assert (now.mode, now.btime) == (then.mode, then.btime)

@@ -38,7 +38,7 @@ async def hold(fs):
                 await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o755)
             i += 1
             await trio.sleep(0.1)
-    await fs.session.settle()
+    await fs.session.commit_pending()
 
 
 def prefix_states(home):
@@ -144,7 +144,7 @@ async def test_every_state_in_the_journal_is_a_prefix_of_what_was_done():
             order.append(b"p%03d" % i)
             if i % 40 == 0:
                 await trio.sleep(0.003)
-        await fs.session.settle()
+        await fs.session.commit_pending()
     sizes = set()
     for state in prefix_states(home):
         there = [n for n in order if n in state]
@@ -185,17 +185,17 @@ async def test_a_sync_is_answered_without_a_task():
         _, handle = await fs.create(ROOT_INO, b"log", 0o644)
         await fs.write(handle, 0, b"line")
         told = []
-        assert fs.fsync_soon(handle, told.append)
+        assert fs.fsync_with_callback(handle, told.append)
         assert told == []  # it is on its way
         await trio.sleep(0.5)
         assert told == [True]
         assert b"log" in prefix_states(home)[-1]
-        assert fs.fsync_soon(handle, told.append)  # nothing is left to do
+        assert fs.fsync_with_callback(handle, told.append)  # nothing is left to do
         assert told == [True, True]
 
         fs.rpc.down = {1, 2, 3}
         await fs.write(handle, 4, b"lost")
-        assert fs.fsync_soon(handle, told.append)
+        assert fs.fsync_with_callback(handle, told.append)
         home.revoke(VOLUME)
         fs.rpc.down = set()
         await trio.sleep(5)
@@ -251,7 +251,7 @@ async def test_the_lease_ends_without_answers():
         await trio.sleep(1)
         assert fs.session.here  # nobody wanted it meanwhile
         assert b"within" in await names(fs, ROOT_INO)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         assert b"within" in prefix_states(home)[-1]
 
 
@@ -262,9 +262,9 @@ async def test_lost_messages_change_nothing():
         for i in range(40):
             await write_file(fs, ROOT_INO, b"m%d" % i, b"%d" % i)
             if i % 5 == 0:
-                await fs.session.settle()
+                await fs.session.commit_pending()
         fs.rpc.lose_answer = fs.rpc.lose_request = 0.0
-        await fs.session.settle()
+        await fs.session.commit_pending()
         assert {b"m%d" % i for i in range(40)} <= prefix_states(home)[-1]
         assert fs.session.statistics()["resends"] > 0
 
@@ -286,7 +286,7 @@ async def test_checkpoints_under_the_delegation():
         for i in range(60):
             await write_file(fs, ROOT_INO, b"c%d" % i, b"x" * 100)
             if i % 10 == 9:
-                await fs.session.settle()
+                await fs.session.commit_pending()
                 home.checkpoint(VOLUME)
                 await trio.sleep(0.6)  # the watch brings it
             if i % 10 == 4:

@@ -21,7 +21,7 @@ async def hold(fs, name=b"warm%d"):
             await write_file(fs, ROOT_INO, name % i, b"")
             i += 1
             await trio.sleep(0.1)
-    await fs.session.settle()
+    await fs.session.commit_pending()
 
 
 def delegating():
@@ -98,7 +98,7 @@ async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing()
         await hold(fs)
         attr, handle = await fs.create(ROOT_INO, b"both", 0o644)
         await fs.fsync(handle)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         call = fs.rpc.call
 
         async def stopped(to, method, *args, **options):
@@ -207,9 +207,9 @@ async def test_fsync_tells_once_that_closed_files_and_names_were_lost():
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
         attr = await fs.mkdir(ROOT_INO, b"d", 0o755)
-        await fs.session.settle()
+        await fs.session.commit_pending()
         ino = await write_file(fs, attr.ino, b"kept", b"old")
-        await fs.session.settle()
+        await fs.session.commit_pending()
         home.revoke(VOLUME)
         await write_back(fs, ino, b"new")  # acknowledged, closed, and lost
         await write_file(fs, attr.ino, b"lost", b"")
@@ -235,7 +235,7 @@ async def test_everybody_who_has_something_open_is_told_that_changes_of_it_were_
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
         ino = await write_file(fs, ROOT_INO, b"f", b"old")
-        await fs.session.settle()
+        await fs.session.commit_pending()
         directories = [await fs.opendir(ROOT_INO) for _ in range(2)]
         files = [await fs.open(ino, writable=True) for _ in range(4)]
         reader = await fs.open(ino)
@@ -299,7 +299,7 @@ async def test_a_holder_that_fell_behind_keeps_what_it_did(sent):
         fs.rpc.lose_request = 0.0
         await trio.sleep(3)
         assert fs.session.generation == 1
-        await fs.session.settle()
+        await fs.session.commit_pending()
         assert not fs.session.statistics()["pending"]
         await write_file(fs, ROOT_INO, b"h", b"")
         want = sorted({*await names(fs, ROOT_INO)})

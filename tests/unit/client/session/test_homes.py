@@ -95,7 +95,7 @@ async def test_all_are_asked_when_all_are_silent(known):
     cluster = Cluster()
     cluster.failing = {n: Unreachable("stopped") for n in NODES}
     homes = HomeSelector(cluster, bytes(16))
-    homes.heard(known)
+    homes.note_leader(known)
     assert await ask(homes, 6) is None
     assert cluster.asked[:3] == [1, 2, 3]
     cluster.failing = {}
@@ -108,7 +108,7 @@ async def test_who_waits_for_an_hour_asks_twice_a_second():
     cluster = Cluster()
     cluster.random = Random(1)
     began = trio.current_time()
-    await HomeSelector(cluster, b"v" * 16).pause(10_000)
+    await HomeSelector(cluster, b"v" * 16).back_off(10_000)
     assert 0.25 <= trio.current_time() - began <= 0.5
 
 

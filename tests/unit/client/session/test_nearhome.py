@@ -33,7 +33,7 @@ async def write(fs, name):
     """A file, synced; returns how long that took."""
     began = trio.current_time()
     await fs.mkdir(ROOT_INO, name, 0o755)
-    await fs.session.settle()
+    await fs.session.commit_pending()
     return trio.current_time() - began
 
 

@@ -12,10 +12,10 @@ from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 class Heir(Succession):
     def __init__(self, *before):
-        self.before = before
+        self.predecessors = before
         self.asked = []
 
-    def asking(self, nonce):
+    def before_open(self, nonce):
         self.asked.append(nonce)
 
 
@@ -35,7 +35,7 @@ async def test_it_is_open_at_once_and_names_the_dead_only_once():
     start = trio.current_time()
     async with filesystem(home, seed=2, mode="rw", succession=heir) as fs:
         assert trio.current_time() - start < 0.1
-        assert heir.outcomes == ((0, 0, ()),)
+        assert heir.last_commits == ((0, 0, ()),)
         await fs.mkdir(ROOT_INO, b"d", 0o755)
         home.fence(VOLUME, fs.session.sid)
         await trio.sleep(1)
@@ -62,5 +62,5 @@ async def test_a_home_of_an_older_version_is_asked_as_before(monkeypatch):
         nursery.start_soon(silence)
         async with filesystem(home, seed=2, mode="rwx", succession=heir):
             assert 15 <= trio.current_time() - start < 16
-    assert heir.outcomes == ()
+    assert heir.last_commits == ()
     assert home.calls["vol.succeed"] == 1

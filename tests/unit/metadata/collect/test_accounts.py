@@ -57,7 +57,7 @@ async def fill(stand, chunks, most=1000):
 
 
 def room(stand):
-    return min(node.store.room.room() for node in stand.world.nodes("chunk"))
+    return min(node.store.disk_watch.room() for node in stand.world.nodes("chunk"))
 
 
 @pytest.mark.full
@@ -82,7 +82,7 @@ async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
         eve = chunks_of(stand, "eve")
         mine = await fill(stand, eve, 12)
         for node in stand.world.nodes("chunk"):  # as after something named them for a while
-            node.accounts.take_off(mine)
+            node.accounts.release(mine)
         for _ in range(6):
             await eve.touch(mine)
             await stand.round(1, urgent=True)
@@ -117,8 +117,10 @@ async def test_what_is_on_accounts_and_whether_it_is_named():
     """Pages are asked for until there is none; the last ones named are told with the last."""
     owed, told = [b"%d" % n * 32 for n in range(3)], []
     counts = Counts(":memory:")
-    counts.name_chunks([Reference(owed[0], 1, 1)], b"family")
-    counts.wait(Waiting(kind, i, HOMES, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed)
+    counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")
+    counts.add_garbage(
+        Waiting(kind, i, HOMES, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed
+    )
 
     async def ask(number, args):
         await trio.lowlevel.checkpoint()
@@ -130,9 +132,9 @@ async def test_what_is_on_accounts_and_whether_it_is_named():
 
     assert [*await settle(counts, (1, 2, 3), ask, believe=False)] == [3]
     assert told == owed[:1]
-    since = {row.id: row.since for row in counts.waiting(CHUNK_TABLE, (b"", HOMES), 9)}
+    since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", HOMES), 9)}
     assert since == {owed[0]: 7, owed[1]: 0, owed[2]: 7}
-    assert all(row.since for row in counts.waiting(NODE, (b"", HOMES), 9))
+    assert all(row.since for row in counts.garbage(NODE, (b"", HOMES), 9))
     told.clear()
     await settle(counts, (1,), ask, believe=True)
     assert told == owed

@@ -16,14 +16,14 @@ def path(tmp_path):
 
 def test_a_full_disk_is_named_and_what_was_counted_stays(path):
     with opened(path) as counts:
-        counts.name_nodes({b"first": 1})
+        counts.ref_nodes({b"first": 1})
 
     def fill():
         with opened(path) as counts:
             (pages,) = counts._db.execute("PRAGMA page_count").fetchone()
             counts._db.execute(f"PRAGMA max_page_count = {pages}")
             with counts.transaction():
-                counts.name_nodes({os.urandom(16): 1 for _ in range(5000)})
+                counts.ref_nodes({os.urandom(16): 1 for _ in range(5000)})
 
     with pytest.raises(DiskFull, match=f"{path}: .*full: free space"):
         fill()
@@ -34,13 +34,13 @@ def test_a_full_disk_is_named_and_what_was_counted_stays(path):
 @pytest.mark.parametrize("at", [0, 4096])
 def test_a_damaged_file_makes_way_for_a_new_one(path, at):
     with opened(path) as counts:
-        counts.name_nodes({os.urandom(16): 1 for _ in range(5000)})
+        counts.ref_nodes({os.urandom(16): 1 for _ in range(5000)})
     with open(path, "r+b") as file:
         size = file.seek(0, os.SEEK_END)
         file.seek(at)
         file.write(b"\xff" * (size - at))
     with pytest.raises(Corrupt, match=f"{path}: .*: the file was removed"), opened(path) as counts:
-        counts.unname_nodes({os.urandom(16): 1 for _ in range(5000)})
+        counts.unref_nodes({os.urandom(16): 1 for _ in range(5000)})
     with opened(path) as counts:
         assert counts.totals()["nodes"] == 0
 

@@ -30,4 +30,4 @@ async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
             if overtaken:
                 await hear(number + 2)
             await stand.round(urgent=True)
-            assert bool(server.store.held(chunk_id)) == survives
+            assert bool(server.store.has(chunk_id)) == survives

@@ -72,7 +72,7 @@ class Stand:
     async def remove(self, fs, *names):
         for name in names:
             await fs.unlink(ROOT_INO, name)
-        await fs.session.settle()
+        await fs.session.commit_pending()
 
     def chunks(self):
         """Chunks at each server."""
@@ -201,7 +201,7 @@ async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills(
         await stand.remove(fs, b"a")
         report = await stand.round(5, urgent=True)  # which takes no history
         assert (stand.chunks(), report.states) == ([1, 1, 1], 2)
-        stand.world.nodes("chunk")[0].store.room.level = lambda: 1
+        stand.world.nodes("chunk")[0].store.disk_watch.level = lambda: 1
         report = await stand.round(5, dry=True)  # as during a fork: it would free no space
         assert (stand.chunks(), report.states) == ([1, 1, 1], 2)
         report = await stand.round(5)
@@ -298,8 +298,8 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
         for name in names:
             await create_volume(world.connect("operator"), name, {"history": "none"})
             info = await open_volume_by_name(stand.cluster, name)
-            homes[name] = set(world.map.volume_homes(info.volume_id))
-        system = set(world.map.volume_homes(SYSTEM_VOLUME))
+            homes[name] = set(world.map.volume_replicas(info.volume_id))
+        system = set(world.map.volume_replicas(SYSTEM_VOLUME))
         gone, cut = next(
             (pair, name)
             for name in names

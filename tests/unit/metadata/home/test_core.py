@@ -44,11 +44,11 @@ class Journal:
 
     def learn(self, payload):
         self.log.append(payload)
-        return self.core.absorb(len(self.log), payload)
+        return self.core.apply_entry(len(self.log), payload)
 
     def turn(self):
         """Form one batch and choose it; everything that was answered, and what is to confirm."""
-        formed = self.core.form(1000)
+        formed = self.core.form_batch(1000)
         answers = dict(formed.answers)
         if formed.payload is not None:
             answers.update(self.learn(formed.payload))
@@ -74,8 +74,8 @@ def test_a_request_is_answered_when_its_entry_is_chosen():
     j = Journal()
     request = commit(1, 1, 3, txn(put(5)))
     j.core.submit(request)
-    formed = j.core.form(1000)
-    assert (formed.answers, formed.confirm, j.core.flying) == ([], [], True)
+    formed = j.core.form_batch(1000)
+    assert (formed.answers, formed.confirm, j.core.in_flight) == ([], [], True)
     assert j.learn(formed.payload) == [(request, (4, (True,)))]
     assert entries.decode(formed.payload).body == (((1, 1, (True,), (put(5),)),),)
     assert j.core.idle
@@ -84,9 +84,9 @@ def test_a_request_is_answered_when_its_entry_is_chosen():
 def test_only_one_batch_flies():
     j = Journal()
     j.core.submit(commit(1, 1, 3, txn(put(5))))
-    j.core.form(1)
+    j.core.form_batch(1)
     with pytest.raises(RuntimeError):
-        j.core.form(2)
+        j.core.form_batch(2)
 
 
 def test_what_counts_as_a_write():
@@ -132,7 +132,7 @@ def test_a_clash_with_a_batch_that_is_lost_is_none():
     second = commit(2, 1, 3, txn(put(7), keys=[inode_key(5)]))
     j.core.submit(commit(1, 1, 3, txn(put(5))))
     j.core.submit(second)
-    j.core.form(1)
+    j.core.form_batch(1)
     assert second in j.core.abandon()
     j.core = j.again()
     assert j.run(second) == (4, (True,))
@@ -156,7 +156,7 @@ def test_reads_without_writes_need_a_confirm():
     j.core.submit(mixed)
     answers, confirm = j.turn()
     assert (answers, confirm) == ({}, [mixed])
-    assert j.core.settle(mixed) == (4, (False, True))
+    assert j.core.answer_confirmed(mixed) == (4, (False, True))
     stale = commit(2, 2, 3, txn(put(6), keys=[inode_key(5)]))
     assert j.run(stale) == (4, (False,))
 
@@ -167,10 +167,10 @@ def test_unknown_sessions_are_fenced_only_after_a_confirm():
     j.core.submit(request)
     answers, confirm = j.turn()
     assert (answers, confirm) == ({}, [request])
-    assert isinstance(j.core.settle(request), Fenced)
+    assert isinstance(j.core.answer_confirmed(request), Fenced)
     # it may turn out that it exists: opened at another home in between
     j.learn(entries.encode(entries.SESSION, 5000, 9, "rw", b"n", ""))
-    assert j.core.settle(request) is None
+    assert j.core.answer_confirmed(request) is None
     assert j.turn()[0] == {request: (5, (True,))}
 
 
@@ -199,7 +199,7 @@ def test_a_checkpoint_that_covers_less_changes_nothing():
     j.run(Checkpoint(4, b"new", 0))
     assert j.run(Checkpoint(3, b"old", 0)) == ()
     assert len(j.log) == 5
-    j.learn(entries.encode(entries.CHECKPOINT, 9999, 3, b"old", j.core.control(0)))
+    j.learn(entries.encode(entries.CHECKPOINT, 9999, 3, b"old", j.core.control_state(0)))
     assert (j.core.covered, j.core.root) == (4, b"new")
 
 
@@ -209,12 +209,12 @@ def test_sessions_open_and_close():
     j.core.submit(again)
     answers, confirm = j.turn()
     assert (answers, confirm) == ({}, [again])
-    assert j.core.settle(again) == 1
+    assert j.core.answer_confirmed(again) == 1
     assert j.run(Close((1,))) == ()
     gone = Close((1,))
     j.core.submit(gone)
     assert j.turn() == ({}, [gone])
-    assert j.core.settle(gone) == ()
+    assert j.core.answer_confirmed(gone) == ()
     assert j.core.sessions == {}
 
 
@@ -244,7 +244,7 @@ def test_old_chunks_are_refused():
     for no, (oldest, refused) in enumerate(cases, 1):
         request = commit(1, no, 2, txn(put(5)), oldest=oldest)
         j.core.submit(request)
-        formed = j.core.form(20 * hour)
+        formed = j.core.form_batch(20 * hour)
         answers = dict(formed.answers)
         if formed.payload:
             answers.update(j.learn(formed.payload))
@@ -255,7 +255,7 @@ def test_stamps_grow_whatever_the_clock_says():
     j = Journal(1)
     for no, now in enumerate((50, 10, 10, 99999, 5), 1):
         j.core.submit(commit(1, no, 2, txn(put(5))))
-        j.learn(j.core.form(now).payload)
+        j.learn(j.core.form_batch(now).payload)
     stamps = [entries.decode(e).stamp for e in j.log]
     assert stamps == sorted(set(stamps))
     assert 99999 in stamps
@@ -295,7 +295,7 @@ def test_delegation_entries_are_kept():
 def test_config_entries_are_somebody_elses():
     j = Journal(1)
     j.core.submit(commit(1, 1, 2, txn(put(5))))
-    formed = j.core.form(1)
+    formed = j.core.form_batch(1)
     assert j.learn(entries.encode(entries.CONFIG, 5000, 2, (1, 2, 4))) == []
     assert len(j.learn(formed.payload)) == 1
 
@@ -328,9 +328,9 @@ def test_giving_up_keeps_the_batch_in_flight():
     j = Journal()
     first, second = commit(1, 1, 3, txn(put(5))), commit(2, 1, 3, txn(put(6)))
     j.core.submit(first)
-    formed = j.core.form(1)
+    formed = j.core.form_batch(1)
     j.core.submit(second)
-    assert set(j.core.give_up()) == {first, second}
-    assert j.core.flying
+    assert set(j.core.take_pending()) == {first, second}
+    assert j.core.in_flight
     assert j.learn(formed.payload) == []
     assert j.run(commit(1, 1, 3, txn(put(5)))) == (4, (True,))

@@ -33,18 +33,18 @@ class Journal:
 
     def learn(self, payload):
         self.log.append(payload)
-        return dict(self.core.absorb(len(self.log), payload))
+        return dict(self.core.apply_entry(len(self.log), payload))
 
     def ask(self, request):
         """The outcome of a request, confirmed if need be."""
         self.core.submit(request)
         while True:
-            formed = self.core.form(1000)
+            formed = self.core.form_batch(1000)
             answers = dict(formed.answers)
             if formed.payload is not None:
                 answers |= self.learn(formed.payload)
             for waiting in formed.confirm:
-                answer = self.core.settle(waiting)
+                answer = self.core.answer_confirmed(waiting)
                 if answer is not None:
                     answers[waiting] = answer
             if request in answers:
@@ -60,7 +60,7 @@ class Journal:
     def again(self, start=0):
         core = HomeCore(start)
         for seq in range(start + 1, len(self.log) + 1):
-            core.absorb(seq, self.log[seq - 1])
+            core.apply_entry(seq, self.log[seq - 1])
         return core
 
 
@@ -76,7 +76,7 @@ def test_each_change_is_an_entry_of_the_next_epoch():
     assert list(j.core.sessions) == [1]
     bodies = [e.body for e in map(entries.decode, j.log) if e.kind == entries.DELEGATION]
     assert bodies == [(1, 1), (2, 0), (3, 2), (4, 0, 2)]
-    assert j.again().control(0) == j.core.control(0)
+    assert j.again().control(0) == j.core.control_state(0)
 
 
 @pytest.mark.parametrize("request_", [Return(1, 1), Return(2, 3), Revoke(1), Revoke(4)])
@@ -105,7 +105,7 @@ def test_closing_its_holder_ends_it_in_the_same_entry():
     assert j.state == (1, 1)
     j.ask(Close((1,)))
     assert j.state == (2, 0)
-    assert j.again().control(0) == j.core.control(0)
+    assert j.again().control(0) == j.core.control_state(0)
 
 
 def test_a_checkpoint_carries_it():
@@ -145,9 +145,9 @@ def test_an_epoch_this_home_does_not_know_needs_a_confirm():
     j.ask(Delegate(1))
     request = Commit(1, 1, 3, (txn(put(5)),), 0, 2)
     j.core.submit(request)
-    formed = j.core.form(1)
+    formed = j.core.form_batch(1)
     assert (formed.answers, formed.confirm) == ([], [request])
-    assert isinstance(j.core.settle(request), Fenced)
+    assert isinstance(j.core.answer_confirmed(request), Fenced)
 
 
 def test_others_wait():
@@ -169,8 +169,8 @@ def test_what_was_confirmed_meanwhile_waits_for_a_grant():
     j = Journal()
     reading, opening = Commit(2, 1, 3, (txn(keys=[inode_key(6)]),)), Open(9, "rw", b"2", "")
     j.ask(Delegate(1))
-    assert isinstance(j.core.settle(reading), Delegated)
-    assert isinstance(j.core.settle(opening), Delegated)
+    assert isinstance(j.core.answer_confirmed(reading), Delegated)
+    assert isinstance(j.core.answer_confirmed(opening), Delegated)
 
 
 def test_who_claims_it_and_who_is_losing_it():
@@ -178,23 +178,23 @@ def test_who_claims_it_and_who_is_losing_it():
     core = j.core
     core.submit(Delegate(1))
     assert (core.claimant, core.holder) == (1, 0)
-    formed = core.form(1)
+    formed = core.form_batch(1)
     assert (core.claimant, core.holder) == (1, 0)
     j.learn(formed.payload)
     assert core.claimant == core.holder == 1
     for taking in (Revoke(1), Close((2, 1))):
-        assert not core.losing(1)
+        assert not core.is_being_fenced(1)
         core.submit(taking)
-        assert core.losing(1)
-        core.form(2)
-        assert core.losing(1)
-        core.give_up()  # whoever asked was told that it is not known
-        assert core.losing(1)
+        assert core.is_being_fenced(1)
+        core.form_batch(2)
+        assert core.is_being_fenced(1)
+        core.take_pending()  # whoever asked was told that it is not known
+        assert core.is_being_fenced(1)
         core.retract()
     core.submit(Revoke(7))
     core.submit(Return(1, 1))
     core.submit(Close((2,)))
-    assert not core.losing(1)
+    assert not core.is_being_fenced(1)
 
 
 # ------------------------------------------------------------------------------------- times
@@ -202,47 +202,47 @@ def test_who_claims_it_and_who_is_losing_it():
 
 def test_others_must_be_silent_for_a_grant():
     s = Standing(100.0)
-    assert s.wait(1, (1,), 100.0) == 0  # nobody else: at once
-    assert s.wait(1, (1, 2), 100.0) == 15.0  # what the owner before heard is not known
-    assert s.wait(1, (1, 2), 115.0) == 0
-    s.heard(2, 110.0)
-    assert s.wait(1, (1, 2), 115.0) == 10.0
-    s.heard(1, 115.0)
-    assert s.wait(1, (1, 2), 125.0) == 0
-    assert s.wait(2, (1, 2), 125.0) == 5.0
+    assert s.grant_delay(1, (1,), 100.0) == 0  # nobody else: at once
+    assert s.grant_delay(1, (1, 2), 100.0) == 15.0  # what the owner before heard is not known
+    assert s.grant_delay(1, (1, 2), 115.0) == 0
+    s.touch(2, 110.0)
+    assert s.grant_delay(1, (1, 2), 115.0) == 10.0
+    s.touch(1, 115.0)
+    assert s.grant_delay(1, (1, 2), 125.0) == 0
+    assert s.grant_delay(2, (1, 2), 125.0) == 5.0
 
 
 def test_a_silent_holder_is_revoked_after_a_lease():
     s = Standing(100.0)
-    s.heard(1, 101.0)
-    s.want(0, 102.0)
-    assert s.due(1, 0, 102.0) == 14.0
-    s.heard(1, 110.0)
-    assert s.due(1, 0, 116.0) == 9.0
-    assert s.due(1, 0, 125.0) == 0
+    s.touch(1, 101.0)
+    s.begin_recall(0, 102.0)
+    assert s.revoke_delay(1, 0, 102.0) == 14.0
+    s.touch(1, 110.0)
+    assert s.revoke_delay(1, 0, 116.0) == 9.0
+    assert s.revoke_delay(1, 0, 125.0) == 0
 
 
 def test_a_take_over_gives_the_holder_a_whole_lease():
     s = Standing(100.0)
-    s.want(0, 100.0)
-    assert s.due(1, 0, 114.9) > 0
-    assert s.due(1, 0, 115.0) == 0
+    s.begin_recall(0, 100.0)
+    assert s.revoke_delay(1, 0, 114.9) > 0
+    assert s.revoke_delay(1, 0, 115.0) == 0
 
 
 def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
     s = Standing(0.0)
-    s.want(7, 1000.0)
+    s.begin_recall(7, 1000.0)
     for now in range(1000, 1030):
-        s.heard(1, now)
-        assert s.due(1, 7, now) > 0
-    s.heard(1, 1030.0)
-    assert s.due(1, 7, 1030.0) == 0
-    assert s.due(1, 8, 1030.0) == 15.0  # it committed something
+        s.touch(1, now)
+        assert s.revoke_delay(1, 7, now) > 0
+    s.touch(1, 1030.0)
+    assert s.revoke_delay(1, 7, 1030.0) == 0
+    assert s.revoke_delay(1, 8, 1030.0) == 15.0  # it committed something
     progress, now = 8, 1030.0
-    while s.due(1, progress, now) > 0:
+    while s.revoke_delay(1, progress, now) > 0:
         now += 1
         progress += 1
-        s.heard(1, now)
+        s.touch(1, now)
     assert now == 1120.0
 
 
@@ -250,23 +250,23 @@ def test_it_is_kept_back_ever_longer_after_recalls():
     s = Standing(0.0)
     now, kept = 100.0, []
     for _ in range(8):
-        s.want(0, now)
-        s.ended(now + 1)
-        kept.append(s.wait(1, (1,), now + 1))
+        s.begin_recall(0, now)
+        s.lease_changed(now + 1)
+        kept.append(s.grant_delay(1, (1,), now + 1))
         now += 1 + kept[-1] + 30
     assert kept == [1, 2, 4, 8, 16, 32, 60, 60]
     now += 31
-    s.want(0, now)
-    s.ended(now)
-    assert s.wait(1, (1,), now) == 1
-    s.ended(now + 5)  # returned without being asked
-    assert s.wait(1, (1,), now + 5) == 0
+    s.begin_recall(0, now)
+    s.lease_changed(now)
+    assert s.grant_delay(1, (1,), now) == 1
+    s.lease_changed(now + 5)  # returned without being asked
+    assert s.grant_delay(1, (1,), now + 5) == 0
 
 
 def test_beats_of_sessions_that_ended_are_forgotten():
     s = Standing(0.0)
-    s.heard(1, 50.0)
-    s.heard(2, 50.0)
+    s.touch(1, 50.0)
+    s.touch(2, 50.0)
     assert s.expired((1, 3), 40.0, 60.0) == (3,)
     assert s._beats == {1: 50.0}
     assert s.expired((1, 3), 40.0, 91.0) == (1, 3)

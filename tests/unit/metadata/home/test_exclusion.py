@@ -31,7 +31,7 @@ def test_who_keeps_whom_out(there, asked):
         assert list(j.core.sessions) == [1]
     else:
         assert answer == 2
-    assert j.again().control(0) == j.core.control(0)
+    assert j.again().control(0) == j.core.control_state(0)
 
 
 def test_a_resent_open_finds_its_exclusive_session():
@@ -173,9 +173,9 @@ async def test_who_is_about_to_end_is_told_nothing():
         a = await Client(c, "a").open("rwx")
         core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current().core
         core.submit(Close((a.sid,)))
-        assert core.losing(a.sid)
+        assert core.is_being_fenced(a.sid)
         core.retract()
-        assert not core.losing(a.sid)
+        assert not core.is_being_fenced(a.sid)
 
 
 async def test_other_modes_are_refused():

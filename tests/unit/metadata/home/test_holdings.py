@@ -16,34 +16,34 @@ def sessions(*kinds):
 
 
 def judge(holdings, seq, found, silent=()):
-    return holdings.judge(seq, found, lambda sid: SILENT + 1 if sid in silent else 1.0)
+    return holdings.usage(seq, found, lambda sid: SILENT + 1 if sid in silent else 1.0)
 
 
 def test_everybody_has_to_have_read_of_it():
     found, holdings = sessions(("rw", NEW), ("ro", NEW)), Holdings()
     assert not judge(holdings, 5, found).read
-    holdings.tell(1, 5, (7,), {1, 2})
+    holdings.report(1, 5, (7,), {1, 2})
     assert not judge(holdings, 5, found).read
     assert judge(holdings, 5, found, silent={2}) == Held(read=True, told=True, inos=(7,))
-    holdings.tell(2, 6, (7, 8), {1, 2})
+    holdings.report(2, 6, (7, 8), {1, 2})
     assert judge(holdings, 5, found).inos == (7, 8)
     assert not judge(holdings, 6, found).read
-    holdings.tell(1, 6, (), {1, 2})
-    holdings.tell(1, 5, (9,), {1, 2})  # it was overtaken
+    holdings.report(1, 6, (), {1, 2})
+    holdings.report(1, 5, (9,), {1, 2})  # it was overtaken
     assert judge(holdings, 6, found).inos == (7, 8)
 
 
 @pytest.mark.parametrize(("mode", "told"), [("rw", False), ("ro", True)])
 def test_older_programs_are_not_waited_for(mode, told):
     holdings = Holdings()
-    holdings.tell(1, 5, (), {1, 2})
+    holdings.report(1, 5, (), {1, 2})
     assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == Held(True, told, ())
 
 
 def test_it_remembers_no_more_than_there_are():
     holdings = Holdings()
     for sid in range(1000):
-        holdings.tell(sid, 5, (sid,), {sid})
+        holdings.report(sid, 5, (sid,), {sid})
         assert len(holdings._told) <= SPARE + 2
 
 

@@ -190,7 +190,7 @@ async def test_an_owner_that_is_cut_off_grants_nothing(mutant, monkeypatch):
         others = [node.name for node in c.nodes.values() if node.number != owner]
         c.network.partition([[c.nodes[owner].name], others])
         if mutant:
-            monkeypatch.setattr(Term, "confirm", believe)
+            monkeypatch.setattr(Term, "confirm_leadership", believe)
         args = (VOLUME, a.sid, 2, a.seq, 0, (a.asked(TAKE),))
         if mutant:
             assert (await a.raw.call(owner, "vol.lock", *args, timeout=5))[0] == (DONE,)
@@ -298,7 +298,7 @@ async def test_what_is_no_lock_is_refused():
 def test_nobody_waits_for_the_locks_of_an_exclusive_session():
     """It might be closed for them, and with it the mount of a database."""
     nonce = entries.TELLS_LOCKS.ljust(16)
-    assert [Session(1, mode, nonce, "").tells_locks for mode in ("rw", "ro", "rwx")] == [1, 1, 0]
+    assert [Session(1, mode, nonce, "").reports_locks for mode in ("rw", "ro", "rwx")] == [1, 1, 0]
 
 
 def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
@@ -309,11 +309,11 @@ def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
         book.table.take(place, lock)
         book.table.wait((2, 1), place, Lock(3, 3, SHARED, (2, 1)))
         book.succeed(1, 3, tells=tells)
-        assert book.knows(3) != tells
+        assert book.has_reported(3) != tells
         assert book.table.decided == ({} if tells else {(2, 1): True})
         if tells:
             assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]
-            book.tell(3, 1, ())
+            book.report(3, 1, ())
             assert book.table.decided == {(2, 1): True}
 
 

@@ -94,7 +94,7 @@ class Client:
 
 
 def homes(c):
-    return c.map().volume_homes(VOLUME)
+    return c.map().volume_replicas(VOLUME)
 
 
 async def two(c):
@@ -355,7 +355,7 @@ class Slow:
     def __init__(self, monkeypatch):
         self.kinds, self.error = set(), None
         self.go, self.waits = trio.Event(), trio.Event()
-        launch = Journal.launch
+        launch = Journal.propose_with_callback
 
         async def held(journal, payload, timeout, then):
             self.waits.set()
@@ -372,7 +372,7 @@ class Slow:
             else:
                 launch(journal, payload, timeout, then)
 
-        monkeypatch.setattr(Journal, "launch", launched)
+        monkeypatch.setattr(Journal, "propose_with_callback", launched)
 
 
 @pytest.mark.parametrize("request_", ["watch", "delegate"])
@@ -431,7 +431,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
             nursery.start_soon(commit)
             await slow.waits.wait()
             ending = Revoke(epoch) if end is Revoke else Close((a.sid,))
-            nursery.start_soon(home.current().run, ending)
+            nursery.start_soon(home.current_term().run, ending)
             await trio.sleep(0.1)
             slow.go.set()
         assert got[0][2] == (True,)

@@ -34,7 +34,7 @@ def test_whatever_was_read_before_a_rollback_is_in_conflict_with_it():
     for core in (j.core, j.again()):
         late = commit(1, 2, before, txn_core(put_core(6), keys=[put_core(5)[1]]))
         core.submit(late)
-        assert core.form(1000).answers == [(late, (core.seq, (False,)))]
+        assert core.form_batch(1000).answers == [(late, (core.seq, (False,)))]
     assert j.run(commit(1, 2, j.core.seq, txn_core(put_core(6))))[1] == (True,)
 
 
@@ -46,7 +46,7 @@ def test_a_repeated_rollback_changes_nothing_unless_something_was_written():
     again = Rollback(1, OLD)
     j.core.submit(again)
     assert j.turn() == ({}, [again])
-    assert j.core.settle(again) == ()
+    assert j.core.answer_confirmed(again) == ()
     j.run(commit(1, 2, j.core.seq, txn_core(put_core(6))))
     assert j.run(Rollback(1, OLD)) == ()
     assert len(j.log) == length + 2
@@ -58,7 +58,7 @@ def test_only_an_exclusive_session_that_is_alone_rolls_back():
     gone = Rollback(7, OLD)
     j.core.submit(gone)
     assert j.turn() == ({}, [gone])
-    assert isinstance(j.core.settle(gone), Fenced)
+    assert isinstance(j.core.answer_confirmed(gone), Fenced)
     j.run(Close((1,)))
     j.run(Open(2, "rwx", b"2", ""))
     j.run(Open(3, "ro", b"3", "reader"))

@@ -42,7 +42,7 @@ def test_what_was_put_before_the_first_round_is_of_round_0(stamp):
 def test_a_fold_that_took_two_rounds_is_refused():
     j = Journal()
     j.run(Mark(4))
-    began = j.core.round
+    began = j.core.gc_cycle
     j.run(Mark(5))
     late = Checkpoint(j.core.seq, b"r" * 32, 1, began)
     j.run(Mark(6))
@@ -55,11 +55,11 @@ def test_a_fold_that_took_two_rounds_is_refused():
 def test_a_round_outlives_the_entry_that_began_it():
     j = Journal()
     j.run(Mark(7))
-    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.round))
+    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
     start = len(j.log) - 1
     core = HomeCore(start)
-    core.absorb(start + 1, j.log[start])
-    assert (core.round, core.params["round"]) == (7, 7)
+    core.apply_entry(start + 1, j.log[start])
+    assert (core.gc_cycle, core.params["round"]) == (7, 7)
 
 
 def test_a_round_is_begun_once_and_the_next_is_one_more():
@@ -78,13 +78,13 @@ def test_where_nothing_stirs_a_round_leaves_no_entry():
     j.run(Close((1,)))
     request = Mark(3)
     assert j.run(request) == 3  # what was written is in no tree yet
-    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.round))
+    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
     idle = Mark(4)
     j.core.submit(idle)
     answers, confirm = j.turn()
     assert (answers, confirm) == ({}, [idle])
-    assert j.core.settle(idle) == 4
-    assert j.core.round == 3
+    assert j.core.answer_confirmed(idle) == 4
+    assert j.core.gc_cycle == 3
 
 
 def test_whoever_read_the_round_conflicts_with_the_next_at_every_home():
@@ -93,15 +93,15 @@ def test_whoever_read_the_round_conflicts_with_the_next_at_every_home():
     covered = j.core.seq
     before = commit(1, 2, covered, txn(put(6), groups=[items.ROUND_KEY]))
     j.run(Mark(4))
-    j.run(Checkpoint(covered, b"r" * 32, 1, j.core.round))
+    j.run(Checkpoint(covered, b"r" * 32, 1, j.core.gc_cycle))
     after = commit(2, 1, j.core.seq, txn(put(7), groups=[items.ROUND_KEY]))
     taken_over = HomeCore(covered)  # it finds the MARK before it knows the control state
     for seq in range(covered + 1, len(j.log) + 1):
-        taken_over.absorb(seq, j.log[seq - 1])
+        taken_over.apply_entry(seq, j.log[seq - 1])
     for core in (j.core, taken_over):
         for request in (before, after):
             core.submit(request)
-        formed = core.form(1000)
+        formed = core.form_batch(1000)
         assert [(r, answer[1]) for r, answer in formed.answers] == [(before, (False,))]
         assert formed.payload is not None
 
@@ -118,8 +118,8 @@ def test_a_state_is_kept_without_a_round():
     j.run(Mark(4))
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
     assert j.run(Mark(0)) == 4
-    assert (j.core.round, j.core.marked) == (4, len(j.log))
-    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.round))
+    assert (j.core.gc_cycle, j.core.marked) == (4, len(j.log))
+    j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
     again = Mark(0)
     j.core.submit(again)
     assert j.turn()[1] == [again]  # the tree is there
@@ -138,14 +138,19 @@ def test_who_wrote_is_remembered_until_the_round_after_next():
     names = [j.core.sessions[sid].name for sid in (1, 2)]
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
     j.run(Close((1,)))
-    assert (list(j.core.wrote_before.values()), list(j.core.wrote.values())) == ([], names[:1])
+    assert (list(j.core.previous_writers.values()), list(j.core.writers.values())) == (
+        [],
+        names[:1],
+    )
     j.run(Mark(0))  # no round
-    assert list(j.core.wrote.values()) == names[:1]
+    assert list(j.core.writers.values()) == names[:1]
     j.run(Mark(4))
     j.run(commit(2, 1, j.core.seq, txn(put(6))))
-    assert [list(w.values()) for w in (j.core.wrote_before, j.core.wrote)] == [[n] for n in names]
+    assert [list(w.values()) for w in (j.core.previous_writers, j.core.writers)] == [
+        [n] for n in names
+    ]
     j.run(Mark(5))
-    assert (list(j.core.wrote_before.values()), j.core.wrote) == (names[1:], {})
+    assert (list(j.core.previous_writers.values()), j.core.writers) == (names[1:], {})
 
 
 async def test_the_state_at_a_mark_is_folded_at_once():

@@ -88,7 +88,7 @@ async def opened(cluster, name="c", mode="rw"):
 
 
 def homes(cluster):
-    return cluster.map().volume_homes(VOLUME)
+    return cluster.map().volume_replicas(VOLUME)
 
 
 @pytest.mark.full
@@ -100,7 +100,7 @@ async def test_open_commit_watch_close():
         )
         assert (covered, root, params["name"]) == (0, b"", "test")
         assert [s for s, _ in tail] == list(range(1, seq + 1))
-        assert owner == c.map().volume_homes(VOLUME)[0]
+        assert owner == c.map().volume_replicas(VOLUME)[0]
         no, at, verdicts, news, _, state = await client.ask(
             "vol.commit", VOLUME, sid, 1, seq, seq, (txn([put(5)]),), 0
         )
@@ -201,7 +201,7 @@ async def test_an_owner_that_hangs_is_found_out_once_for_all_volumes():
         owner, other, _ = homes(c)
         while len(volumes) < 2:  # another one with the same homes in the same order
             volume = c.random.randbytes(16)
-            if c.map().volume_homes(volume) == homes(c):
+            if c.map().volume_replicas(volume) == homes(c):
                 await c.create(volume)
                 volumes.append(volume)
         for volume in volumes:

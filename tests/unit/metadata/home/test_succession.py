@@ -42,7 +42,7 @@ def test_one_entry_ends_a_session_and_gives_its_heir_what_it_had(holds):
     for core in (j.again(), j.core):  # whoever asks again, anywhere, is told the same
         j.core = core
         assert j.ask(Succeed(2, b"1")) == (5, written, (True,))
-    assert j.again().control(0) == j.core.control(0)
+    assert j.again().control(0) == j.core.control_state(0)
 
 
 def test_homes_that_know_no_heirs_read_the_same_in_these_entries():
@@ -85,8 +85,8 @@ def test_who_is_about_to_be_succeeded_is_told_nothing():
     j = Journal(1)
     j.ask(heir(2, b"1"))
     j.core.submit(Succeed(2, b"1"))
-    assert j.core.losing(1)
-    assert not j.core.losing(2)
+    assert j.core.is_being_fenced(1)
+    assert not j.core.is_being_fenced(2)
 
 
 def test_nobody_knows_of_sessions_that_were_closed():
@@ -102,9 +102,9 @@ def test_nobody_knows_of_sessions_that_were_closed():
 def test_the_end_of_a_volume_is_succeeded_by_nobody():
     j = Journal(1)
     j.ask(Delete(9, "operator", force=True))
-    end = j.core.end.nonce
+    end = j.core.deletion.nonce
     assert j.ask(Succeed(1, end)) == ()
-    assert j.core.end is not None
+    assert j.core.deletion is not None
 
 
 def test_what_is_told_of_the_dead_is_bounded_and_outlives_chains_of_them():
@@ -113,7 +113,7 @@ def test_what_is_told_of_the_dead_is_bounded_and_outlives_chains_of_them():
         j.commit(sid - 1, sid, j.core.seq, core_txn(put(sid)))
         j.ask(heir(sid, b"%d" % (sid - 1)))
         j.ask(Succeed(sid, b"%d" % (sid - 1)))
-    assert len(j.core.sessions[29].before) == REMEMBERED
+    assert len(j.core.sessions[29].predecessors) == REMEMBERED
     assert j.ask(Succeed(29, b"27"))[0] == 28
     j.ask(Checkpoint(j.core.seq, b"r", 0))
     j.core = j.again(j.core.covered)  # a checkpoint does not carry it

@@ -48,8 +48,8 @@ def test_checkpoints_cover_entries_but_not_each_other():
     for seq in range(1, 5):
         tail.append(seq, DATA)
     tail.append(5, CHECKPOINT)
-    assert (tail.loose, tail.loose_bytes) == (4, 4 * len(DATA))
+    assert (tail.uncovered, tail.uncovered_bytes) == (4, 4 * len(DATA))
     tail.cover(3)
-    assert (tail.loose, tail.loose_bytes) == (1, len(DATA))
+    assert (tail.uncovered, tail.uncovered_bytes) == (1, len(DATA))
     tail.cover(4)
-    assert (tail.loose, tail.loose_bytes) == (0, 0)
+    assert (tail.uncovered, tail.uncovered_bytes) == (0, 0)

@@ -36,7 +36,7 @@ class Journal:
 async def term():
     """(a term, its journal, what it called when it was over)"""
     core, journal, ended = HomeCore(), Journal(), []
-    core.absorb(1, entries.encode(entries.GENESIS, 1, {}, 1, journal.members))
+    core.apply_entry(1, entries.encode(entries.GENESIS, 1, {}, 1, journal.members))
     async with trio.open_nursery() as nursery:
         over = partial(ended.append, "over")
         made = Term(b"v" * 16, core, journal, SystemClock(), nursery, print, over, seal=None)

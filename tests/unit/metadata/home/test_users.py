@@ -96,7 +96,7 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
 async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
     async with cluster() as c:
         alice, operator = alice_at(c), HomeClient(c, "operator")
-        for home in c.map().volume_homes(VOLUME):  # one serves, the others forward
+        for home in c.map().volume_replicas(VOLUME):  # one serves, the others forward
             name = f"s{home}"
             sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
             args = VOLUME, sid, 1, seq, seq, (txn([put(home), QUOTA]),), 0
@@ -108,7 +108,7 @@ async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
 async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
     async with cluster() as c:
         alice, operator = alice_at(c), HomeClient(c, "operator")
-        homes = c.map().volume_homes(VOLUME)
+        homes = c.map().volume_replicas(VOLUME)
         sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce("a"), "a")
 
         async def close(*volumes):
@@ -141,7 +141,7 @@ async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
                 await trio.sleep(1)
             assert fs.session.statistics()["batches"]
             await fs.unlink(ROOT_INO, b"1")
-            await fs.session.settle()
+            await fs.session.commit_pending()
 
 
 async def test_dfs_volume_set_tells_a_user_why_not():

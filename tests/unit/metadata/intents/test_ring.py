@@ -26,7 +26,7 @@ def intent(number, size=10):
 
 
 def held(ring):
-    return {volume: [kept.intent for kept in its] for volume, its in ring.held.items()}
+    return {volume: [kept.intent for kept in its] for volume, its in ring.intents.items()}
 
 
 @contextlib.asynccontextmanager
@@ -87,7 +87,7 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
             mine = intent(number, random.choice([10, 10, 5000, 30000]))
             with contextlib.suppress(Busy):
                 await awaited(ring.append(volume, mine))
-                if any(kept.intent == mine for kept in ring.held.get(volume, ())):
+                if any(kept.intent == mine for kept in ring.intents.get(volume, ())):
                     acked[volume].add(mine)
             if random.random() < (0.3 if volume == A else 0.01):
                 acked[volume].clear()
@@ -129,7 +129,7 @@ async def test_no_more_is_held_than_there_is_room_for():
             ring.append(B, intent(1, SIZE // 5))
         ring.forget(A, lambda _: True)
         ring.append(B, intent(1, SIZE // 5))
-        assert list(ring.held) == [B]
+        assert list(ring.intents) == [B]
 
 
 async def test_on_a_slow_disk_those_that_came_meanwhile_share_a_frame():

@@ -210,10 +210,10 @@ def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
     with pytest.raises(Busy, match="about to change"):
         made.permit(core, 3)
     made.end(done=True)
-    core.controlling = True
+    core.control_pending = True
     with pytest.raises(Busy, match="about to change"):
         made.permit(core, 3)
-    core.controlling = False
+    core.control_pending = False
     assert made.permit(core, 3) == 13
     made.seal(core)
     made.end(done=False)
@@ -248,7 +248,7 @@ async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
         await s.warm()
         assert await s.sync(oldest=stamp_of(2))
         await s.session.transact(lambda txn: txn.delete(KEY), oldest=stamp_of(2))
-        s.session._standing.began(4)
+        s.session._standing.note_gc_cycle(4)
         assert not await s.sync()
         assert await s.sync()
 
@@ -272,8 +272,8 @@ async def test_a_batch_that_lingers_for_witnesses_gets_no_larger_than_a_home_tak
     async with stage() as s:
         assert await s.sync()
         for first in range(1000, 1000 + MAX_EFFECTS // 2 + 100, 100):
-            assert s.session.transact_here(partial(remove, first))
-        await s.session.settle()
+            assert s.session.transact_nowait(partial(remove, first))
+        await s.session.commit_pending()
         assert s.session.generation == 1
 
 

@@ -44,8 +44,8 @@ async def lives(seed, *, steps=150):
     durable, at = set(), 0
     for _ in range(4):
         log, states = await running(disk, segment_bytes=1500)
-        assert log.ended.keys() >= durable
-        assert not log.ended.keys() & states.keys()
+        assert log.deleted.keys() >= durable
+        assert not log.deleted.keys() & states.keys()
         have = {v: s.chosen + (s.pending is not None) for v, s in states.items()}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(log.run)
@@ -68,7 +68,7 @@ async def lives(seed, *, steps=150):
                     log.end(volume)
                     del have[volume]
                 if rnd.random() < 0.5:
-                    ended = set(log.ended)
+                    ended = set(log.deleted)
                     await log.sync()
                     durable |= ended
                 if rnd.random() < 0.1:
@@ -136,7 +136,7 @@ async def test_a_forgotten_journal_is_never_begun_anew():
             if not k:
                 c.stop(0)
                 await c.start(0)
-                assert V in c.hosts[0].ended
+                assert V in c.hosts[0].deleted
 
 
 async def test_who_missed_the_end_is_told_when_it_asks():
@@ -152,7 +152,7 @@ async def test_who_missed_the_end_is_told_when_it_asks():
             journal.entries(0)
         await journal.trim(1)
         journal.hand_over()
-        assert V in c.hosts[2].ended
+        assert V in c.hosts[2].deleted
         await trio.sleep(5)
         assert not c.hosts[2].active
         assert c.hosts[2].statistics()["journals"] == 0

@@ -106,7 +106,7 @@ async def test_created_owned_written_read_everywhere():
         seen = []
         c.journal(2).subscribe(lambda seq, payload: seen.append((seq, payload)))
         await journal.acquire(5)
-        assert journal.owned
+        assert journal.is_leader
         assert [await journal.propose(b"entry %d" % k, 5) for k in range(3)] == [2, 3, 4]
         await trio.sleep(0.5)
         for i in HOMES:

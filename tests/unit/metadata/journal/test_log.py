@@ -107,7 +107,7 @@ async def test_a_torn_tail_is_cut_whatever_a_power_loss_leaves(room):
             log, _ = await running(disk, segment_bytes=1500)
             nursery.start_soon(log.run)
             if room:
-                nursery.start_soon(log.make_room)
+                nursery.start_soon(log.preallocate)
             nursery.start_soon(writer, log)
             await trio.sleep(rnd.random() * 0.06)
             disk.crash()
@@ -480,7 +480,7 @@ class Deaf(Watched):
 async def with_room(nursery, disk, kind=Watched, **options):
     log, _ = await kind.open(disk, "journals", **options)
     nursery.start_soon(log.run)
-    nursery.start_soon(log.make_room)
+    nursery.start_soon(log.preallocate)
     return log
 
 

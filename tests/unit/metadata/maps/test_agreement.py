@@ -152,9 +152,9 @@ async def test_volumes_are_not_born_while_their_homes_move():
         new = old.begin([*old.nodes, member(4)])
         await propose(client, cluster.machines[1], new)
         moving = next(
-            v for i in range(99) if new.old_homes(METADATA, partition(v := bytes([i + 1]) * 16))
+            v for i in range(99) if new.old_replicas(METADATA, partition(v := bytes([i + 1]) * 16))
         )
-        entry = entries.encode(entries.GENESIS, 1, {}, 1, new.volume_homes(moving))
+        entry = entries.encode(entries.GENESIS, 1, {}, 1, new.volume_replicas(moving))
         for number in (1, 2, 3):
             await cluster.machines[number].keeper.wait_for(2)
         with pytest.raises(Busy, match="are moving"):

@@ -166,7 +166,7 @@ async def test_the_first_of_two_processes_stops():
         for machine in cluster.machines.values():
             await admitted(machine)
         first = cluster.machines[3]
-        first.node.boot.on_usurped("another process runs as node3")
+        first.node.boot.on_superseded("another process runs as node3")
         await trio.sleep(1)
         assert not first.up
         assert "another process" in str(refusal(first))

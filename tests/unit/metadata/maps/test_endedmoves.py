@@ -15,7 +15,7 @@ from tests.unit.metadata.maps.test_agreement import partition, propose, run_clus
 
 def moving_volumes(old, new):
     found = [bytes([i, j]) * 8 for i in range(1, 30) for j in range(20)]
-    return [v for v in found if new.old_homes(METADATA, partition(v))]
+    return [v for v in found if new.old_replicas(METADATA, partition(v))]
 
 
 async def ended_and_moved(cluster, client, *, straggler=False):
@@ -40,7 +40,7 @@ async def ended_and_moved(cluster, client, *, straggler=False):
 async def reborn(cluster, client, volume):
     """The homes at which a creation that was begun long ago still makes the volume."""
     current, made = cluster.newest, []
-    homes = current.volume_homes(volume)
+    homes = current.volume_replicas(volume)
     entry = entries.encode(entries.GENESIS, 1, {}, 1, homes)
     cluster.entries.clear()  # it is another genesis, and here to be looked at, not to be judged
     for home in homes:

@@ -32,7 +32,7 @@ class Home:
 @pytest.mark.parametrize("changes", [False, True])
 async def test_a_volume_is_not_moved_by_a_map_that_is_over(changes):
     before, moving, *_ = transition()
-    volume = next(v for v in VOLUMES if before.volume_homes(v) != moving.volume_homes(v))
+    volume = next(v for v in VOLUMES if before.volume_replicas(v) != moving.volume_replicas(v))
     current = before
     home = Home(lambda: change() if changes else None)
 
@@ -48,4 +48,4 @@ async def test_a_volume_is_not_moved_by_a_map_that_is_over(changes):
     homes = SimpleNamespace(find=lambda _: home)
     moves = JournalMoves(env, 1, lambda: current, None, homes)
     await moves._move(volume, before)
-    assert home.asked == ([] if changes else [before.volume_homes(volume)])
+    assert home.asked == ([] if changes else [before.volume_replicas(volume)])

@@ -88,7 +88,7 @@ async def test_nobody_is_asked_as_long_as_nobody_is_away():
     cluster = Cluster()
     assert await cluster.worker.run_once() == 0
     assert cluster.asked == []
-    assert cluster.worker.told() == {}
+    assert cluster.worker.report() == {}
 
 
 async def test_no_takeover_is_announced_that_cannot_happen():
@@ -97,7 +97,7 @@ async def test_no_takeover_is_announced_that_cannot_happen():
     cluster.lose(3)
     await trio.sleep(5)
     assert await cluster.worker.run_once() == 0
-    assert cluster.worker.told()["waits"] == (
+    assert cluster.worker.report()["waits"] == (
         "3 replicas need 3 nodes, but without n3 there are 2: bring it back or add a node",
     )
 
@@ -107,7 +107,7 @@ async def test_others_take_over_after_the_time_that_is_set_and_give_back():
     cluster.lose(4)
     await trio.sleep(59)
     assert await cluster.worker.run_once() == 0
-    assert cluster.worker.told()["away"] == ((4, CHUNK, 59.0), (4, METADATA, 59.0))
+    assert cluster.worker.report()["away"] == ((4, CHUNK, 59.0), (4, METADATA, 59.0))
     assert "node.members" not in cluster.asked
     await trio.sleep(1)
     assert await cluster.worker.run_once() == 1
@@ -126,7 +126,7 @@ async def test_without_room_nobody_takes_over():
     cluster.free = 110 * GIB  # each would get about 15 GiB, and keeps a tenth of its disk
     await trio.sleep(60)
     assert await cluster.worker.run_once() == 0
-    (reason,) = cluster.worker.told()["waits"]
+    (reason,) = cluster.worker.report()["waits"]
     assert "n1 (metadata)" in reason
     assert "too full after re-replication" in reason
     cluster.free = 130 * GIB

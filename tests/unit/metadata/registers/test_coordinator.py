@@ -54,7 +54,7 @@ class Bench:
         self.maps = {node.number: cluster_map for node in cluster_map.nodes}
         self.row = row_of(0, key)
         self.partition = partition_of_row(self.row)
-        self.homes = cluster_map.read_homes(METADATA, self.partition)
+        self.homes = cluster_map.read_replicas(METADATA, self.partition)
         self.replicas = {
             node.number: Replica(node.number, cluster_map) for node in cluster_map.nodes
         }
@@ -319,10 +319,10 @@ def test_the_patience_follows_the_usual_latency():
     b = Bench(make_map(3))
     for _ in range(300):
         b.core.observe(b.homes[1], 0.05)
-    assert 0.08 < b.core.patience([b.homes[0], b.homes[1]]) < 0.13
+    assert 0.08 < b.core.hedge_delay([b.homes[0], b.homes[1]]) < 0.13
     for _ in range(300):
         b.core.observe(b.homes[1], 0.001)
-    assert b.core.patience([b.homes[1]]) == 0.01
+    assert b.core.hedge_delay([b.homes[1]]) == 0.01
 
 
 def test_different_answers_are_written_back_to_w_before_the_answer():
@@ -421,7 +421,7 @@ def test_a_request_id_is_not_taken_for_two_keys_and_is_forgotten_in_time():
     b.result(b.put(b"v", request=b"r" * 16))
     own = b.row
     b.row = row_of(0, b"other")
-    b.homes = b.core.map.read_homes(METADATA, partition_of_row(b.row))
+    b.homes = b.core.map.read_replicas(METADATA, partition_of_row(b.row))
     with pytest.raises(InvalidArgument, match="another key"):
         b.put(b"v", request=b"r" * 16)
     b.row = own
@@ -556,7 +556,7 @@ def test_a_coordinator_whose_own_replica_is_ahead_mints_once():
     joined(b, new)
     for replica in b.replicas.values():
         replica.registers.follow(new)
-    if b.me not in new.read_homes(METADATA, b.partition):
+    if b.me not in new.read_replicas(METADATA, b.partition):
         pytest.skip("the coordinator is no home any more")
     b.result(b.put(b"v"))
     assert b.held(b.me) == (b"v",)

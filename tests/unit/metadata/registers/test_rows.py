@@ -33,7 +33,7 @@ class Node:
 
     def __init__(self, cluster_map=None, number=None, table=None):
         self.map = cluster_map or make_map(3)
-        self.number = self.map.read_homes(METADATA, PARTITION)[0] if number is None else number
+        self.number = self.map.read_replicas(METADATA, PARTITION)[0] if number is None else number
         self.table = Dict() if table is None else table
         self.now = 1_700_000_000_000_000
         self.start()
@@ -123,7 +123,7 @@ def test_a_batch_that_the_store_refused_did_not_happen():
 
 def test_one_bad_request_leaves_the_others_alone():
     n = Node()
-    other = Node(number=n.map.read_homes(METADATA, PARTITION)[1]).mint()[0]
+    other = Node(number=n.map.read_replicas(METADATA, PARTITION)[1]).mint()[0]
     replies = n.run(
         (MERGE, b"x" + ROW, other), (MERGE, ROW, b"junk"), ("?", ROW), (MERGE, ROW), (MERGE, ROW, other),
         (MERGE, ROW[:4], other), (MERGE, b"r\xff\xff\x00k", other),
@@ -164,14 +164,14 @@ def test_times_grow_whatever_the_clock_does():
 
 
 def test_a_write_is_later_than_what_it_saw_of_a_clock_that_is_ahead():
-    ahead, n = Node(number=make_map(3).read_homes(METADATA, PARTITION)[1]), Node()
+    ahead, n = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1]), Node()
     ahead.now = n.now + HOUR
     n.run((MERGE, ROW, ahead.mint(b"ahead")[0]))
     assert [x[2] for x in versions.decode(n.mint(b"mine")[0])[1]] == [b"mine", b"ahead"]
 
 
 def test_a_clock_days_ahead_is_merged_but_not_followed():
-    ahead, n = Node(number=make_map(3).read_homes(METADATA, PARTITION)[1]), Node()
+    ahead, n = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1]), Node()
     ahead.now = n.now + MAX_AHEAD + HOUR
     assert n.run((MERGE, ROW, ahead.mint(b"ahead")[0])) == [None]
     mine = dot(n.mint(b"mine", row=row_of(0, b"other"))[0])[1]
@@ -239,7 +239,7 @@ def test_who_lost_a_partition_and_came_back_is_another_actor():
     maps = moving(n)
     for new in maps:
         n.registers.follow(new)
-        home = n.number in new.read_homes(METADATA, PARTITION)
+        home = n.number in new.read_replicas(METADATA, PARTITION)
         assert (n.registers.actors.actor(PARTITION) is not None) == home
     assert n.registers.actors.actor(PARTITION) != first
     n.run()
@@ -257,10 +257,10 @@ def test_who_slept_through_changes_is_another_actor():
 
 def test_who_stays_a_home_stays_the_same_actor():
     n = Node(make_map(4))
-    other = next(x for x in n.map.read_homes(METADATA, PARTITION) if x != n.number)
+    other = next(x for x in n.map.read_replicas(METADATA, PARTITION) if x != n.number)
     before = n.registers.actors.actor(PARTITION)
     for new in drained(n.map, other):
-        assert n.number in new.read_homes(METADATA, PARTITION)
+        assert n.number in new.read_replicas(METADATA, PARTITION)
         n.registers.follow(new)
         assert n.registers.actors.actor(PARTITION) == before
 
@@ -308,7 +308,7 @@ def test_requests_older_than_the_last_change_are_refused_with_the_map():
 def test_hints_are_read_as_part_of_the_register():
     n = Node()
     mine = n.mint(b"mine")[0]
-    other = Node(number=n.map.read_homes(METADATA, PARTITION)[1]).mint(b"other")[0]
+    other = Node(number=n.map.read_replicas(METADATA, PARTITION)[1]).mint(b"other")[0]
     assert n.run((HINT, ROW, other, 2, 0)) == [None]
     (both,) = n.run((GET, ROW))
     assert both == versions.encode(versions.merge(versions.decode(mine), versions.decode(other)))

@@ -38,7 +38,7 @@ class World:
         return result
 
     def homes(self, key):
-        return self.map.read_homes(METADATA, partition_of_row(row_of(0, key)))
+        return self.map.read_replicas(METADATA, partition_of_row(row_of(0, key)))
 
     async def start(self, nursery, number, cluster_map, **given):
         env = Env(
@@ -248,7 +248,7 @@ async def test_a_node_with_an_old_map_learns_the_new_one_from_a_refusal():
         partition = partition_of_row(row_of(0, b"k"))
         leaving = w.homes(b"k")[2]
         new = w.map.begin([member(n, weight=float(n != leaving)) for n in range(5)])
-        assert new.old_homes(METADATA, partition)
+        assert new.old_replicas(METADATA, partition)
         coordinator = w.homes(b"k")[0]
         for number, keeper in w.keepers.items():
             if number != coordinator:

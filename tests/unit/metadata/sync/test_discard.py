@@ -25,7 +25,7 @@ def rows_leaving(node, count):
     found = []
     for i in range(100_000):
         partition = partition_of_row(REGISTERS, key_row(b"%d" % i))
-        if node not in AFTER.homes(METADATA, partition):
+        if node not in AFTER.replicas(METADATA, partition):
             found.append(b"%d" % i)
             if len(found) == count:
                 return found
@@ -36,7 +36,7 @@ def blobs_leaving(node, count):
     found = []
     for i in range(100_000):
         blob = b"blob %d" % i
-        if node not in AFTER.homes(METADATA, partition_of(digest(blob))):
+        if node not in AFTER.replicas(METADATA, partition_of(digest(blob))):
             found.append(blob)
             if len(found) == count:
                 return found
@@ -64,10 +64,10 @@ async def moved(*maps, keys=20, blobs=20):
             if new is MOVING:
                 for name in names:
                     row = key_row(name)
-                    if 4 in new.homes(METADATA, partition_of_row(REGISTERS, row)):
+                    if 4 in new.replicas(METADATA, partition_of_row(REGISTERS, row)):
                         await four.writer.write([(MERGE, row, two.store.get(row))])
                 for blob in stored:
-                    if 4 in new.homes(METADATA, partition_of(digest(blob))):
+                    if 4 in new.replicas(METADATA, partition_of(digest(blob))):
                         await four.sync.blobs.put([blob])
         yield cluster, [key_row(name) for name in names], stored
         nursery.cancel_scope.cancel()
@@ -80,7 +80,7 @@ async def test_a_former_home_lets_go_of_its_rows_and_digests():
         stays = next(
             b"s%d" % i
             for i in range(1000)
-            if 1 in AFTER.homes(METADATA, partition_of_row(REGISTERS, key_row(b"s%d" % i)))
+            if 1 in AFTER.replicas(METADATA, partition_of_row(REGISTERS, key_row(b"s%d" % i)))
         )
         await one.put(stays)
         assert await one.discard.run_once() == len(rows) + len(blobs)
@@ -90,7 +90,7 @@ async def test_a_former_home_lets_go_of_its_rows_and_digests():
         assert not any(one.sync.blobs.get(digest(blob)) for blob in blobs)
         for table in TABLES:
             for partition in range(4096):
-                if 1 not in AFTER.homes(METADATA, partition):
+                if 1 not in AFTER.replicas(METADATA, partition):
                     assert one.sync.digests.total(table, partition) == 0
         assert one.store.get(key_row(stays))
         for table in TABLES:
@@ -125,7 +125,7 @@ async def test_a_blob_stays_until_all_homes_hold_it(worker):
         one = cluster.nodes[1]
         one.discard = worker(one.env, one.sync)
         four = cluster.nodes[4]
-        mine = [b for b in blobs if 4 in AFTER.homes(METADATA, partition_of(digest(b)))]
+        mine = [b for b in blobs if 4 in AFTER.replicas(METADATA, partition_of(digest(b)))]
         assert mine
         await four.sync.blobs.discard([digest(b) for b in mine], lambda: True)
 
@@ -142,7 +142,7 @@ async def test_a_blob_stays_until_all_homes_hold_it(worker):
 async def test_a_home_that_lacks_blobs_is_given_them():
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one, *_, four = cluster.nodes.values()
-        mine = [b for b in blobs if 4 in AFTER.homes(METADATA, partition_of(digest(b)))]
+        mine = [b for b in blobs if 4 in AFTER.replicas(METADATA, partition_of(digest(b)))]
         await four.sync.blobs.discard([digest(b) for b in mine], lambda: True)
         assert await one.discard.run_once() == 20 + len(blobs)
         assert one.discard.pushed == len(mine)
@@ -164,7 +164,7 @@ async def test_a_home_that_is_silent_keeps_blobs_here_and_registers_go():
 async def test_a_bad_copy_is_not_given_away_and_goes_when_the_homes_have_good_ones():
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one, *_, four = cluster.nodes.values()
-        blob = next(b for b in blobs if 4 in AFTER.homes(METADATA, partition_of(digest(b))))
+        blob = next(b for b in blobs if 4 in AFTER.replicas(METADATA, partition_of(digest(b))))
         await four.sync.blobs.discard([digest(blob)], lambda: True)
         await one.store.batch([(b"b" + digest(blob), b"other bytes")])
         await one.discard.run_once()

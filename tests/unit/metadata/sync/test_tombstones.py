@@ -16,7 +16,7 @@ def led_by(nodes, number, count=1):
     for i in range(100_000):
         row = key_row(b"%d" % i)
         p = partition_of_row(REGISTERS, row)
-        if cluster.homes("metadata", p)[0] == number:
+        if cluster.replicas("metadata", p)[0] == number:
             by_partition.setdefault(p, []).append(row)
             if len(by_partition[p]) == count:
                 return p, by_partition[p]
@@ -66,7 +66,7 @@ def test_a_register_that_differs_anywhere_stays():
     p, rows = led_by(nodes, 1, 2)
     for row in rows:
         delete(nodes, row)
-    _, first, last = nodes[1].get_map().homes("metadata", p)
+    _, first, last = nodes[1].get_map().replicas("metadata", p)
     nodes[first].put(rows[0], b"new", NOW)
     assert prepare(nodes, 1, p) == 1
     nodes[last].put(rows[1], b"newer", NOW)
@@ -118,7 +118,7 @@ def test_only_the_first_home_leads():
         with pytest.raises(NotHome, match="does not purge"):
             run(nodes, 3, nodes[3].answer(method, 1, epoch, (p, items), NOW), NOW)
         wrong = (p ^ 1, items)
-        if nodes[1].get_map().homes("metadata", p ^ 1)[0] == 2:
+        if nodes[1].get_map().replicas("metadata", p ^ 1)[0] == 2:
             with pytest.raises(InvalidArgument, match="not in partition"):
                 run(nodes, 3, nodes[3].answer(method, 2, epoch, wrong, NOW), NOW)
     assert nodes[3].store.get(rows[0]) == value
