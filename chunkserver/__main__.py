@@ -1,11 +1,11 @@
 """`python -m chunkserver`: the chunk daemon of a node."""
 
-from dfs.cycles import spare_start_and_end
-from dfs.interrupt import Quietly
+from dfs.cycles import tune_for_startup
+from dfs.interrupt import QuietInterrupt
 
 if __name__ == "__main__":
-    with Quietly():
-        spare_start_and_end()
+    with QuietInterrupt():
+        tune_for_startup()
         from dfs.chunkserver.service import ChunkNode
         from dfs.cluster.map import CHUNK
         from dfs.daemon import main

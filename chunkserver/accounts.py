@@ -10,12 +10,12 @@ from dfs.errors import DiskFull
 from dfs.grants import Grants
 from dfs.words import human_size
 
-ALWAYS = 512 << 20  # bytes that everybody may have on an account, however little is left
-LEAST = 64 << 10  # bytes that a chunk counts for at least
-GONE = 24 * 3600.0  # seconds for which a chunk counts that is not here any more
-TRUST = 300.0  # seconds since the collector has looked, after which nobody is refused
-AGAIN = 2.0  # seconds after which it is worth trying again
-HURRY = 2  # the collector is asked to hurry from one in so many parts of the limit on
+MIN_LIMIT = 512 << 20  # bytes that everybody may have on an account, however little is left
+MIN_CHARGE = 64 << 10  # bytes that a chunk counts for at least
+CHARGE_LIFETIME = 24 * 3600.0  # seconds for which a chunk counts that is not here any more
+ENFORCE_FOR = 300.0  # seconds since the collector has looked, after which nobody is refused
+RETRY_AFTER = 2.0  # seconds after which it is worth trying again
+URGENT_DIVISOR = 2  # the collector is asked to hurry from one in so many parts of the limit on
 
 
 class Charge(NamedTuple):
@@ -26,7 +26,7 @@ class Charge(NamedTuple):
     since: float  # monotonic seconds
 
 
-class Accounts:
+class UserAccounts:
     """Of one run of a server; see the module's docstring."""
 
     def __init__(
@@ -58,27 +58,27 @@ class Accounts:
         self._used = True
         charge = self._charges.get(chunk_id)
         owner = user.credential if charge is None else charge.owner
-        size = max(size, LEAST)
+        size = max(size, MIN_CHARGE)
         if charge is not None:
             size = 0
         elif self._held(chunk_id) and chunk_id not in self._spared:
             return
         taken, limit = self._sums.get(owner, 0) + size, self._limit()
-        if taken * HURRY > limit:
+        if taken * URGENT_DIVISOR > limit:
             self._ask()
-        if taken > limit and self._now() - self._looked_at < TRUST:
+        if taken > limit and self._now() - self._looked_at < ENFORCE_FOR:
             self.refused += 1
             name, has = user.user or owner.hex(), human_size(self._sums.get(owner, 0))
             raise DiskFull(
                 f"user {name} has {has} of unreferenced chunks on this chunkserver (limit"
                 f" {human_size(limit)}); retry after the next GC cycle",
-                AGAIN,
+                RETRY_AFTER,
             )
 
     def add(self, user: Grants, chunk_id: bytes, size: int, *, new: bool) -> None:
         """A user has put a chunk, which is `new` here, or renewed it."""
         if (new or chunk_id in self._spared) and chunk_id not in self._charges:
-            size = max(size, LEAST)
+            size = max(size, MIN_CHARGE)
             self._spared.discard(chunk_id)
             self._charges[chunk_id] = Charge(user.credential, size, self._now())
             self._sums[user.credential] = self._sums.get(user.credential, 0) + size
@@ -108,21 +108,23 @@ class Accounts:
         if at == 0:
             self._looked_at = now = self._now()
             old = [
-                i for i, c in self._charges.items() if now - c.since > GONE and not self._held(i)
+                i
+                for i, c in self._charges.items()
+                if now - c.since > CHARGE_LIFETIME and not self._held(i)
             ]
             self.release(old)
             self._spared = {i for i in self._spared if self._held(i)}
             self._shown = list(self._charges)
         page = self._shown[at : at + count]
         limit, get = self._limit(), self._charges.get
-        found = [(i, self._sums[c.owner] * HURRY > limit) for i in page if (c := get(i))]
+        found = [(i, self._sums[c.owner] * URGENT_DIVISOR > limit) for i in page if (c := get(i))]
         return at + len(page), found
 
     def _limit(self) -> int:
-        return max(ALWAYS, self._room())
+        return max(MIN_LIMIT, self._room())
 
     def _ask(self) -> None:
         now = self._now()
-        if now - self._asked_at >= AGAIN:
+        if now - self._asked_at >= RETRY_AFTER:
             self._asked_at = now
             self._hurry()

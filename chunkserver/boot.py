@@ -16,7 +16,7 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.map import CHUNK, METADATA, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
 from dfs.rpc.gossip import BOOT_FILE
@@ -25,19 +25,19 @@ from dfs.rpc.mapkeeper import MapKeeper
 log = logging.getLogger(__name__)
 
 NONCE = 16  # bytes
-ASK = 2.0  # seconds a metadata node may take
-EVERY = 30.0  # seconds between rounds
-AGAIN = 1.0  # seconds between rounds until a metadata node has noted the number
+TIMEOUT = 2.0  # seconds a metadata node may take
+INTERVAL = 30.0  # seconds between rounds
+RETRY_INTERVAL = 1.0  # seconds between rounds until a metadata node has noted the number
 
 
-class Usurped(ConfigError):
+class ChunkserverSuperseded(ConfigError):
     """A later process runs as this chunkserver; this one must not go on."""
 
 
 class ChunkBoot:
     """The present number, and the task that keeps it known."""
 
-    def __init__(self, env: Env, node: Node, keeper: MapKeeper, boot: int) -> None:
+    def __init__(self, env: Env, node: ClusterNode, keeper: MapKeeper, boot: int) -> None:
         """`boot` is what `next_boot` returned: durable already."""
         self._env = env
         self._node = node
@@ -51,11 +51,11 @@ class ChunkBoot:
         return boot >= self.boot and nonce != self.nonce
 
     async def run(self) -> None:
-        """Until cancelled.  Raises `Usurped` when a later process runs as this server."""
+        """Until cancelled.  Raises `ChunkserverSuperseded` when a later process runs as this server."""
         while True:
             again = await self.register()
             if not again:
-                await trio.sleep(EVERY if self.started else AGAIN)
+                await trio.sleep(INTERVAL if self.started else RETRY_INTERVAL)
 
     async def register(self) -> bool:
         """One round: tell all metadata nodes; whether the number grew and must be told again."""
@@ -71,7 +71,7 @@ class ChunkBoot:
             return False
         boot, _, witness = max(later)
         if self.started:
-            raise Usurped(
+            raise ChunkserverSuperseded(
                 f"chunkserver {self._node.name} is stopping: {witness} has seen its boot number"
                 f" {boot}, but this process has {self.boot}, so another process was started as the"
                 f" same chunkserver later, on a copy of {self._env.disk.path()}. Remove the copy,"
@@ -91,13 +91,13 @@ class ChunkBoot:
         )
         return True
 
-    async def _tell(self, node: Node, seen: list[tuple[int, bytes, str]]) -> None:
+    async def _tell(self, node: ClusterNode, seen: list[tuple[int, bytes, str]]) -> None:
         args: tuple[Any, ...] = (
             self._node.number, self._node.node_id, self.boot, self.nonce, CHUNK,
         )  # fmt: skip
         try:
             (boot, nonce), _ = await self._env.rpc.call(
-                node.address(METADATA), "node.boot", args, timeout=ASK, priority=Priority.HIGH
+                node.address(METADATA), "node.boot", args, timeout=TIMEOUT, priority=Priority.HIGH
             )
         except ConfigError:  # this server was removed from the cluster
             raise

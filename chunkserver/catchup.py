@@ -30,20 +30,20 @@ MiB/s, more when much is to be moved.
 from collections.abc import Callable, Collection, Iterable
 
 from dfs.chunkserver.index import count_of, different_partitions
-from dfs.chunkserver.peers import Peers
-from dfs.chunkserver.segments import Segments
-from dfs.cluster.givenup import Silence
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.segments import SegmentStore
+from dfs.cluster.givenup import LostNodes
 from dfs.cluster.joint import bitmap
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
 from dfs.hashing import partition_of
-from dfs.pace import Bandwidth
+from dfs.pace import BandwidthLimit
 from dfs.workers import Worker
 
 PAGE = 1000
 MOVE_RATE = 64 << 20  # bytes/s
-TYPICAL = 256 << 10  # bytes of a chunk, for a server that has none to tell
+TYPICAL_CHUNK_SIZE = 256 << 10  # bytes of a chunk, for a server that has none to tell
 
 
 class CatchUp(Worker):
@@ -54,8 +54,8 @@ class CatchUp(Worker):
     def __init__(
         self,
         env: Env,
-        store: Segments,
-        peers: Peers,
+        store: SegmentStore,
+        peers: ChunkPeers,
         *,
         interval: float = 180.0,
         first: float = 2.0,
@@ -65,16 +65,16 @@ class CatchUp(Worker):
         super().__init__(env, interval, first=first)
         self._store = store
         self._peers = peers
-        self.bandwidth = Bandwidth(rate)
+        self.bandwidth = BandwidthLimit(rate)
         self.pulled = 0
         self.waiting = 0  # chunks that others have more of, as of their last summaries
         self._moving: tuple[int, list[int]] = (0, [])  # epoch, partitions
         # partition -> (its last change, members of A all of whose chunks are here durably)
         self._sources: dict[int, tuple[int, set[int]]] = {}
         self._copies: dict[int, int] = {}  # partition that moved here -> live copies it had then
-        self._silence = Silence()
+        self._silence = LostNodes()
         self._silent: set[int] = set()  # in the last round
-        self.peer_status: Callable[[int], str] = lambda _number: "alive"  # as `Gossip.status`
+        self.peer_status: Callable[[int], str] = lambda _number: "alive"  # as `GossipDriver.status`
         self._present: dict[int, int] = {}  # server -> change of homes in which it was alive
         self._numbers: set[int] = set()  # of copies that chunks at other servers ask for
 
@@ -261,7 +261,9 @@ class CatchUp(Worker):
         done = set(wanted).difference(differing)
         lacking = {p: n for p, n in differing.items() if only is None or p in only}
         self.waiting = sum(n for n in lacking.values() if n > 0)
-        typical = store.index.stored_bytes // len(store.index) if len(store.index) else TYPICAL
+        typical = (
+            store.index.stored_bytes // len(store.index) if len(store.index) else TYPICAL_CHUNK_SIZE
+        )
         for i, partition in enumerate(lacking):
             self.progress = f"{m.name_of(number)}: partition {i + 1} of {len(lacking)}"
             self.fraction = i / len(lacking)

@@ -17,15 +17,15 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 import trio
 
 from dfs.chunkserver import records
-from dfs.chunkserver.records import PUT, Hole, Record
-from dfs.chunkserver.segments import Segments, Space
+from dfs.chunkserver.records import PUT, Hole, SegmentRecord
+from dfs.chunkserver.segments import SegmentSpace, SegmentStore
 from dfs.env import Env
-from dfs.limits import Level
-from dfs.pace import Bandwidth, Tranquility
+from dfs.limits import DiskLevel
+from dfs.pace import BandwidthLimit, Tranquility
 from dfs.workers import Worker
 
-DEAD = 0.14  # of what the segments take: a sixth of what lives
-DEAD_IN_NEED = 0.09  # the same once the disk has passed its first level
+MAX_DEAD_SHARE = 0.14  # of what the segments take: a sixth of what lives
+MAX_DEAD_SHARE_LOW_SPACE = 0.09  # the same once the disk has passed its first level
 RATE = 32 << 20  # bytes/s that are copied
 DEEP = 4 << 30  # dead bytes that double the rate
 PART = 8 << 20  # bytes of chunks after which the copies are synced, and their old places freed
@@ -37,7 +37,7 @@ NEWS = 16  # pages between chunks are looked for when one part in so many has di
 SLACK = 0.04  # of what a segment takes may be dead before that
 
 
-def emptiest(spaces: Sequence[Space], share: float, least: int) -> Space | None:
+def emptiest(spaces: Sequence[SegmentSpace], share: float, least: int) -> SegmentSpace | None:
     """The segment to be emptied next, None while no more than `share` of everything is dead.
 
     `least`: dead bytes that are not worth it.  The newest segment is the last choice: what was just
@@ -51,7 +51,7 @@ def emptiest(spaces: Sequence[Space], share: float, least: int) -> Space | None:
     return max(found, key=lambda s: (s.number != newest, s.dead / s.taken), default=None)
 
 
-def sparsest(spaces: Sequence[Space], size: int) -> Space | None:
+def sparsest(spaces: Sequence[SegmentSpace], size: int) -> SegmentSpace | None:
     """The segment with the least in it, None while there are not too many of `size` bytes."""
     if len(spaces) <= FEW + SPARSE * sum(s.live for s in spaces) // size:
         return None
@@ -68,7 +68,7 @@ class Compaction(Worker):
     def __init__(
         self,
         env: Env,
-        store: Segments,
+        store: SegmentStore,
         bad: Callable[[bytes, str], Awaitable[None]],
         *,
         interval: float = 30.0,
@@ -84,7 +84,7 @@ class Compaction(Worker):
         self._dead = 0
         self._need = False  # the disk has passed its first level
         self._hurry = 0.0  # from 1 on there are no rests
-        self.bandwidth = Bandwidth(rate, DEEP)
+        self.bandwidth = BandwidthLimit(rate, DEEP)
         self.tranquility = Tranquility(1.0)
 
     async def run_once(self) -> int:
@@ -116,10 +116,10 @@ class Compaction(Worker):
         self.progress = f"{self._dead >> 20} MiB reclaimable"
         return gone
 
-    def _look(self, spaces: list[Space]) -> list[Space]:
+    def _look(self, spaces: list[SegmentSpace]) -> list[SegmentSpace]:
         """Note how much is dead, and how much of a hurry there is."""
         self._dead = sum(s.dead for s in spaces)
-        self._need = self._store.disk_watch.level() > Level.OK
+        self._need = self._store.disk_watch.level() > DiskLevel.OK
         share, _ = self._bounds()
         much = self._dead / max(1, sum(s.taken for s in spaces)) / share
         self._hurry = 1.0 if self._need else 2 * (much - 1)
@@ -129,7 +129,10 @@ class Compaction(Worker):
 
     def _bounds(self) -> tuple[float, int]:
         """The share of everything that may be dead, and the bytes that are not worth any work."""
-        return DEAD_IN_NEED if self._need else DEAD, self._store.options.least_dead
+        return (
+            MAX_DEAD_SHARE_LOW_SPACE if self._need else MAX_DEAD_SHARE,
+            self._store.options.least_dead,
+        )
 
     async def _sweep(self, number: int) -> None:
         """Give back the pages between the living chunks of a segment."""
@@ -155,7 +158,7 @@ class Compaction(Worker):
         self.did(0, moved)
         return await store.retire(number)
 
-    async def _copy(self, number: int, part: list[Record]) -> int:
+    async def _copy(self, number: int, part: list[SegmentRecord]) -> int:
         """Append the chunks again that live there; returns the bytes."""
         moved = 0
         live = [r for r in part if r.type == PUT and self._store.needed(number, r)]
@@ -168,7 +171,7 @@ class Compaction(Worker):
                 await self._bad(chunk_id, f"compaction: {reason}")
         return moved
 
-    def _holes(self, number: int, part: list[Record]) -> list[Hole]:
+    def _holes(self, number: int, part: list[SegmentRecord]) -> list[Hole]:
         return records.holes(part, lambda r: self._store.needed(number, r))
 
     async def _free(self, number: int, holes: list[Hole], moved: int) -> None:
@@ -182,16 +185,16 @@ class Compaction(Worker):
         await self.rest(size=moved, queue=queue, backlog=self._dead)
 
 
-def parts(log: bytes, size: int) -> Iterator[list[Record]]:
+def parts(log: bytes, size: int) -> Iterator[list[SegmentRecord]]:
     """The records of a segment, some at a time, with about `size` bytes."""
     for at in range(0, len(log), MANY * records.ENTRY_SIZE):
         some = log[at : at + MANY * records.ENTRY_SIZE]
         yield from _cut(records.entries(some), size)
 
 
-def _cut(written: Iterable[Record], size: int) -> Iterator[list[Record]]:
+def _cut(written: Iterable[SegmentRecord], size: int) -> Iterator[list[SegmentRecord]]:
     """Lists of records with about so many bytes."""
-    batch: list[Record] = []
+    batch: list[SegmentRecord] = []
     total = 0
     for record in written:
         batch.append(record)

@@ -12,19 +12,19 @@ from collections.abc import Callable
 from typing import Any
 
 from dfs.chunkserver.recovery import segment_name
-from dfs.chunkserver.segments import Segments
+from dfs.chunkserver.segments import SegmentStore
 from dfs.disk import RealDisk, translate
-from dfs.env import Context, Env, Handler, Reply
-from dfs.rpc.descriptors import DescriptorServer, machine
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 
 LOCATE_LIMIT = 1000
 
 
-class Door:
+class ShortCircuitServer:
     """Both methods, and the socket; on a disk that is no real one there is no socket."""
 
-    def __init__(self, env: Env, store: Segments, run_id: Callable[[], int]) -> None:
+    def __init__(self, env: Env, store: SegmentStore, run_id: Callable[[], int]) -> None:
         """Give away what is in `store`."""
         self._disk = env.disk
         self._store = store
@@ -55,13 +55,13 @@ class Door:
             fds.append(os.open(path, flags | os.O_DIRECT))
         return fds
 
-    def _door(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _door(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         server = self.server
         if server is None or ctx.grants is not None:  # segments hold the chunks of all volumes
             return (self._run_id(), b"", "", b""), b""
-        return (self._run_id(), machine(), server.name, server.token), b""
+        return (self._run_id(), boot_id(), server.name, server.token), b""
 
-    def _locate(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _locate(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         (ids,) = args
         get = self._store.index.get
         found = [get(chunk_id) for chunk_id in ids[:LOCATE_LIMIT]]

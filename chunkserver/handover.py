@@ -16,18 +16,22 @@ from collections.abc import Awaitable, Callable
 from itertools import product
 
 from dfs.chunkserver.catchup import MOVE_RATE
-from dfs.chunkserver.index import Entry
-from dfs.chunkserver.peers import Peers
-from dfs.chunkserver.segments import Segments
+from dfs.chunkserver.index import ChunkEntry
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.segments import SegmentStore
 from dfs.cluster.map import CHUNK
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
 from dfs.hashing import PARTITIONS
-from dfs.pace import Bandwidth
+from dfs.pace import BandwidthLimit
 from dfs.workers import Worker
 
 BATCH = 1000  # chunks a home is asked about at once
-CLOSED = DeadlineExceeded, DiskFull, Unreachable  # answers of a home that will take nothing soon
+REPLICA_UNAVAILABLE = (
+    DeadlineExceeded,
+    DiskFull,
+    Unreachable,
+)  # answers of a home that will take nothing soon
 
 
 class HandOver(Worker):
@@ -38,8 +42,8 @@ class HandOver(Worker):
     def __init__(
         self,
         env: Env,
-        store: Segments,
-        peers: Peers,
+        store: SegmentStore,
+        peers: ChunkPeers,
         look_at: Callable[[bytes], Awaitable[object]],
         *,
         interval: float = 180.0,
@@ -54,7 +58,7 @@ class HandOver(Worker):
         self._store = store
         self._peers = peers
         self._look_at = look_at
-        self.bandwidth = Bandwidth(rate)
+        self.bandwidth = BandwidthLimit(rate)
         self.pushed = self.handed_over = 0
         self._closed: set[int] = set()  # homes that take nothing in this pass
 
@@ -125,7 +129,7 @@ class HandOver(Worker):
         return self._peers.number in old_homes
 
     async def _hand_over(
-        self, partition: int, copies: int, entries: list[tuple[bytes, Entry]], queue: int
+        self, partition: int, copies: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> None:
         """Return when every home holds the chunks durably, and they are dropped here."""
         homes = self._peers.replicas(partition, copies)
@@ -133,13 +137,13 @@ class HandOver(Worker):
         for home in homes:
             try:
                 left = await self._push(home, [*asked.items()], queue)
-            except CLOSED:
+            except REPLICA_UNAVAILABLE:
                 self._closed.add(home)
                 raise
             for chunk_id in left:
                 del asked[chunk_id]
 
-        def theirs(chunk_id: bytes, now: Entry | None) -> bool:
+        def theirs(chunk_id: bytes, now: ChunkEntry | None) -> bool:
             """If the map changed, others must have them now."""
             same = self._peers.replicas(partition, copies) == homes
             return same and self.unchanged(asked[chunk_id], now)
@@ -148,11 +152,13 @@ class HandOver(Worker):
         self.handed_over += len(done)
         self.did(len(done))
 
-    def unchanged(self, before: Entry, now: Entry | None) -> bool:
+    def unchanged(self, before: ChunkEntry, now: ChunkEntry | None) -> bool:
         """Whether nobody put or touched a copy since its homes were asked."""
         return now is not None and now.stamp == before.stamp
 
-    async def _push(self, home: int, entries: list[tuple[bytes, Entry]], queue: int) -> list[bytes]:
+    async def _push(
+        self, home: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
+    ) -> list[bytes]:
         """Return when `home` holds the chunks durably, but those of the result.
 
         Of these there is no good copy here at the moment: they do not keep the others waiting.

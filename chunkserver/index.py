@@ -19,7 +19,7 @@ SUMMARY = struct.Struct(">I16s")  # count, sum of the first 16 bytes of the ids 
 _MASK = (1 << 128) - 1
 
 
-class Entry(NamedTuple):
+class ChunkEntry(NamedTuple):
     """One chunk: its PUT record and when it was last wanted."""
 
     segment: int
@@ -29,17 +29,17 @@ class Entry(NamedTuple):
     stamp: int  # ns; of the put or the last touch
     touched: int  # number of the segment that holds the stamp: the PUT's own or a TOUCH's
 
-    def same_record(self, other: "Entry | None") -> bool:
+    def same_record(self, other: "ChunkEntry | None") -> bool:
         """Whether both are one copy, whatever its stamp."""
         return other is not None and self[:2] == other[:2]
 
 
-class Index:
-    """Chunk id -> `Entry`, ordered by id, with one summary a partition."""
+class ChunkIndex:
+    """Chunk id -> `ChunkEntry`, ordered by id, with one summary a partition."""
 
     def __init__(self) -> None:
         """Start empty."""
-        self._parts: list[dict[bytes, Entry]] = [{} for _ in range(PARTITIONS)]
+        self._parts: list[dict[bytes, ChunkEntry]] = [{} for _ in range(PARTITIONS)]
         self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}  # by number of copies
         self._count = 0
         self._bytes = 0
@@ -53,11 +53,11 @@ class Index:
         """Bytes of all the encoded chunks."""
         return self._bytes
 
-    def get(self, chunk_id: bytes) -> Entry | None:
+    def get(self, chunk_id: bytes) -> ChunkEntry | None:
         """The chunk's entry."""
         return self._parts[partition_of(chunk_id)].get(chunk_id)
 
-    def put(self, chunk_id: bytes, entry: Entry) -> None:
+    def put(self, chunk_id: bytes, entry: ChunkEntry) -> None:
         """Add or replace an entry."""
         p = partition_of(chunk_id)
         old = self._parts[p].get(chunk_id)
@@ -69,7 +69,7 @@ class Index:
         self._bytes += entry.stored
         self._parts[p][chunk_id] = entry
 
-    def pop(self, chunk_id: bytes) -> Entry | None:
+    def pop(self, chunk_id: bytes) -> ChunkEntry | None:
         """Remove an entry; return it."""
         p = partition_of(chunk_id)
         old = self._parts[p].pop(chunk_id, None)
@@ -79,12 +79,12 @@ class Index:
             self._add(chunk_id, -1)
         return old
 
-    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, Entry]]:
+    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
         """Up to `limit` entries with larger ids, in order; `b""` starts at the beginning.
 
         Ends with partition `last`, if one is given.
         """
-        out: list[tuple[bytes, Entry]] = []
+        out: list[tuple[bytes, ChunkEntry]] = []
         first = partition_of(chunk_id) if chunk_id else 0
         for p in range(first, last + 1 if last else PARTITIONS):
             part = self._parts[p]
@@ -94,7 +94,7 @@ class Index:
                     return out[:limit]
         return out
 
-    def partition(self, p: int, copies: int) -> list[tuple[bytes, Entry]]:
+    def partition(self, p: int, copies: int) -> list[tuple[bytes, ChunkEntry]]:
         """The entries of one partition that ask for so many copies, in order."""
         part = self._parts[p]
         return [(i, part[i]) for i in sorted(part) if copies_of(i) == copies]

@@ -1,6 +1,6 @@
 """What the records of all segments add up to: one function applies them, live and at recovery.
 
-`Ledger.apply` is called with every record in log order, by the running server right after it wrote
+`SegmentLedger.apply` is called with every record in log order, by the running server right after it wrote
 the record, and at a start with what the hints and scans say.  So a recovered server and one that
 never stopped cannot disagree, and what is checked for one holds for the other.
 """
@@ -8,12 +8,12 @@ never stopped cannot disagree, and what is checked for one holds for the other.
 from dataclasses import dataclass, field
 from itertools import islice
 
-from dfs.chunkserver.index import Entry, Index
-from dfs.chunkserver.records import PUT, RECORD_HEADER, TOMBSTONE, TOUCH, Record
+from dfs.chunkserver.index import ChunkEntry, ChunkIndex
+from dfs.chunkserver.records import PUT, RECORD_HEADER, TOMBSTONE, TOUCH, SegmentRecord
 
 
 @dataclass(slots=True)
-class Usage:
+class SegmentUsage:
     """What a segment is needed for."""
 
     refs: int = 0  # chunks whose bytes, and chunks whose newest stamp, are here
@@ -27,7 +27,7 @@ class Usage:
         return self.live + (RECORD_HEADER * self.answers if self.killed else 0)
 
 
-class Ledger:
+class SegmentLedger:
     """Index, verdicts of the collector, and what each segment is still needed for.
 
     The next start reads every PUT that is left in a segment, so each that is dead needs an *answer*
@@ -41,9 +41,9 @@ class Ledger:
 
     def __init__(self, remember: int) -> None:
         """Know the newest `remember` verdicts, and up to a sixteenth more."""
-        self.index = Index()
+        self.index = ChunkIndex()
         self.dead: dict[bytes, int] = {}  # chunk id -> stamp of its tombstone, newest last
-        self.segments: dict[int, Usage] = {}
+        self.segments: dict[int, SegmentUsage] = {}
         self.vanished: set[int] = set()  # segments that are gone, but whose chunks are waited for
         self.quarantined_stamps: dict[
             bytes, int
@@ -51,7 +51,7 @@ class Ledger:
         self.older: dict[bytes, tuple[int, ...]] = {}  # chunk id -> segments with more dead PUTs
         self._remember = remember
 
-    def apply(self, number: int, record: Record) -> Entry | None:
+    def apply(self, number: int, record: SegmentRecord) -> ChunkEntry | None:
         """Account for one record of segment `number`; returns the entry it made garbage, if any."""
         kind, chunk_id, stamp = record.type, record.chunk_id, record.stamp
         old = self.index.get(chunk_id)
@@ -64,7 +64,7 @@ class Ledger:
                 if old.segment != number:
                     self.note_dead_put(chunk_id, old.segment)
                 stamp = max(stamp, old.stamp)
-            new = Entry(number, record.payload, record.size, record.extra, stamp, number)
+            new = ChunkEntry(number, record.payload, record.size, record.extra, stamp, number)
             self.index.put(chunk_id, new)
             usage.refs += 2
             usage.live += RECORD_HEADER + record.size
@@ -94,14 +94,14 @@ class Ledger:
             self.quarantined_stamps[chunk_id] = stamp
         return self.discard(chunk_id)
 
-    def discard(self, chunk_id: bytes) -> Entry | None:
+    def discard(self, chunk_id: bytes) -> ChunkEntry | None:
         """Forget a chunk as if its PUT had never been written; returns its entry."""
         old = self.index.pop(chunk_id)
         if old is not None:
             self._release(old)
         return old
 
-    def revert_to(self, chunk_id: bytes, old: Entry) -> None:
+    def revert_to(self, chunk_id: bytes, old: ChunkEntry) -> None:
         """Forget the PUT of a held chunk, but not the one before it, which it was a copy of."""
         new = self.index.get(chunk_id)
         if new is None:
@@ -115,11 +115,11 @@ class Ledger:
         self.segments[touched].live += RECORD_HEADER if touched != old.segment else 0
         self._forget_older(chunk_id, old.segment)
 
-    def _release(self, entry: Entry) -> None:
+    def _release(self, entry: ChunkEntry) -> None:
         self._forget_stamp(entry)
         self._unref(entry.segment, RECORD_HEADER + entry.stored)
 
-    def _forget_stamp(self, entry: Entry) -> None:
+    def _forget_stamp(self, entry: ChunkEntry) -> None:
         self._unref(entry.touched, RECORD_HEADER if entry.touched != entry.segment else 0)
 
     def _unref(self, number: int, size: int) -> None:
@@ -130,7 +130,7 @@ class Ledger:
 
     # ------------------------------------------------------------------------- answers to dead PUTs
 
-    def answers(self, record: Record) -> tuple[int, ...]:
+    def answers(self, record: SegmentRecord) -> tuple[int, ...]:
         """The segments with dead PUTs that a TOMBSTONE or DROP may be the only answer to."""
         return record.extra, *self.older.get(record.chunk_id, ())
 

@@ -3,27 +3,29 @@
 from typing import TYPE_CHECKING
 
 from dfs.cluster.map import CHUNK
-from dfs.metrics import COUNTER, GAUGE, Page, Row, measure_limit
+from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_disk_level
 
 if TYPE_CHECKING:
     from dfs.chunkserver.service import ChunkNode
 
 STORE = (
-    Row("puts", COUNTER, "chunks_put", "Chunks written"),
-    Row("touches", COUNTER, "chunks_touched", "Chunks whose GC epoch was renewed"),
-    Row("put_bytes", COUNTER, "chunks_put_bytes", "Bytes of encoded chunks written"),
-    Row("moved_bytes", COUNTER, "chunks_moved_bytes", "Bytes rewritten by segment compaction"),
-    Row("syncs", COUNTER, "chunks_syncs", "Syncs of segment files"),
-    Row("segments", GAUGE, "chunks_segments", "Segment files"),
+    MetricSpec("puts", COUNTER, "chunks_put", "Chunks written"),
+    MetricSpec("touches", COUNTER, "chunks_touched", "Chunks whose GC epoch was renewed"),
+    MetricSpec("put_bytes", COUNTER, "chunks_put_bytes", "Bytes of encoded chunks written"),
+    MetricSpec(
+        "moved_bytes", COUNTER, "chunks_moved_bytes", "Bytes rewritten by segment compaction"
+    ),
+    MetricSpec("syncs", COUNTER, "chunks_syncs", "Syncs of segment files"),
+    MetricSpec("segments", GAUGE, "chunks_segments", "Segment files"),
 )
 GOSSIP = (
-    Row("sent", COUNTER, "gossip_sent", "Gossip messages sent"),
-    Row("received", COUNTER, "gossip_received", "Gossip messages received"),
-    Row("malformed", COUNTER, "gossip_malformed", "Malformed gossip messages received"),
+    MetricSpec("sent", COUNTER, "gossip_sent", "Gossip messages sent"),
+    MetricSpec("received", COUNTER, "gossip_received", "Gossip messages received"),
+    MetricSpec("malformed", COUNTER, "gossip_malformed", "Malformed gossip messages received"),
 )
 
 
-def measure(page: Page, node: "ChunkNode") -> None:
+def measure(page: MetricsPage, node: "ChunkNode") -> None:
     """Everything a running chunkserver counts."""
     store = node.store
     m = node.peers.map()
@@ -62,4 +64,4 @@ def measure(page: Page, node: "ChunkNode") -> None:
         page.table(GOSSIP, node.presence.gossip.statistics())
     page.table(STORE, store.statistics())
     page.workers(node.workers)
-    measure_limit(page, store.disk_watch.level().label)
+    measure_disk_level(page, store.disk_watch.level().label)

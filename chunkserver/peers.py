@@ -12,23 +12,23 @@ from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound
 from dfs.hashing import PARTITIONS
 
 TIMEOUT = 10.0
-MUTE = 60.0  # seconds for which a server that did not answer in time is not asked for chunks
+BACKOFF = 60.0  # seconds for which a server that did not answer in time is not asked for chunks
 
 
-class Copy:
+class FetchedChunk:
     """A verified encoded chunk from another server."""
 
     __slots__ = ("data", "plain", "source", "stamp")
 
     def __init__(self, data: Buffer, plain: int, stamp: int, source: int) -> None:
-        """Keep what `Peers.fetch` got."""
+        """Keep what `ChunkPeers.fetch` got."""
         self.data = data
         self.plain = plain
         self.stamp = stamp
         self.source = source
 
 
-class Peers:
+class ChunkPeers:
     """Calls to the other chunkservers of the map, in the background class of traffic."""
 
     def __init__(self, env: Env, number: int, get_map: Callable[[], ClusterMap]) -> None:
@@ -48,17 +48,20 @@ class Peers:
         m = self._get_map()
         epoch, flags = self._flags.get(copies, (0, b""))
         if epoch != m.epoch:
-            flags = bytes(self.number in chunkhomes.homes(m, p, copies) for p in range(PARTITIONS))
+            flags = bytes(
+                self.number in chunkhomes.partition_replicas(m, p, copies)
+                for p in range(PARTITIONS)
+            )
             self._flags[copies] = (m.epoch, flags)
         return flags
 
     def replicas(self, partition: int, copies: int) -> tuple[int, ...]:
         """The homes of chunks that ask for so many copies, perhaps with ourselves among them."""
-        return chunkhomes.homes(self._get_map(), partition, copies)
+        return chunkhomes.partition_replicas(self._get_map(), partition, copies)
 
     def is_replica(self, chunk_id: bytes) -> bool:
         """Whether a chunk belongs here."""
-        return self.number in chunkhomes.homes_of(self._get_map(), chunk_id)
+        return self.number in chunkhomes.replicas_of(self._get_map(), chunk_id)
 
     def others(self, chunk_id: bytes) -> list[int]:
         """Where a chunk may be: the other homes, then the fallbacks in their order."""
@@ -82,7 +85,7 @@ class Peers:
             priority=Priority.BACKGROUND,
         )
 
-    async def fetch(self, chunk_id: bytes, sources: Iterable[int] | None = None) -> Copy:
+    async def fetch(self, chunk_id: bytes, sources: Iterable[int] | None = None) -> FetchedChunk:
         """A verified copy from the first of `sources` (default: everybody) that has a good one.
 
         A bad copy is reported to its holder.  Raises `NotFound` when everybody answered that it has
@@ -113,11 +116,11 @@ class Peers:
                 self._env.rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
             except DfsError as e:
                 if isinstance(e, DeadlineExceeded):
-                    self._mute[number] = self._env.clock.monotonic() + MUTE
+                    self._mute[number] = self._env.clock.monotonic() + BACKOFF
                 doubt.append(number)
                 said.append(f"{name(number)}: {e}")
             else:
-                return Copy(data, header.length, stamp, number)
+                return FetchedChunk(data, header.length, stamp, number)
         text = (
             f"no good replica of chunk {chunk_id.hex()[:16]}: {'; '.join(said) or 'no other node'}"
         )

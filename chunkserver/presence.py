@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from dfs.chunkserver.catchup import CatchUp
 from dfs.cluster.map import CHUNK
-from dfs.cluster.swimeffects import Snapshot
+from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env
 from dfs.rpc import presence
 from dfs.rpc.mapkeeper import MapKeeper
 
 
-class Presence(presence.Presence):
+class ChunkPresence(presence.DaemonMembership):
     """The gossip, connected with the map keeper and the worker that catches up."""
 
     def __init__(
@@ -28,7 +28,7 @@ class Presence(presence.Presence):
         self._catch_up = catch_up
         catch_up.peer_status = lambda other: self.gossip.status(other, CHUNK)
 
-    def _status(self, member: Snapshot, old: str, new: str) -> None:
+    def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
         """A server that was away has chunks to give, or lacks some that only we have noticed.
 
         While homes move, others may have to take what was to go to one that is gone.

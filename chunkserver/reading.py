@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.index import Entry
-from dfs.chunkserver.records import Record
+from dfs.chunkserver.index import ChunkEntry
+from dfs.chunkserver.records import SegmentRecord
 from dfs.env import Buffer, DiskFile
 from dfs.errors import Corrupt, DfsError
 
 
-def read_chunk(file: DiskFile, entry: Entry, first: int, count: int) -> list[Buffer]:
+def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> list[Buffer]:
     """Header and blocks of a stored chunk, in one or two reads; blocking."""
     blocks = chunks.block_count(entry.plain)
     last = blocks if count < 0 else min(blocks, first + count)
@@ -19,7 +19,7 @@ def read_chunk(file: DiskFile, entry: Entry, first: int, count: int) -> list[Buf
             raise Corrupt(f"segment {entry.segment} ends in the middle of a chunk")
         return [whole]
     head = file.pread(chunks.header_size(entry.plain), entry.offset)
-    header = chunks.Header.parse(head)
+    header = chunks.ChunkHeader.parse(head)
     if header.length != entry.plain:
         raise Corrupt(
             f"chunk at {entry.offset} of segment {entry.segment} has an unexpected length"
@@ -31,8 +31,8 @@ def read_chunk(file: DiskFile, entry: Entry, first: int, count: int) -> list[Buf
 
 
 def read_verified(
-    file: DiskFile, live: Sequence[Record]
-) -> tuple[list[tuple[Record, bytes]], list[tuple[bytes, str]]]:
+    file: DiskFile, live: Sequence[SegmentRecord]
+) -> tuple[list[tuple[SegmentRecord, bytes]], list[tuple[bytes, str]]]:
     """Read and verify chunks; blocking.  Returns the good ones, and why the others are bad."""
     good, bad = [], []
     for record in live:

@@ -55,7 +55,7 @@ _PAGE = bytes(ALIGN)
 Read = Callable[[int, int], bytes]  # (length, offset) -> bytes, shorter at the end of the file
 
 
-class Record(NamedTuple):
+class SegmentRecord(NamedTuple):
     """The header of a record; `offset` is where the record starts in its segment."""
 
     type: int
@@ -83,10 +83,10 @@ class Hole(NamedTuple):
     end: int
 
 
-class Scan(NamedTuple):
+class SegmentScan(NamedTuple):
     """What a scan found."""
 
-    records: list[Record]
+    records: list[SegmentRecord]
     gaps: list[tuple[int, int]]  # [start, end) where no record header could be read
     end: int  # where the last record ends; what follows is a torn tail
 
@@ -96,7 +96,7 @@ def aligned(offset: int) -> int:
     return -(-offset // ALIGN) * ALIGN
 
 
-def holes(written: Iterable[Record], needed: Callable[[Record], bool]) -> list[Hole]:
+def holes(written: Iterable[SegmentRecord], needed: Callable[[SegmentRecord], bool]) -> list[Hole]:
     """The whole pages between the records that are needed, of some that follow each other."""
     out: list[Hole] = []
     start = -1  # where the records begin that are not needed
@@ -148,7 +148,7 @@ def record_header(
     return fixed + _CRC.pack(crc32(fixed, seed))
 
 
-def parse_record(data: bytes | memoryview, seed: int, offset: int) -> Record | None:
+def parse_record(data: bytes | memoryview, seed: int, offset: int) -> SegmentRecord | None:
     """The record header at the start of `data`, None if it is none."""
     if len(data) < RECORD_HEADER:
         return None
@@ -157,16 +157,16 @@ def parse_record(data: bytes | memoryview, seed: int, offset: int) -> Record | N
         return None
     if _CRC.unpack_from(data, _RECORD.size)[0] != crc32(data[: _RECORD.size], seed):
         return None
-    return Record(kind, offset, chunk_id, size, extra, stamp)
+    return SegmentRecord(kind, offset, chunk_id, size, extra, stamp)
 
 
-def scan(read: Read, start: int, size: int, seed: int) -> Scan:
+def scan(read: Read, start: int, size: int, seed: int) -> SegmentScan:
     """Read the record headers in `[start, size)`, skipping payloads.
 
     Zeros up to a multiple of `ALIGN` are no damage.  Where a header is damaged, the scan looks for
     the next valid one and notes the gap, unless there is a hole in it.
     """
-    records: list[Record] = []
+    records: list[SegmentRecord] = []
     gaps: list[tuple[int, int]] = []
     at = end = start
     while at < size:
@@ -187,7 +187,7 @@ def scan(read: Read, start: int, size: int, seed: int) -> Scan:
         if not _has_hole(read, end, found):
             gaps.append((end, found))
         at = found
-    return Scan(records, gaps, end)
+    return SegmentScan(records, gaps, end)
 
 
 def _has_hole(read: Read, start: int, end: int) -> bool:
@@ -232,9 +232,9 @@ def encode_hint(number: int, nonce: bytes, covered: int, log: bytes | bytearray)
     return body + _CRC.pack(crc32(body))
 
 
-def entries(log: bytes | bytearray | memoryview) -> Iterator[Record]:
+def entries(log: bytes | bytearray | memoryview) -> Iterator[SegmentRecord]:
     """The records of concatenated `entry`s."""
-    return map(Record._make, _ENTRY.iter_unpack(log))
+    return map(SegmentRecord._make, _ENTRY.iter_unpack(log))
 
 
 def decode_hint(data: bytes, number: int) -> tuple[bytes, int, memoryview]:

@@ -20,12 +20,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
-from dfs.affirm import affirm_range
+from dfs.affirm import resync_range
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
-from dfs.chunkserver.index import Entry
-from dfs.chunkserver.ledger import Ledger, Usage
-from dfs.chunkserver.records import PUT, TOUCH, Record
+from dfs.chunkserver.index import ChunkEntry
+from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
+from dfs.chunkserver.records import PUT, TOUCH, SegmentRecord
 from dfs.env import Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 from dfs.hashing import crc32
@@ -34,7 +34,7 @@ SEGMENTS = "segments"
 QUARANTINE = "quarantine"
 
 
-class Segment:
+class OpenSegment:
     """One open segment file."""
 
     __slots__ = (
@@ -76,28 +76,30 @@ def hint_name(number: int) -> str:
 
 
 @dataclass(slots=True)
-class Recovery:
+class StoreRecovery:
     """What a start found; the texts are for an operator."""
 
-    segments: dict[int, Segment] = field(default_factory=dict)
+    segments: dict[int, OpenSegment] = field(default_factory=dict)
     suspects: list[tuple[bytes, str]] = field(default_factory=list)  # held, but the data is bad
     missing: list[tuple[bytes, str]] = field(default_factory=list)  # were held, are gone
-    garbage: list[Entry] = field(default_factory=list)  # dead chunks whose space may be in use
-    older: dict[bytes, list[Entry]] = field(default_factory=dict)  # copies before the newest ones
+    garbage: list[ChunkEntry] = field(default_factory=list)  # dead chunks whose space may be in use
+    older: dict[bytes, list[ChunkEntry]] = field(
+        default_factory=dict
+    )  # copies before the newest ones
     notes: list[str] = field(default_factory=list)  # normal after a crash
     errors: list[str] = field(default_factory=list)  # damage
     hashed: int = 0  # bytes verified
 
 
-def recover(disk: Disk, ledger: Ledger) -> Recovery:
+def recover(disk: Disk, ledger: SegmentLedger) -> StoreRecovery:
     """Rebuild the ledger from the files; blocking.  Raises `StoreFailed` when the disk fails."""
-    found = Recovery()
+    found = StoreRecovery()
     disk.mkdir(SEGMENTS)
     disk.mkdir(QUARANTINE)
     names = disk.listdir(SEGMENTS)
     numbers = sorted(int(n[:-4]) for n in names if n.endswith(".seg") and n[:-4].isdigit())
     gone = {int(n[:-5]) for n in names if n.endswith(".hint")}.difference(numbers)
-    unproven: dict[int, list[Record]] = {}
+    unproven: dict[int, list[SegmentRecord]] = {}
     lost: dict[bytes, int] = {}  # chunk id -> number of the segment that is gone with a copy
     for number in sorted(gone.union(numbers)):
         if number in gone:
@@ -112,8 +114,8 @@ def recover(disk: Disk, ledger: Ledger) -> Recovery:
 
 
 def _load(
-    disk: Disk, ledger: Ledger, number: int, found: Recovery, lost: dict[bytes, int]
-) -> list[Record]:
+    disk: Disk, ledger: SegmentLedger, number: int, found: StoreRecovery, lost: dict[bytes, int]
+) -> list[SegmentRecord]:
     """Open and replay one segment; returns its records that no hint covers.
 
     Chunks of `lost` that it says to be gone are removed there.
@@ -145,11 +147,11 @@ def _load(
         disk.write_atomic(name, content)
         file = disk.open(name)
     if covered < size:
-        affirm_range(file, covered, size)
-    segment = Segment(number, file, nonce, size)
+        resync_range(file, covered, size)
+    segment = OpenSegment(number, file, nonce, size)
     segment.covered = covered
     found.segments[number] = segment
-    ledger.segments[number] = Usage()
+    ledger.segments[number] = SegmentUsage()
     scanned = records.scan(file.pread, covered, size, segment.seed)
     for start, end in scanned.gaps:
         found.errors.append(f"{disk.path(name)}: {end - start} damaged bytes skipped at {start}")
@@ -173,7 +175,9 @@ def _load(
     return scanned.records
 
 
-def _hint(disk: Disk, number: int, size: int, found: Recovery) -> tuple[bytes, int, memoryview]:
+def _hint(
+    disk: Disk, number: int, size: int, found: StoreRecovery
+) -> tuple[bytes, int, memoryview]:
     """`(nonce, covered, entries)` of the hint, or of no hint."""
     name = hint_name(number)
     nothing = (b"", records.SEGMENT_HEADER, memoryview(b""))
@@ -197,7 +201,7 @@ def _hint(disk: Disk, number: int, size: int, found: Recovery) -> tuple[bytes, i
     return nonce, covered, hinted
 
 
-def read_log(disk: Disk, segment: Segment) -> bytes:
+def read_log(disk: Disk, segment: OpenSegment) -> bytes:
     """The entries of all records of a sealed segment, from its hint if that is good; blocking."""
     with suppress(NotFound, Corrupt):
         file = disk.open(hint_name(segment.number))
@@ -211,7 +215,7 @@ def read_log(disk: Disk, segment: Segment) -> bytes:
     return b"".join(records.entry(*r) for r in scanned.records)
 
 
-def _vanished(disk: Disk, number: int, found: Recovery) -> list[bytes]:
+def _vanished(disk: Disk, number: int, found: StoreRecovery) -> list[bytes]:
     """The chunks of a hint without its segment: a sealed file was removed behind our back."""
     _, _, hinted = _hint(disk, number, 1 << 62, found)
     held: dict[bytes, None] = {}
@@ -224,7 +228,7 @@ def _vanished(disk: Disk, number: int, found: Recovery) -> list[bytes]:
 
 
 def _tell_lost(
-    disk: Disk, gone: set[int], lost: dict[bytes, int], ledger: Ledger, found: Recovery
+    disk: Disk, gone: set[int], lost: dict[bytes, int], ledger: SegmentLedger, found: StoreRecovery
 ) -> None:
     """Tell what went with whole segments; a hint stays until every chunk it names is back.
 
@@ -244,14 +248,19 @@ def _tell_lost(
         found.missing += [(i, f"segment {number} is gone") for i in sorted(missing)]
 
 
-def _cut(segment: Segment, end: int, found: Recovery) -> None:
+def _cut(segment: OpenSegment, end: int, found: StoreRecovery) -> None:
     found.notes.append(f"segment {segment.number}: cut {segment.size - end} torn bytes at {end}")
     segment.file.truncate(end)
     segment.size = end
 
 
 def _prove(
-    ledger: Ledger, number: int, written: list[Record], found: Recovery, *, is_last: bool
+    ledger: SegmentLedger,
+    number: int,
+    written: list[SegmentRecord],
+    found: StoreRecovery,
+    *,
+    is_last: bool,
 ) -> None:
     """Hash the live chunks among `written`; cut a bad tail, report the other bad ones.
 
@@ -291,7 +300,7 @@ def _prove(
     ]
 
 
-def _verify(segment: Segment, chunk_id: bytes, entry: Entry, found: Recovery) -> None:
+def _verify(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, found: StoreRecovery) -> None:
     """Raise `DfsError` if the chunk at a place is not the one it should be."""
     data = segment.file.pread(entry.stored, entry.offset)
     header = chunks.verify(data, chunk_id)
@@ -300,7 +309,7 @@ def _verify(segment: Segment, chunk_id: bytes, entry: Entry, found: Recovery) ->
     found.hashed += len(data)
 
 
-def _good(chunk_id: bytes, found: Recovery) -> Entry | None:
+def _good(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | None:
     """The newest good copy of a chunk among its older ones."""
     for entry in reversed(found.older.get(chunk_id, [])):
         segment = found.segments.get(entry.segment)
@@ -311,7 +320,9 @@ def _good(chunk_id: bytes, found: Recovery) -> Entry | None:
     return None
 
 
-def _take_out(segment: Segment, written: list[Record], offsets: set[int], found: Recovery) -> None:
+def _take_out(
+    segment: OpenSegment, written: list[SegmentRecord], offsets: set[int], found: StoreRecovery
+) -> None:
     """Remove records from a segment and its log, as if they had never been written."""
     for record in written:
         if record.offset in offsets:

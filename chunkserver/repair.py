@@ -12,16 +12,16 @@ One that leaves for ever takes what it has with it: it is waited for, unless it 
 hour.
 """
 
-from dfs.chunkserver.peers import Peers
-from dfs.chunkserver.segments import Segments
-from dfs.cluster.givenup import Silence
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.segments import SegmentStore
+from dfs.cluster.givenup import LostNodes
 from dfs.cluster.map import CHUNK
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
 from dfs.workers import Worker
 
-FIRST_PAUSE, LAST_PAUSE = 1.0, 300.0  # seconds between tries
-SURE = 2  # tries with the same outcome: a chunk may have moved past the first question
+MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
+CONFIRMATIONS = 2  # tries with the same outcome: a chunk may have moved past the first question
 
 
 class Repair(Worker):
@@ -29,7 +29,7 @@ class Repair(Worker):
 
     name = "repair"
 
-    def __init__(self, env: Env, store: Segments, peers: Peers) -> None:
+    def __init__(self, env: Env, store: SegmentStore, peers: ChunkPeers) -> None:
         """Repair `store` from `peers`."""
         super().__init__(env, 30.0, first=0.5)
         self._store = store
@@ -39,7 +39,7 @@ class Repair(Worker):
         self.repaired = 0
         self._failed: dict[bytes, int] = {}  # tries in which nobody gave a copy
         self._may_have: dict[bytes, tuple[int, ...]] = {}  # who may have one, by the last try
-        self._silence = Silence()
+        self._silence = LostNodes()
         self._doubtful: set[bytes] = set()
 
     def add(self, chunk_id: bytes, reason: str, *, doubtful: bool = False) -> None:
@@ -58,7 +58,7 @@ class Repair(Worker):
         return {
             chunk_id
             for chunk_id in self.queue
-            if self._failed.get(chunk_id, 0) < SURE
+            if self._failed.get(chunk_id, 0) < CONFIRMATIONS
             or leaving.intersection(self._may_have[chunk_id])
         }
 
@@ -105,7 +105,7 @@ class Repair(Worker):
                 self._may_have.pop(chunk_id, None)
                 done += 1
             else:
-                pause = min(LAST_PAUSE, FIRST_PAUSE * 2.0**tries)
+                pause = min(MAX_BACKOFF, MIN_BACKOFF * 2.0**tries)
                 due = self._env.clock.monotonic() + pause
                 self.queue[chunk_id] = (reason, tries + 1, due)
         self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from dfs.chunkserver.segments import Segments
+from dfs.chunkserver.segments import SegmentStore
 from dfs.codec import pack, unpack
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull, NotFound, RemoteProtocolError
@@ -29,7 +29,7 @@ class Scrub(Worker):
     def __init__(
         self,
         env: Env,
-        store: Segments,
+        store: SegmentStore,
         bad: Callable[[bytes, str], Awaitable[None]],
         *,
         rate: float = 16 << 20,

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import trio
 
 from dfs.chunkserver import records
-from dfs.chunkserver.index import Entry
-from dfs.chunkserver.recovery import SEGMENTS, Segment, hint_name, segment_name
+from dfs.chunkserver.index import ChunkEntry
+from dfs.chunkserver.recovery import SEGMENTS, OpenSegment, hint_name, segment_name
 from dfs.env import Disk
 from dfs.errors import DiskFull
 
@@ -18,14 +18,14 @@ from dfs.errors import DiskFull
 class SegmentFiles:
     """The files of all segments of one store, which shares the table of them."""
 
-    def __init__(self, disk: Disk, segments: dict[int, Segment], notes: list[str]) -> None:
+    def __init__(self, disk: Disk, segments: dict[int, OpenSegment], notes: list[str]) -> None:
         """`notes` gets what an operator may want to know."""
         self._disk = disk
         self._segments = segments
         self._notes = notes
         self._hinting = trio.Lock()  # who writes a hint file
 
-    async def write_hint(self, segment: Segment, covered: int, entries: int) -> None:
+    async def write_hint(self, segment: OpenSegment, covered: int, entries: int) -> None:
         """Hint the first `covered` bytes, which are synced; a full disk leaves the old hint."""
         async with self._hinting:
             if covered <= segment.covered:
@@ -40,7 +40,7 @@ class SegmentFiles:
                 return
             segment.covered = covered
 
-    async def free_pages(self, dead: Iterable[Entry]) -> None:
+    async def free_pages(self, dead: Iterable[ChunkEntry]) -> None:
         """Give back the whole pages of chunks that are gone; the rest is for `compaction`."""
         places: dict[int, list[records.Hole]] = {}
         for e in dead:
@@ -88,10 +88,10 @@ class SegmentFiles:
             segment.doomed = True
 
 
-def create_segment(disk: Disk, number: int, nonce: bytes) -> Segment:
+def create_segment(disk: Disk, number: int, nonce: bytes) -> OpenSegment:
     """Make a durable, empty segment file; blocking."""
     file = disk.open(segment_name(number), create=True, truncate=True)
     file.append([records.segment_header(number, nonce)])
     file.fdatasync()
     disk.sync_dir(SEGMENTS)
-    return Segment(number, file, nonce, records.SEGMENT_HEADER)
+    return OpenSegment(number, file, nonce, records.SEGMENT_HEADER)

@@ -23,27 +23,27 @@ import trio
 from dfs.buffers import allocate_aligned
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
-from dfs.chunkserver.index import Entry, Index
-from dfs.chunkserver.ledger import Ledger, Usage
+from dfs.chunkserver.index import ChunkEntry, ChunkIndex
+from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.quarantine import Quarantine
 from dfs.chunkserver.reading import read_chunk, read_verified
-from dfs.chunkserver.records import DROP, PUT, TOMBSTONE, TOUCH, Record
+from dfs.chunkserver.records import DROP, PUT, TOMBSTONE, TOUCH, SegmentRecord
 from dfs.chunkserver.recovery import (
-    Recovery,
-    Segment,
+    OpenSegment,
+    StoreRecovery,
     read_log,
     recover,
 )
 from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment
-from dfs.chunkserver.writes import Write, as_needed
+from dfs.chunkserver.writes import PendingRecord, resolve_write
 from dfs.env import Buffer, DiskFile, Env
 from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
 from dfs.groupsync import GroupSync
-from dfs.limits import DiskWatch, Limits
+from dfs.limits import DiskLimits, DiskWatch
 
 
 @dataclass(frozen=True, slots=True)
-class StoreOptions:
+class ChunkStoreOptions:
     """Sizes and limits of a chunk store."""
 
     segment_size: int = 1 << 30  # a segment ends before it grows over this
@@ -58,15 +58,17 @@ class StoreOptions:
     remember: int = 50_000  # the newest verdicts of the collector, at some 165 bytes each
 
     @property
-    def limits(self) -> Limits:
+    def limits(self) -> DiskLimits:
         """Of the disk."""
-        return Limits(self.near, self.backfill, self.full, self.reserve)
+        return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
 
-Judge = Callable[[bytes, Entry | None], bool]  # whether a chunk goes, now that it is the turn
+RemovalCheck = Callable[
+    [bytes, ChunkEntry | None], bool
+]  # whether a chunk goes, now that it is the turn
 
 
-class Space(NamedTuple):
+class SegmentSpace(NamedTuple):
     """What a segment takes on the disk."""
 
     number: int
@@ -79,10 +81,12 @@ class Space(NamedTuple):
         return max(0, self.taken - self.live)
 
 
-class Segments:
+class SegmentStore:
     """A store of encoded chunks; made by `open`."""
 
-    def __init__(self, env: Env, options: StoreOptions, ledger: Ledger, found: Recovery) -> None:
+    def __init__(
+        self, env: Env, options: ChunkStoreOptions, ledger: SegmentLedger, found: StoreRecovery
+    ) -> None:
         """Use `open`."""
         self._disk = env.disk
         self._random = env.random
@@ -90,12 +94,12 @@ class Segments:
         self._ledger = ledger
         self._segments = found.segments
         self._files = SegmentFiles(env.disk, found.segments, found.notes)
-        self._active: Segment = max(found.segments.values(), key=lambda s: s.number)
+        self._active: OpenSegment = max(found.segments.values(), key=lambda s: s.number)
         self._turn = trio.Lock()  # who appends
         self._reaping = trio.Lock()  # who unlinks segments
         self._listing = trio.Lock()  # who changes the listing of bad copies
         self._group = GroupSync(env.disk, self._active_file)
-        self.index: Index = ledger.index
+        self.index: ChunkIndex = ledger.index
         self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
         self.quarantine = Quarantine(env.disk)
         self.recovery = found
@@ -108,19 +112,19 @@ class Segments:
         self._puts = self._touches = self._bytes = self._moved = 0
 
     @classmethod
-    async def open(cls, env: Env, options: StoreOptions | None = None) -> "Segments":
+    async def open(cls, env: Env, options: ChunkStoreOptions | None = None) -> "SegmentStore":
         """Recover the store under the disk's `segments/`; an empty directory is an empty store.
 
         `.recovery` tells what was found.  Raises `StoreFailed` or `DiskFull`.
         """
-        options = options or StoreOptions()
-        ledger = Ledger(options.remember)
+        options = options or ChunkStoreOptions()
+        ledger = SegmentLedger(options.remember)
         found = await env.disk.run(recover, env.disk, ledger)
         if not found.segments:
             nonce = env.random.randbytes(records.NONCE)
             first = await env.disk.run(create_segment, env.disk, 1, nonce)
             found.segments[1] = first
-            ledger.segments[1] = Usage()
+            ledger.segments[1] = SegmentUsage()
         store = cls(env, options, ledger, found)
         for segment in list(found.segments.values()):
             if segment is store._active:
@@ -140,7 +144,7 @@ class Segments:
         return self.index.get(chunk_id) is not None
 
     def condemned(self, chunk_id: bytes, stamp: int) -> bool:
-        """See `Ledger.condemned`."""
+        """See `SegmentLedger.condemned`."""
         return self._ledger.condemned(chunk_id, stamp)
 
     async def put(
@@ -157,7 +161,7 @@ class Segments:
     ) -> bool:
         """Append a verified encoded chunk of `size` bytes; False if it was held (and is touched).
 
-        `pages`: what `room_for` gave, with the chunk in its place; then `buffers` are not used.
+        `pages`: what `allocate_record` gave, with the chunk in its place; then `buffers` are not used.
         `moved`: others could keep it instead, so that a disk which is nearly full refuses it.
         `copy`: of what another server holds; False, too, if that was condemned since its stamp.
         Raises `DiskFull` naming the disk and what is free, `StoreFailed`.
@@ -167,7 +171,7 @@ class Segments:
                 self.disk_watch.check_move(size)
             else:
                 self.disk_watch.check_write(size)
-        write = Write(PUT, chunk_id, plain, stamp, buffers, size, pages, copy)
+        write = PendingRecord(PUT, chunk_id, plain, stamp, buffers, size, pages, copy)
         new = await self._append([write])
         self._puts += new
         self._bytes += size * new
@@ -179,7 +183,7 @@ class Segments:
         """Renew the stamp of a chunk, as a put of it does; False if it is not here."""
         if self.index.get(chunk_id) is None:
             return False
-        await self._append([Write(TOUCH, chunk_id, 0, stamp)])
+        await self._append([PendingRecord(TOUCH, chunk_id, 0, stamp)])
         return self.index.get(chunk_id) is not None
 
     async def touch(self, chunk_ids: Iterable[bytes], stamps: int | Sequence[int]) -> list[bool]:
@@ -189,7 +193,7 @@ class Segments:
         """
         ids = list(chunk_ids)
         each = [stamps] * len(ids) if isinstance(stamps, int) else stamps
-        await self._append([Write(TOUCH, i, 0, s) for i, s in zip(ids, each, strict=True)])
+        await self._append([PendingRecord(TOUCH, i, 0, s) for i, s in zip(ids, each, strict=True)])
         copies = [self.index.get(i) for i in ids]
         await self.sync()
         now = [self.index.get(i) for i in ids]
@@ -208,21 +212,23 @@ class Segments:
         """
         ids = list(chunk_ids)
 
-        def goes(chunk_id: bytes, entry: Entry | None) -> bool:
+        def goes(chunk_id: bytes, entry: ChunkEntry | None) -> bool:
             wanted = entry.stamp if entry else self._ledger.quarantined_stamps.get(chunk_id, 0)
             return not unwanted or wanted <= stamp
 
         gone = set(await self._kill(TOMBSTONE, ids, stamp, goes))
         return [i for i in ids if i not in gone]
 
-    async def drop(self, chunk_ids: Iterable[bytes], goes: Judge = lambda *_: True) -> list[bytes]:
+    async def drop(
+        self, chunk_ids: Iterable[bytes], goes: RemovalCheck = lambda *_: True
+    ) -> list[bytes]:
         """Remove copies without a verdict on the chunks; durable, the space is given back.
 
         `goes` is asked about each copy when nothing can be acknowledged about it any more before it
         is gone.  Returns those that went.
         """
 
-        def held(chunk_id: bytes, entry: Entry | None) -> bool:
+        def held(chunk_id: bytes, entry: ChunkEntry | None) -> bool:
             return entry is not None and goes(chunk_id, entry)
 
         return await self._kill(DROP, chunk_ids, 0, held)
@@ -238,7 +244,9 @@ class Segments:
             await self._kill(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
             return True
 
-    def _list_bad(self, segment: Segment, chunk_id: bytes, entry: Entry, reason: str) -> None:
+    def _list_bad(
+        self, segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, reason: str
+    ) -> None:
         try:
             data = segment.file.pread(entry.stored, entry.offset)
         except StoreFailed:  # the reason says so already
@@ -292,7 +300,7 @@ class Segments:
         if self.failed:
             raise StoreFailed(f"the chunk store no longer accepts writes: {self.failed}")
 
-    async def _append(self, writes: list[Write]) -> int:
+    async def _append(self, writes: list[PendingRecord]) -> int:
         """Write records in one append and account for them; returns how many were new chunks."""
         self._check_failed()
         try:
@@ -304,9 +312,9 @@ class Segments:
         finally:
             self._turn.release()
 
-    async def _write(self, writes: list[Write]) -> int:
+    async def _write(self, writes: list[PendingRecord]) -> int:
         """`_append` for who has the turn."""
-        wanted = (as_needed(write, self._ledger) for write in writes)
+        wanted = (resolve_write(write, self._ledger) for write in writes)
         writes = [write for write in wanted if write is not None]
         if not writes:
             return 0
@@ -349,10 +357,10 @@ class Segments:
             active.size = at + len(pages)
         return new
 
-    def _account(self, active: Segment, writes: list[Write]) -> int:
+    def _account(self, active: OpenSegment, writes: list[PendingRecord]) -> int:
         new = 0
         for kind, chunk_id, extra, stamp, _, size, *_, leaves in writes:
-            record = Record(kind, active.size, chunk_id, size, extra, stamp)
+            record = SegmentRecord(kind, active.size, chunk_id, size, extra, stamp)
             self._ledger.apply(active.number, record)
             active.log += records.entry(*record)
             active.size = record.end
@@ -380,11 +388,11 @@ class Segments:
             raise
         old.log = bytearray()
         self._segments[number] = new
-        self._ledger.segments[number] = Usage()
+        self._ledger.segments[number] = SegmentUsage()
         self._active = new
 
     async def _kill(
-        self, kind: int, chunk_ids: Iterable[bytes], stamp: int | None, goes: Judge
+        self, kind: int, chunk_ids: Iterable[bytes], stamp: int | None, goes: RemovalCheck
     ) -> list[bytes]:
         """End chunks about which `goes` says so when it is their turn; returns those.
 
@@ -400,10 +408,10 @@ class Segments:
             writes = []
             for chunk_id in ids:
                 *older, last = self._ledger.segments_to_name(chunk_id)
-                writes += [Write(DROP, chunk_id, n, 0) for n in older]
+                writes += [PendingRecord(DROP, chunk_id, n, 0) for n in older]
                 entry = get(chunk_id)
                 own = entry.stamp if entry else 0
-                writes.append(Write(kind, chunk_id, last, own if stamp is None else stamp))
+                writes.append(PendingRecord(kind, chunk_id, last, own if stamp is None else stamp))
             try:
                 await self._write(writes)
             except DiskFull:
@@ -437,11 +445,11 @@ class Segments:
 
     # ------------------------------------------------------------ rewriting, see `compaction`
 
-    async def space(self) -> list[Space]:
+    async def space(self) -> list[SegmentSpace]:
         """What each segment takes on the disk, and how much of that is for chunks that live."""
         taken = await self._files.allocated()
         return [
-            Space(number, size, self._ledger.segments[number].needed)
+            SegmentSpace(number, size, self._ledger.segments[number].needed)
             for number, size in taken.items()
             if number in self._segments
         ]
@@ -461,7 +469,7 @@ class Segments:
         with segment:
             return await self._disk.run(read_log, self._disk, segment)
 
-    def needed(self, number: int, record: Record) -> bool:
+    def needed(self, number: int, record: SegmentRecord) -> bool:
         """Whether a record of a segment still says something to the next start."""
         entry = self.index.get(record.chunk_id)
         if record.type == PUT:
@@ -471,8 +479,8 @@ class Segments:
         return True  # it may be the answer to a PUT in the same segment
 
     async def read_live(
-        self, number: int, puts: Sequence[Record]
-    ) -> tuple[list[tuple[Record, bytes]], list[tuple[bytes, str]]]:
+        self, number: int, puts: Sequence[SegmentRecord]
+    ) -> tuple[list[tuple[SegmentRecord, bytes]], list[tuple[bytes, str]]]:
         """Chunks of a segment, verified; and the bad ones that still live there."""
         segment = self._segments.get(number)
         if segment is None:
@@ -483,7 +491,7 @@ class Segments:
         return good, [(i, reason) for i, reason in bad if i in held]
 
     async def rewrite(
-        self, number: int, written: Iterable[Record], data: Iterable[bytes] = ()
+        self, number: int, written: Iterable[SegmentRecord], data: Iterable[bytes] = ()
     ) -> int:
         """Append what a segment says in records, if the next start has to know it; returns bytes.
 
@@ -494,7 +502,9 @@ class Segments:
         for r in written:
             buffers = [next(payloads)] if r.type == PUT else []
             writes.append(
-                Write(r.type, r.chunk_id, r.extra, r.stamp, buffers, r.size, moved_from=number)
+                PendingRecord(
+                    r.type, r.chunk_id, r.extra, r.stamp, buffers, r.size, moved_from=number
+                )
             )
         before = self._moved
         await self._append(writes)
@@ -555,10 +565,10 @@ class Segments:
         }
 
 
-def room_for(size: int) -> tuple[memoryview, memoryview]:
+def allocate_record(size: int) -> tuple[memoryview, memoryview]:
     """Pages for the record of a chunk of `size` bytes, and the part of them that is the chunk.
 
-    Give the pages to `Segments.put` when the chunk is there.
+    Give the pages to `SegmentStore.put` when the chunk is there.
     """
     end = records.RECORD_HEADER + size
     pages = allocate_aligned(records.aligned(end))

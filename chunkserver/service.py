@@ -18,32 +18,32 @@ from typing import Any
 import trio
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.accounts import Accounts
+from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.door import Door
+from dfs.chunkserver.door import ShortCircuitServer
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
-from dfs.chunkserver.peers import Peers
-from dfs.chunkserver.presence import Presence
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
-from dfs.chunkserver.segments import Segments, StoreOptions, room_for
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.commit import COMMIT
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Corrupt, DfsError, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.grants import Grants, status_for
 from dfs.hashing import DIGEST_SIZE, PARTITIONS, partition_of
-from dfs.health import Health, broken_loops, watch_disk, watch_map
-from dfs.metrics import Page
-from dfs.rounds import ROUNDS, stamp_of
+from dfs.health import Health, failing_workers, watch_disk, watch_map
+from dfs.metrics import MetricsPage
+from dfs.rounds import CYCLE_BASE, gc_epoch_of
 from dfs.rpc import switching
-from dfs.rpc.arrivals import Arrivals
+from dfs.rpc.arrivals import ArrivalLog
 from dfs.rpc.gossip import next_boot
-from dfs.rpc.mapkeeper import MapKeeper, stale
-from dfs.rpc.roundkeeper import RoundKeeper
+from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
+from dfs.rpc.roundkeeper import GcCycleKeeper
 from dfs.version import VERSION
 from dfs.workers import Worker, lines
 from dfs.workers import handlers as worker_handlers
@@ -55,7 +55,7 @@ INLINE = 72 << 10  # bytes (a block and its header) hashed in the loop rather th
 LIST_LIMIT = 10_000
 TRIAL = "trial"  # a file that shows whether a disk that failed takes writes again
 TRY_AGAIN, TRY_AT_LEAST = 1.0, 60.0  # seconds between the first attempts, and the later ones
-AHEAD = 3600 * 10**9  # ns; a stamp further in the future than this is a broken clock's
+MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future than this is a broken clock's
 
 
 class _Check:
@@ -71,8 +71,8 @@ class _Check:
 class ChunkNode:
     """One chunkserver.  `store` and `workers` are there once `run` has recovered the disk."""
 
-    store_class: type[Segments] = Segments
-    presence_class: type[Presence] | None = Presence  # None: no gossip, no boot number
+    store_class: type[SegmentStore] = SegmentStore
+    presence_class: type[ChunkPresence] | None = ChunkPresence  # None: no gossip, no boot number
     boot_class: type[ChunkBoot] = ChunkBoot
 
     def __init__(
@@ -81,7 +81,7 @@ class ChunkNode:
         number: int,
         get_map: Callable[[], ClusterMap],
         *,
-        options: StoreOptions | None = None,
+        options: ChunkStoreOptions | None = None,
     ) -> None:
         """`number` is the node's in the map; `get_map` returns the newest map known here."""
         self._env = env
@@ -93,20 +93,20 @@ class ChunkNode:
         self._checks: dict[bytes, _Check] = {}
         self.health = Health(env.clock)
         self.run_id = env.random.getrandbits(62)
-        self.peers = Peers(env, number, get_map)
-        self.rounds = RoundKeeper(env.disk, lambda: self.store.disk_watch.level())
-        self.arrivals: Arrivals
-        self.accounts: Accounts
-        self.store: Segments
+        self.peers = ChunkPeers(env, number, get_map)
+        self.rounds = GcCycleKeeper(env.disk, lambda: self.store.disk_watch.level())
+        self.arrivals: ArrivalLog
+        self.accounts: UserAccounts
+        self.store: SegmentStore
         self.repair: Repair
         self.scrub: Scrub
         self.catch_up: CatchUp
         self.hand_over: HandOver
         self.compaction: Compaction
-        self.short_circuit: Door
+        self.short_circuit: ShortCircuitServer
         self.workers: tuple[Worker, ...] = ()
         self.metrics_address = ""
-        self.presence: Presence | None = None
+        self.presence: ChunkPresence | None = None
         self.boot: ChunkBoot | None = None
 
     async def run(
@@ -122,7 +122,7 @@ class ChunkNode:
         self.scrub = Scrub(env, store, self.handle_corrupt)
         self.catch_up = CatchUp(env, store, self.peers)
         self.hand_over = HandOver(env, store, self.peers, self._look_at)
-        self.short_circuit = Door(env, store, lambda: self.run_id)
+        self.short_circuit = ShortCircuitServer(env, store, lambda: self.run_id)
         self.compaction = Compaction(env, store, self.handle_corrupt)
         self.workers = (
             self.repair,
@@ -177,13 +177,13 @@ class ChunkNode:
                 except DfsError as e:  # the next start verifies more, nothing else
                     log.warning("the store was not closed cleanly: %s", e)
 
-    async def recover(self) -> Segments:
+    async def recover(self) -> SegmentStore:
         """Know what is on the disk: the collector's round, and the chunks."""
         await self.rounds.load()
-        self.arrivals = Arrivals(self.run_id, lambda: self.rounds.now, self._stored)
+        self.arrivals = ArrivalLog(self.run_id, lambda: self.rounds.now, self._stored)
         self.store = store = await self.store_class.open(self._env, self._options)
         store.on_put = self.arrivals.note
-        self.accounts = Accounts(
+        self.accounts = UserAccounts(
             self._env.clock.monotonic, store.disk_watch.room, store.has, self._hurry_collector
         )
         self.repair = Repair(self._env, store, self.peers)
@@ -254,7 +254,7 @@ class ChunkNode:
 
     # ------------------------------------------------------------------------------------- chunks
 
-    async def _put(self, ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+    async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         chunk_id, durable, stamp, *more = args
         self._check(ctx, chunk_id)
         store = self.store
@@ -287,13 +287,13 @@ class ChunkNode:
 
     async def _verify(
         self, chunk_id: bytes, data: memoryview
-    ) -> tuple[chunks.Header, memoryview | None]:
+    ) -> tuple[chunks.ChunkHeader, memoryview | None]:
         """The verified header; and pages to write, with room for that of the record, if large."""
         if len(data) <= INLINE:
             return chunks.verify(data, chunk_id), None
         return await self._env.disk.run(_verify, chunk_id, data)
 
-    async def _touch(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, _, *more = args
         for chunk_id in ids:
             self._check(ctx, chunk_id)
@@ -321,11 +321,11 @@ class ChunkNode:
         found = {i for i, held in zip(renewed, there, strict=True) if held}
         return tuple(i in found for i in ids)
 
-    async def _sync(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _sync(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         await self.store.sync()
         return (self.run_id,), b""
 
-    async def _get(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _get(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         chunk_id, first, count = args
         partition = _partition(chunk_id)
         entry = self.store.index.get(chunk_id)
@@ -339,7 +339,9 @@ class ChunkNode:
             raise
         return (plain, entry.stamp if entry else 0), buffers
 
-    async def _report(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _report(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         """Look at a copy; who asks while somebody does waits for what that comes to."""
         (chunk_id,) = args
         while (check := self._checks.get(chunk_id)) is not None:
@@ -366,18 +368,18 @@ class ChunkNode:
             return "quarantined"
         return "ok"
 
-    def _list(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         after, limit, *more = args
         last = more[0] if more else 0
         page = self.store.index.after(after, max(1, min(limit, LIST_LIMIT)), last)
         return (tuple((i, e.plain, e.stored, e.stamp) for i, e in page),), b""
 
-    def _summary(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _summary(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         index = self.store.index
         copies = args[0] if args else 0
         return (PARTITIONS, index.replication_factors()), index.summary(copies)
 
-    async def _delete(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, *more = args
         before = more[0] if more else 0
         for chunk_id in ids:
@@ -391,7 +393,9 @@ class ChunkNode:
         self.accounts.note_spared(left)
         return (left,), b""
 
-    def _show_accounts(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _show_accounts(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         at, limit, named = args
         self.accounts.release(named)
         at, found = self.accounts.page_for_gc(at, max(1, min(limit, LIST_LIMIT)))
@@ -403,7 +407,7 @@ class ChunkNode:
         missing = (i for i in self.repair.queue if i > after and not self.store.has(i))
         return sorted((*held, *missing))[:limit]
 
-    def _arrived(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         cursor, upto, limit = args
         after, names = self.arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
         get = self.store.index.get
@@ -420,7 +424,7 @@ class ChunkNode:
             return
         self.repair.add(chunk_id, reason)
 
-    async def _fence(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _fence(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """What is listed after the answer has every write of epochs before it."""
         (epoch,) = args
         keeper = self._get_map
@@ -432,46 +436,46 @@ class ChunkNode:
         doubtful = sorted({partition_of(chunk_id) for chunk_id in self.repair.pending()})
         return (fenced, tuple(doubtful)), b""
 
-    def _progress(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return self.catch_up.complete(), b""
 
-    def _check(self, ctx: Context, chunk_id: Any) -> None:
+    def _check(self, ctx: RequestContext, chunk_id: Any) -> None:
         self._check_epoch(ctx, _partition(chunk_id))
 
-    def _check_epoch(self, ctx: Context, partition: int) -> None:
+    def _check_epoch(self, ctx: RequestContext, partition: int) -> None:
         node_map = self._get_map()
         if ctx.epoch and ctx.epoch < node_map.epoch:
             changed = node_map.last_change(CHUNK, partition)
             if ctx.epoch < changed:
-                raise stale(node_map, ctx.epoch, changed)
+                raise stale_epoch_error(node_map, ctx.epoch, changed)
 
     def _stamp(self, stamp: Any) -> int:
         """The stamp of another server's copy, if it can be one; else that of now."""
         now, known = self._env.clock.time_ns(), self.rounds.now
-        if isinstance(stamp, int) and (0 < stamp < now + AHEAD or stamp >= ROUNDS):
+        if isinstance(stamp, int) and (0 < stamp < now + MAX_CLOCK_SKEW or stamp >= CYCLE_BASE):
             return stamp
-        return stamp_of(known) if known else now
+        return gc_epoch_of(known) if known else now
 
     def _count(self, text: str) -> None:
         self._errors[text] = self._errors.get(text, 0) + 1
 
     # --------------------------------------------------------------------------------------- node
 
-    def _ping(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _ping(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         node_map = self._get_map()
         return (ROLE, self._number, node_map.node(self._number).node_id, node_map.epoch), b""
 
-    def _map(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _map(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (self._get_map().encode(),), b""
 
-    def _status(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (status_for(ctx.grants, self.status()),), b""
 
     def _load(self) -> float:
         """Workers that move or repair something now."""
         return float(sum(worker.state == "running" for worker in self.workers))
 
-    def measure(self, page: Page) -> None:
+    def measure(self, page: MetricsPage) -> None:
         """Write the numbers of now into a page of metrics."""
         measure(page, self)
 
@@ -480,11 +484,11 @@ class ChunkNode:
         store, keeper, health = self.store, self._get_map, self.health
         health.add(lambda: store.failed and f"writes are refused: {store.failed}")
         watch_disk(health, self._env.disk, store.disk_watch)
-        health.add(lambda: broken_loops(self.workers))
+        health.add(lambda: failing_workers(self.workers))
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
 
-    async def _gossip_while_writable(self, presence: Presence) -> None:
+    async def _gossip_while_writable(self, presence: ChunkPresence) -> None:
         """Leave the gossip when the disk fails, so that other servers take over as from a dead one.
 
         This server goes on serving reads, and joins again when it restarts.
@@ -564,9 +568,9 @@ class ChunkNode:
         }
 
 
-def _verify(chunk_id: bytes, data: memoryview) -> tuple[chunks.Header, memoryview]:
+def _verify(chunk_id: bytes, data: memoryview) -> tuple[chunks.ChunkHeader, memoryview]:
     """Verify a large chunk while copying it to where it can be written from."""
-    pages, chunk = room_for(len(data))
+    pages, chunk = allocate_record(len(data))
     return chunks.verify(data, chunk_id, chunk), pages
 
 

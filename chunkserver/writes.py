@@ -6,12 +6,12 @@ Whoever asked for it knew what was true before he waited.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dfs.chunkserver.ledger import Ledger
-from dfs.chunkserver.records import DROP, PUT, TOUCH, Record
+from dfs.chunkserver.ledger import SegmentLedger
+from dfs.chunkserver.records import DROP, PUT, TOUCH, SegmentRecord
 from dfs.env import Buffer
 
 
-class Write(NamedTuple):
+class PendingRecord(NamedTuple):
     """A record that somebody wants written."""
 
     kind: int
@@ -20,12 +20,12 @@ class Write(NamedTuple):
     stamp: int
     buffers: Sequence[Buffer] = ()
     size: int = 0
-    pages: memoryview | None = None  # the payload behind room for the header, see `room_for`
+    pages: memoryview | None = None  # the payload behind room for the header, see `allocate_record`
     copy: bool = False  # of another server's chunk: not written if that is garbage by now
     moved_from: int = 0  # a segment that is given up, and says this now
 
 
-def as_needed(write: Write, ledger: Ledger) -> Write | None:
+def resolve_write(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
     """The record that a write comes to, now that it is its turn; None for none at all."""
     if write.moved_from:
         return _again(write, ledger)
@@ -37,10 +37,10 @@ def as_needed(write: Write, ledger: Ledger) -> Write | None:
         return write if write.kind == PUT and not garbage else None
     if write.stamp <= entry.stamp:
         return None
-    return Write(TOUCH, write.chunk_id, 0, write.stamp)
+    return PendingRecord(TOUCH, write.chunk_id, 0, write.stamp)
 
 
-def _again(write: Write, ledger: Ledger) -> Write | None:
+def _again(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
     """The same for what a segment that is given up says: None if the next start can do without.
 
     A dead PUT that only a tombstone there answers needs another answer: a DROP, which is no
@@ -54,7 +54,7 @@ def _again(write: Write, ledger: Ledger) -> Write | None:
     if write.kind == TOUCH:
         here = entry is not None and entry.touched == number and entry.segment != number
         return write._replace(stamp=entry.stamp) if entry and here else None
-    record = Record(write.kind, 0, write.chunk_id, 0, write.extra, 0)
+    record = SegmentRecord(write.kind, 0, write.chunk_id, 0, write.extra, 0)
     left = [n for n in ledger.answers(record) if n != number and ledger.is_read_at_start(n)]
     if left and entry is None:
         return write._replace(kind=DROP, extra=left[0], stamp=0)

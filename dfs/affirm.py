@@ -20,7 +20,7 @@ PIECE = 1 << 20  # bytes in memory at a time
 _ZEROS = bytes(PAGE)
 
 
-def affirm(file: DiskFile, offset: int, data: Buffer) -> None:
+def resync(file: DiskFile, offset: int, data: Buffer) -> None:
     """Make durable what was read from a file at `offset`; blocking.
 
     Raises `StoreFailed` when it cannot be, `DiskFull` on file systems that write to new places.
@@ -30,7 +30,7 @@ def affirm(file: DiskFile, offset: int, data: Buffer) -> None:
     file.fdatasync()
 
 
-def affirm_range(file: DiskFile, start: int, end: int) -> None:
+def resync_range(file: DiskFile, start: int, end: int) -> None:
     """The same for all between two offsets of a file that only grows; read it afterwards.
 
     Empty pages are left alone: where they are missing they read as zeros too, and holes stay holes.

@@ -5,11 +5,21 @@ import os
 from pathlib import Path
 
 from dfs.cluster.address import is_address
-from dfs.configfile import DAEMON, Check, find, full_path, one_of, refuse, short, switch, text
+from dfs.configfile import (
+    DAEMON,
+    Check,
+    check_absolute_path,
+    find,
+    format_value,
+    one_of,
+    raise_problems,
+    switch,
+    text,
+)
 from dfs.datadir import PROGRAMS
 from dfs.errors import ConfigError
 from dfs.metrics import parse_listen
-from dfs.rpc.identity import VARIABLE, Trust
+from dfs.rpc.identity import VARIABLE, LocalTrust
 
 LEVELS = ("debug", "info", "warning", "error")
 USERS = "local-users"
@@ -17,16 +27,16 @@ USERS = "local-users"
 
 def _address(text: str) -> None:
     if not is_address(text):
-        raise ConfigError(f"must be tcp://HOST:PORT or unix:///PATH, not {short(text)}")
+        raise ConfigError(f"must be tcp://HOST:PORT or unix:///PATH, not {format_value(text)}")
 
 
 # All options but those that say which daemon it is (--data, --map) and where the file is.
 OPTIONS: dict[str, Check] = {
     "listen": text("listen", _address),
     "insecure-listen-any": switch("insecure-listen-any"),
-    USERS: text(USERS, Trust.of, many=","),
+    USERS: text(USERS, LocalTrust.of, many=","),
     "metrics": text("metrics", parse_listen),
-    "audit": text("audit", full_path),
+    "audit": text("audit", check_absolute_path),
     "audit-opens": switch("audit-opens"),
     "log-level": text("log-level", one_of(*LEVELS)),
 }
@@ -45,7 +55,7 @@ def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
     words: dict[str, str] = {}
     for table in (DAEMON, PROGRAMS[role]):
         found, wrong = file.as_arguments(table, OPTIONS)
-        refuse(wrong)
+        raise_problems(wrong)
         words.update(found)
     if os.environ.get(VARIABLE):
         words.pop(USERS, None)

@@ -25,7 +25,7 @@ _ALWAYS = (
 )
 
 
-class Authority:
+class CertificateAuthority:
     """Signs certificates of one cluster."""
 
     def __init__(self, pem: bytes) -> None:
@@ -47,7 +47,7 @@ class Authority:
         self._key = key
 
     @classmethod
-    def create(cls, cluster_id: bytes) -> "Authority":
+    def create(cls, cluster_id: bytes) -> "CertificateAuthority":
         """A new one."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
@@ -76,7 +76,7 @@ class Authority:
         return cls(_private(key) + _public(_signed(certificate, key)))
 
     def credential(self, uri: str) -> bytes:
-        """The content of a credential file for whom a URI names (`dfs.rpc.credentials.Peer`)."""
+        """The content of a credential file for whom a URI names (`dfs.rpc.credentials.PeerIdentity`)."""
 
         private, public = new_key()
         return private + self.certify(public, uri)
@@ -122,10 +122,10 @@ def new_key() -> tuple[bytes, bytes]:
     return _private(key), public
 
 
-def read(path: Path) -> Authority:
+def read(path: Path) -> CertificateAuthority:
     """The authority in a file; raises `ConfigError`, `FileNotFoundError`."""
     try:
-        return Authority(read_pem(path))
+        return CertificateAuthority(read_pem(path))
     except FileNotFoundError:
         raise
     except OSError as e:

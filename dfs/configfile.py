@@ -72,7 +72,7 @@ class ConfigFile:
             if name not in TABLES:
                 what = "table" if isinstance(value, dict) else "option outside of a table"
                 where = self.location(name) if isinstance(value, dict) else self.location("", name)
-                wrong.append(f"{where}: unknown {what}{nearest(name, TABLES)}")
+                wrong.append(f"{where}: unknown {what}{suggestion(name, TABLES)}")
             elif not isinstance(value, dict):
                 wrong.append(
                     f"{self.location('', name)} is a table: write [{name}] above its options"
@@ -96,7 +96,7 @@ class ConfigFile:
         for key, value in self.table(table, volume).items():
             where = self.location(title, key)
             if key not in known:
-                wrong.append(f"{where}: there is no such option{nearest(key, known)}")
+                wrong.append(f"{where}: there is no such option{suggestion(key, known)}")
                 continue
             try:
                 words[key] = known[key](value)
@@ -125,17 +125,17 @@ def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:
         path = None if beside is None else beside.parent / FILE
         file = read(path) if path is not None and path.exists() else None
     if file is not None:
-        refuse(file.table_problems())
+        raise_problems(file.table_problems())
     return file
 
 
-def refuse(wrong: list[str]) -> None:
+def raise_problems(wrong: list[str]) -> None:
     """Raise `ConfigError` if there is something wrong."""
     if wrong:
         raise ConfigError("; ".join(wrong))
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def suggestion(word: str, known: Iterable[str]) -> str:
     """What may have been meant, to be added to a message; all that there is if nothing is near."""
     names = sorted(known)
     plain = word.lower().replace("_", "-")
@@ -151,7 +151,7 @@ def switch(name: str) -> Check:
 
     def check(value: Any) -> str:
         if not isinstance(value, bool):
-            raise ConfigError(f"must be true or false, not {short(value)}")
+            raise ConfigError(f"must be true or false, not {format_value(value)}")
         return f"--{name}" if value else f"--no-{name}"
 
     return check
@@ -165,7 +165,7 @@ def text(name: str, judge: Callable[[str], object], *, many: str = "") -> Check:
         for part in parts:
             if isinstance(part, bool) or not isinstance(part, str | int):
                 kinds = "a string or a list of strings" if many else "text"
-                raise ConfigError(f"must be {kinds}, not {short(value)}")
+                raise ConfigError(f"must be {kinds}, not {format_value(value)}")
         joined = many.join(map(str, parts))
         judge(joined)
         return f"--{name}={joined}"
@@ -178,18 +178,20 @@ def one_of(*choices: str) -> Callable[[str], object]:
 
     def judge(text: str) -> None:
         if text not in choices:
-            raise ConfigError(f"{short(text)} is not a valid value{nearest(text, choices)}")
+            raise ConfigError(
+                f"{format_value(text)} is not a valid value{suggestion(text, choices)}"
+            )
 
     return judge
 
 
-def full_path(text: str) -> None:
+def check_absolute_path(text: str) -> None:
     """A judge: whoever reads the file may work anywhere."""
     if not text.startswith("/"):
-        raise ConfigError(f"must be an absolute path, not {short(text)}")
+        raise ConfigError(f"must be an absolute path, not {format_value(text)}")
 
 
-def short(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value as the file has it, more or less."""
     shown = str(value).lower() if isinstance(value, bool) else repr(value)
     return shown if len(shown) <= SHOWN else f"{shown[:SHOWN]}..."

@@ -11,13 +11,13 @@ LOADING = 100_000  # new objects before a collection; the modules of a command a
 SERVING = 50_000
 
 
-def spare_start_and_end() -> None:
+def tune_for_startup() -> None:
     """Collect neither while modules are loaded nor when the process ends: it frees nothing."""
     gc.set_threshold(LOADING, 20, 100)
     atexit.register(gc.freeze)
 
 
-def spare_what_is_there() -> None:
+def freeze_startup_objects() -> None:
     """Keep what start-up and recovery built out of every later collection.
 
     A full collection of 600,000 objects takes 0.17 s, in which a node answers nobody.

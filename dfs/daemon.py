@@ -27,36 +27,36 @@ from dfs.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cycles import spare_what_is_there
-from dfs.datadir import MARKER, PROGRAMS, RECOVERED_MAP, Marker, read_map, read_marker
+from dfs.cycles import freeze_startup_objects
+from dfs.datadir import MARKER, PROGRAMS, RECOVERED_MAP, DirectoryMarker, read_map, read_marker
 from dfs.disk import RealDisk
 from dfs.env import Disk, Env
 from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
-from dfs.health import Health, last_end, note_end
+from dfs.health import Health, read_exit_reason, save_exit_reason
 from dfs.interrupt import is_interrupt
 from dfs.logs import start_logging
-from dfs.memory import give_back_often, tune_allocator
-from dfs.metrics import MetricsServer, Page, measure_disk, measure_rpc, parse_listen
+from dfs.memory import trim_heap_periodically, tune_allocator
+from dfs.metrics import MetricsPage, MetricsServer, measure_disk, measure_rpc, parse_listen
 from dfs.notify import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
 from dfs.poller import current_poller
-from dfs.rpc.audit import Audit
+from dfs.rpc.audit import AuditLog
 from dfs.rpc.credentials import FILE as CREDENTIAL_FILE
-from dfs.rpc.credentials import LENIENT, Credential, refuse_banned
+from dfs.rpc.credentials import LENIENT, Credential, revocation_reason
 from dfs.rpc.credentials import VARIABLE as CREDENTIAL
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import EVERYBODY, VARIABLE, Trust
+from dfs.rpc.identity import EVERYBODY, VARIABLE, LocalTrust
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.processes import WorkerProcesses
-from dfs.rpc.users import Users
+from dfs.rpc.users import GrantCache
 from dfs.usertext import trim_environment
 
 log = logging.getLogger(__name__)
 
-TELL_EVERY = 5.0  # seconds between looks at what `systemctl status` shows
+NOTIFY_INTERVAL = 5.0  # seconds between looks at what `systemctl status` shows
 FORK = "fork"  # in the data directory: what was said when two maps of one epoch were met
 
 
-class Service(Protocol):
+class DaemonService(Protocol):
     """A node of one role, as `metadata.node` and `chunkserver.service` implement it."""
 
     async def run(
@@ -67,17 +67,17 @@ class Service(Protocol):
 
     metrics_address: str  # HOST:PORT of our metrics, for `node.status`; set once they are served
 
-    def measure(self, page: Page) -> None:
+    def measure(self, page: MetricsPage) -> None:
         """Write the numbers of now into a page of metrics."""
         ...
 
     health: Health
 
 
-MakeService = Callable[[Env, int, MapKeeper], Service]
+MakeService = Callable[[Env, int, MapKeeper], DaemonService]
 
 
-class Moved(DfsError):
+class RestartRequired(DfsError):
     """What this daemon has begun with is not so any more: its address, or its credential."""
 
 
@@ -99,8 +99,10 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
     except BaseException as e:
         if is_interrupt(e):  # before it could stop in order
             raise
-        if any(isinstance(leaf, Moved) for leaf in leaves(e)):
-            log.info("%s", next(str(leaf) for leaf in leaves(e) if isinstance(leaf, Moved)))
+        if any(isinstance(leaf, RestartRequired) for leaf in leaves(e)):
+            log.info(
+                "%s", next(str(leaf) for leaf in leaves(e) if isinstance(leaf, RestartRequired))
+            )
             again = [sys.executable, *sys.orig_argv[1:]]
             os.execve(sys.executable, again, environment)  # noqa: S606 - ourselves
         lines = {str(leaf) for leaf in leaves(e) if isinstance(leaf, DfsError)}
@@ -125,7 +127,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         metrics = parse_listen(args.metrics) if args.metrics else None
         _raise_file_limit()
         tune_allocator()
-        timeslice.wish(timeslice.SHORT)
+        timeslice.set_timeslice(timeslice.SHORT)
         service = _Service(
             role,
             make,
@@ -136,13 +138,13 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
             node.address(role),
             choose_trust(args, credential),
             credential,
-            Audit(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
+            AuditLog(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
         )
         try:
             trio.run(service.run, disk, cluster)
         except BaseException as e:
             if failures := sorted({str(x) for x in leaves(e) if isinstance(x, StoreFailed)}):
-                note_end(disk, SystemClock(), "; ".join(failures))
+                save_exit_reason(disk, SystemClock(), "; ".join(failures))
             raise
     finally:
         disk.close()
@@ -159,9 +161,9 @@ class _Service:
     insecure: bool
     metrics: tuple[str, int] | None
     known_as: str  # the map's address for it, which may be another one
-    trust: Trust
+    trust: LocalTrust
     credential: Credential | None
-    audit: Audit | None
+    audit: AuditLog | None
 
     async def run(self, disk: RealDisk, cluster: ClusterMap) -> None:
         await current_poller().enable()
@@ -176,7 +178,7 @@ class _Service:
             trust=self.trust,
             credential=self.credential,
             audit=self.audit,
-            welcome=lambda peer: refuse_banned(keeper.current, peer),
+            welcome=lambda peer: revocation_reason(keeper.current, peer),
         )
         keeper = MapKeeper(
             cluster,
@@ -185,10 +187,10 @@ class _Service:
             clock=clock,
             random=random,
             own=self.address,
-            alarm=read_alarm(disk),
+            alarm=read_fork_alarm(disk),
             note=lambda text: disk.write_atomic(FORK, text.encode()),
         )
-        endpoint.users = users = Users(endpoint, keeper, clock, random)
+        endpoint.users = users = GrantCache(endpoint, keeper, clock, random)
         async with WorkerProcesses() as processes:
             env = Env(clock, disk, endpoint, processes, random)
             service = self.make(env, self.number, keeper)
@@ -208,36 +210,38 @@ class _Service:
         log.info("stopped")
 
     async def _follow(self, keeper: MapKeeper) -> None:
-        """Raise `ConfigError` once the map says that this node is no member any more; `Moved`."""
+        """Raise `ConfigError` once the map says that this node is no member any more; `RestartRequired`."""
         node_id = keeper().node(self.number).node_id
         era = era_of(keeper().epoch)
         while True:
             check_not_removed(keeper.current, node_id)
             if self.role == METADATA and era_of(keeper.current.epoch) > era:
-                raise Moved("the cluster went through a forced recovery: restarting to rejoin it")
+                raise RestartRequired(
+                    "the cluster went through a forced recovery: restarting to rejoin it"
+                )
             self._check_address(keeper.current)
             await keeper.wait_for(keeper.current.epoch + 1)
 
     async def _follow_files(self, data: Path) -> None:
-        """Raise `Moved` once the credential or its use changes, or a recovery is ordered."""
+        """Raise `RestartRequired` once the credential or its use changes, or a recovery is ordered."""
         before = _signature(data)
         while True:
             await trio.sleep(1)
             if _signature(data) != before:
-                raise Moved("the credential has changed: restarting to use it")
+                raise RestartRequired("the credential has changed: restarting to use it")
             if await trio.Path(data / RECOVERED_MAP).exists():
-                raise Moved("a forced recovery was ordered: restarting to carry it out")
+                raise RestartRequired("a forced recovery was ordered: restarting to carry it out")
 
     def _check_address(self, cluster: ClusterMap) -> None:
         address = cluster.node(self.number).address(self.role)
         if address != self.known_as:
-            raise Moved(
+            raise RestartRequired(
                 f"the cluster map of epoch {cluster.epoch} assigns the address {address}:"
                 " restarting to listen there"
             )
 
     async def _look_for_address(self, keeper: MapKeeper) -> None:
-        """Raise `Moved` if this node got another address while it was down: the others know."""
+        """Raise `RestartRequired` if this node got another address while it was down: the others know."""
         with contextlib.suppress(Busy):  # there is no newer map
             await keeper.catch_up(keeper.current.epoch + 1)
         self._check_address(keeper.current)
@@ -251,14 +255,16 @@ class _Service:
             cluster.epoch,
         )
 
-    async def _serve(self, env: Env, disk: RealDisk, keeper: MapKeeper, service: Service) -> None:
+    async def _serve(
+        self, env: Env, disk: RealDisk, keeper: MapKeeper, service: DaemonService
+    ) -> None:
         """Run the service and what belongs to it, until cancelled."""
-        service.health.exit_reason = last_end(disk, env.clock)
+        service.health.exit_reason = read_exit_reason(disk, env.clock)
         serving = False
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # first, so that it can tell what a start is waiting for
 
-                def measure(page: Page) -> None:
+                def measure(page: MetricsPage) -> None:
                     _measure(service if serving else None, env, disk, page)
 
                 server = MetricsServer(measure, lambda: str(service.health))
@@ -266,7 +272,7 @@ class _Service:
                 log.info("metrics at http://%s/metrics", server.address)
             nursery.start_soon(_tell, service)
             nursery.start_soon(keeper.poll)
-            nursery.start_soon(give_back_often)
+            nursery.start_soon(trim_heap_periodically)
             nursery.start_soon(self._follow, keeper)
             nursery.start_soon(self._follow_files, Path(disk.path()))
             try:
@@ -277,17 +283,17 @@ class _Service:
                     await self._look_for_address(keeper)
                 raise
             serving = True
-            spare_what_is_there()
+            freeze_startup_objects()
             log.info("serving %s", bound)
             notify(READY)
 
 
-async def _tell(service: Service) -> None:
+async def _tell(service: DaemonService) -> None:
     """Tell systemd how the daemon is, and that this loop lives, until cancelled."""
     if SOCKET not in os.environ:
         return
     said = None
-    pause = min(TELL_EVERY, watchdog() / 3 or TELL_EVERY)
+    pause = min(NOTIFY_INTERVAL, watchdog() / 3 or NOTIFY_INTERVAL)
     while True:
         if said != (said := str(service.health) or "serving"):
             notify(ALIVE, status(said))
@@ -303,7 +309,7 @@ async def _review(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:
         endpoint.review()
 
 
-def _measure(service: Service | None, env: Env, disk: RealDisk, page: Page) -> None:
+def _measure(service: DaemonService | None, env: Env, disk: RealDisk, page: MetricsPage) -> None:
     """`service` is None until it serves."""
     if service is not None:
         service.measure(page)
@@ -326,7 +332,7 @@ async def _cancel_on_signal(
             return
 
 
-def load_map(disk: RealDisk, seed: Path | None, marker: Marker) -> ClusterMap:
+def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> ClusterMap:
     """The newest map of the daemon's own copy (`map` in its directory) and the file it was given.
 
     A map left by `dfs cluster recover` counts as well.
@@ -369,7 +375,7 @@ def load_map(disk: RealDisk, seed: Path | None, marker: Marker) -> ClusterMap:
     return newest
 
 
-def read_alarm(disk: Disk) -> str:
+def read_fork_alarm(disk: Disk) -> str:
     """What a former run noted about a fork of the map; "" if it met none."""
     if not disk.exists(FORK):
         return ""
@@ -418,7 +424,7 @@ def check_address(address: str, *, insecure: bool) -> None:
         )
 
 
-def choose_trust(args: argparse.Namespace, credential: Credential | None = None) -> Trust:
+def choose_trust(args: argparse.Namespace, credential: Credential | None = None) -> LocalTrust:
     """Which users of this machine the daemon trusts; its worker processes then do the same.
 
     By default it trusts all of them only if it admits every other machine as well.  A daemon that
@@ -430,7 +436,7 @@ def choose_trust(args: argparse.Namespace, credential: Credential | None = None)
         users = os.environ.get(VARIABLE) or (EVERYBODY if open_to_all else "")
     owner = args.data.stat().st_uid  # who may change the data as it is
     os.environ[VARIABLE] = f"{users},{owner}"
-    return Trust.of_environment()
+    return LocalTrust.of_environment()
 
 
 def _raise_file_limit() -> None:

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from dfs.cluster.forks import GUIDE
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.disk import RealDisk
 from dfs.errors import ConfigError, DfsError, WrongVersion
 
@@ -34,7 +34,7 @@ PROGRAMS = {METADATA: "metadata", CHUNK: "chunkserver"}  # role -> `python -m` n
 
 
 @dataclass(frozen=True, slots=True)
-class Marker:
+class DirectoryMarker:
     """Whose data directory this is."""
 
     cluster_id: str  # hex
@@ -44,12 +44,12 @@ class Marker:
     format: int = FORMAT
 
     @classmethod
-    def of(cls, cluster_id: bytes, node: Node, role: str) -> "Marker":
+    def of(cls, cluster_id: bytes, node: ClusterNode, role: str) -> "DirectoryMarker":
         """The marker that `node` must find in its directory for `role`."""
         return cls(cluster_id.hex(), node.node_id.hex(), node.number, role)
 
 
-def read_marker(directory: Path, role: str) -> Marker:
+def read_marker(directory: Path, role: str) -> DirectoryMarker:
     """The marker of a directory that must be one of `role`; raises `ConfigError`."""
     path = directory / MARKER
     try:
@@ -62,7 +62,7 @@ def read_marker(directory: Path, role: str) -> Marker:
     except OSError as e:
         raise ConfigError(f"cannot read {path}: {e.strerror}") from e
     try:
-        marker = Marker(**json.loads(text))
+        marker = DirectoryMarker(**json.loads(text))
     except (ValueError, TypeError) as e:
         raise ConfigError(f"{path} is damaged ({e}): restore it, do not format over data") from e
     if marker.format != FORMAT:
@@ -91,7 +91,7 @@ def read_map(path: Path) -> ClusterMap:
         ) from e
 
 
-def format_directory(directory: Path, marker: Marker, first_map: bytes = b"") -> bool:
+def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes = b"") -> bool:
     """Make a data directory, with a map if given; False if it is there with the same marker.
 
     The marker comes last, so that who is killed here begins again.  Raises `ConfigError` if the

@@ -10,7 +10,7 @@ from dfs.errors import InvalidArgument
 
 MINUTE, HOUR, DAY = 60, 3600, 86400  # seconds
 MONTH, YEAR = 30 * DAY, 365 * DAY  # where no calendar applies
-LONGEST = 10**6 * YEAR
+MAX_SECONDS = 10**6 * YEAR
 EXAMPLES = "90s, 15m, 1h30m, 2d, 2w, 6mo or 1y"
 
 
@@ -63,12 +63,12 @@ def parse(text: str) -> Duration:
         times = float(match[1]) if match[1][0].isdigit() else 1
         found = Duration(*(have + times * each for have, each in zip(found, unit, strict=True)))
         at = match.end()
-    if not at or at < len(rest) or found.total() > LONGEST:
+    if not at or at < len(rest) or found.total() > MAX_SECONDS:
         raise InvalidArgument(f"{text!r} is not a duration such as {EXAMPLES}")
     return found
 
 
-def spell(seconds: float, units: str = "dhms") -> str:
+def format_duration(seconds: float, units: str = "dhms") -> str:
     """Seconds as `parse` reads them, in the largest of `units` that needs no fraction."""
     unit = next((unit for unit in units if not seconds % _SHORT[unit]), "s")
     return f"{seconds / _SHORT[unit]:.15g}{unit}"

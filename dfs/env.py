@@ -176,7 +176,7 @@ class Priority(IntEnum):
 
 
 @dataclass(slots=True)
-class Context:
+class RequestContext:
     """What a handler knows about a request besides its arguments."""
 
     peer: str  # address or name of the caller, for logs
@@ -220,7 +220,9 @@ class Deferred:
             sink(self._answer)
 
 
-Handler = Callable[[Context, tuple[Any, ...], memoryview], Reply | Deferred | Awaitable[Reply]]
+Handler = Callable[
+    [RequestContext, tuple[Any, ...], memoryview], Reply | Deferred | Awaitable[Reply]
+]
 # A handler that can answer at once is a plain function and runs inline in the reader; one that must
 # wait is a coroutine function and runs in a task of its own, or returns a `Deferred`.  It raises
 # `DfsError` to refuse.  The memoryview it is given is only valid until it returns (plain function)

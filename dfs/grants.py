@@ -150,7 +150,7 @@ def check_name(name: str) -> None:
         )
 
 
-def merged(values: tuple[bytes, ...]) -> Grants | None:
+def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
     """What a register says; None if there is no such user.
 
     Of values written at the same time only that counts which each of them grants.

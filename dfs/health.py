@@ -12,19 +12,19 @@ from dfs.clock import Clock
 from dfs.codec import pack, unpack
 from dfs.env import Disk
 from dfs.errors import DfsError
-from dfs.limits import DiskWatch, Level
+from dfs.limits import DiskLevel, DiskWatch
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.workers import Listed, Worker
+from dfs.workers import ListedWorker, Worker
 
 log = logging.getLogger(__name__)
 
 ENDED = "ended"  # in the data directory: when and why the last process of it ended by itself
 FORMAT = 1
 REMEMBERED = 7 * 86400 * 10**9  # ns for which that is told
-PATIENCE = 30.0  # seconds in which a node may fetch a map that it has heard of
+MAP_FETCH_GRACE = 30.0  # seconds in which a node may fetch a map that it has heard of
 FAILURES = 10  # rounds in a row after which a background loop counts as broken
 
-Ask = Callable[[], str]
+HealthCheck = Callable[[], str]
 
 
 class Health:
@@ -33,14 +33,14 @@ class Health:
     def __init__(self, clock: Clock) -> None:
         """Nothing is asked as long as `starting` says what the daemon does before it can work."""
         self._clock = clock
-        self._asks: list[tuple[Ask, float]] = []
-        self._since: dict[Ask, float] = {}
+        self._asks: list[tuple[HealthCheck, float]] = []
+        self._since: dict[HealthCheck, float] = {}
         self.starting = "starting: loading data from disk"
         self.exit_reason = (
             ""  # see `exit_reason`: no reason to distrust this process, but to be told
         )
 
-    def add(self, ask: Ask, *, after: float = 0.0) -> None:
+    def add(self, ask: HealthCheck, *, after: float = 0.0) -> None:
         """Ask that, too: it says in words what is wrong, "" for nothing, and is cheap.
 
         `after`: seconds for which there must have been an answer before it counts.
@@ -68,7 +68,7 @@ class Health:
 
 def watch_disk(health: Health, disk: Disk, room: DiskWatch) -> None:
     """Ask for what a disk may come to without an error of ours."""
-    health.add(lambda: "the disk is full" if room.level() == Level.FULL else "")
+    health.add(lambda: "the disk is full" if room.level() == DiskLevel.FULL else "")
     health.add(lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "")
 
 
@@ -83,10 +83,10 @@ def watch_map(health: Health, keeper: MapKeeper) -> None:
         )
 
     health.add(lambda: keeper.alarm)
-    health.add(behind, after=PATIENCE)
+    health.add(behind, after=MAP_FETCH_GRACE)
 
 
-def broken_loops(workers: Iterable[Listed]) -> str:
+def failing_workers(workers: Iterable[ListedWorker]) -> str:
     """Background loops that fail again and again."""
     broken = [w for w in workers if isinstance(w, Worker) and w.failures >= FAILURES]
     return "; ".join(
@@ -95,7 +95,7 @@ def broken_loops(workers: Iterable[Listed]) -> str:
     )
 
 
-def note_end(disk: Disk, clock: Clock, reason: str) -> None:
+def save_exit_reason(disk: Disk, clock: Clock, reason: str) -> None:
     """Leave word why this process ends, if the disk takes it."""
     try:
         disk.write_atomic(ENDED, pack((FORMAT, clock.time_ns(), reason)))
@@ -103,7 +103,7 @@ def note_end(disk: Disk, clock: Clock, reason: str) -> None:
         log.warning("cannot save the exit reason for `dfs cluster status`: %s", e)
 
 
-def last_end(disk: Disk, clock: Clock) -> str:
+def read_exit_reason(disk: Disk, clock: Clock) -> str:
     """Why the last process ended by itself; "" if it did not, or long ago."""
     if not disk.exists(ENDED):
         return ""

@@ -83,4 +83,4 @@ def _moved(moves: list[Range], number: int) -> int:
     return number
 
 
-SAME = IdMap()
+IDENTITY = IdMap()

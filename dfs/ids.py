@@ -26,7 +26,7 @@ SYSTEM_VOLUME = VolumeId(bytes(16))  # volume 0: registry of volumes, policies, 
 MAP_JOURNAL = VolumeId(b"dfs cluster map\0")  # the journal in which cluster maps are agreed
 ROOT_INO: Ino = 1
 # Volumes use 63 bits.  From here on numbers are a mount's own, for what it shows of past states.
-PAST_INO: Ino = 1 << 63
+HISTORY_INO: Ino = 1 << 63
 MAX_COPIES = 15  # of a chunk
 _COPIES = b"\0copies"
 _HASHED = 24  # bytes of such an id before that

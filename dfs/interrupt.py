@@ -1,7 +1,7 @@
 """Ctrl-C ends our programs in a line or in none, but never in a traceback, whenever it comes.
 
 Most of a short command is loading modules, so this one imports nothing that Python has not loaded
-itself, and programs import everything else inside a `Quietly`.
+itself, and programs import everything else inside a `QuietInterrupt`.
 """
 
 import os
@@ -10,7 +10,7 @@ import sys
 INTERRUPTED = 130  # exit status, as of shells
 
 
-class Quietly:
+class QuietInterrupt:
     """A block that is the whole life of a process; ends the process if it is interrupted."""
 
     def __init__(self, line: str = "") -> None:

@@ -11,8 +11,8 @@ one per cent more is free: a node at the border does not change its mind with ev
 (Ceph's nearfull, backfillfull and full ratios.)
 
 Asking the kernel costs more than the rest of a small write's admission.  So while a disk is not
-even near its limits, clients' writes are let through without a look until `UNSEEN` bytes or
-`UNSEEN_WRITES` of them have come: little against the distance to `full`, which is two floors.
+even near its limits, clients' writes are let through without a look until `UNCHECKED_BYTES` bytes or
+`UNCHECKED_WRITES` of them have come: little against the distance to `full`, which is two floors.
 """
 
 from collections.abc import Callable
@@ -21,11 +21,11 @@ from enum import IntEnum
 
 from dfs.errors import ConfigError, DiskFull
 
-UNSEEN = 1 << 20  # bytes of clients' writes between two looks at a disk with room
-UNSEEN_WRITES = 64
+UNCHECKED_BYTES = 1 << 20  # bytes of clients' writes between two looks at a disk with room
+UNCHECKED_WRITES = 64
 
 
-class Level(IntEnum):
+class DiskLevel(IntEnum):
     """How full a disk is."""
 
     OK = 0
@@ -40,7 +40,7 @@ class Level(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class DiskLimits:
     """Parts of the disk (per cent used), and the bytes that stay free at `full`.
 
     `backfill` keeps twice and `near` three times `floor` free.
@@ -61,15 +61,15 @@ class Limits:
                 f"{self.floor}"
             )
 
-    def level(self, total: int, free: int, before: Level = Level.OK) -> Level:
+    def level(self, total: int, free: int, before: DiskLevel = DiskLevel.OK) -> DiskLevel:
         """The level of a disk with so many bytes, when it was at level `before` last time."""
         if total <= 0:
-            return Level.OK
+            return DiskLevel.OK
         used = 100.0 * (total - free) / total
         for level, percent, floors in (
-            (Level.FULL, self.full, 1),
-            (Level.BACKFILL, self.backfill, 2),
-            (Level.NEAR, self.near, 3),
+            (DiskLevel.FULL, self.full, 1),
+            (DiskLevel.BACKFILL, self.backfill, 2),
+            (DiskLevel.NEAR, self.near, 3),
         ):
             floor = self.floor * floors
             if before >= level:  # reached before: leave it only with some distance
@@ -77,7 +77,7 @@ class Limits:
                 floor += min(floor, int(total * self.hysteresis / 100))
             if used >= percent or free < floor:
                 return level
-        return Level.OK
+        return DiskLevel.OK
 
     def room(self, total: int, free: int) -> int:
         """Bytes that clients may write before the disk is `full`."""
@@ -90,7 +90,7 @@ class DiskWatch:
 
     def __init__(
         self,
-        limits: Limits,
+        limits: DiskLimits,
         usage: Callable[[], tuple[int, int]],
         path: str,
         *,
@@ -104,23 +104,23 @@ class DiskWatch:
         self.limits = limits
         self._usage = usage
         self._path = path
-        self._level = Level.OK
+        self._level = DiskLevel.OK
         self._unseen = 0  # bytes that may yet be written before the next look
         self._unseen_writes = 0
         self.refused = 0
 
-    def level(self) -> Level:
+    def level(self) -> DiskLevel:
         """The level now."""
         total, free = self._usage()
         self._level = level = self.limits.level(total, free, self._level)
-        if level is not Level.OK:
+        if level is not DiskLevel.OK:
             self._unseen = self._unseen_writes = 0
         return level
 
     def room(self) -> int:
         """Bytes that clients may still write; none while the disk counts as full."""
         total, free = self._usage()
-        return 0 if self.level() is Level.FULL else self.limits.room(total, free)
+        return 0 if self.level() is DiskLevel.FULL else self.limits.room(total, free)
 
     def check_write(self, size: int = 0) -> None:
         """Raise `DiskFull` if a client's `size` bytes must not be written any more."""
@@ -128,18 +128,20 @@ class DiskWatch:
             self._unseen -= size
             self._unseen_writes -= 1
             return
-        self._check(Level.FULL, size, "delete data or add capacity")
-        room = self._credit and self._level is Level.OK
-        self._unseen = UNSEEN if room else 0
-        self._unseen_writes = UNSEEN_WRITES if room else 0
+        self._check(DiskLevel.FULL, size, "delete data or add capacity")
+        room = self._credit and self._level is DiskLevel.OK
+        self._unseen = UNCHECKED_BYTES if room else 0
+        self._unseen_writes = UNCHECKED_WRITES if room else 0
 
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if nothing is taken any more that another node could keep."""
         self._check(
-            Level.BACKFILL, size, "it accepts no data from other nodes; delete data or add capacity"
+            DiskLevel.BACKFILL,
+            size,
+            "it accepts no data from other nodes; delete data or add capacity",
         )
 
-    def _check(self, limit: Level, size: int, advice: str) -> None:
+    def _check(self, limit: DiskLevel, size: int, advice: str) -> None:
         total, free = self._usage()
         self._level = level = self.limits.level(total, free, self._level)
         # What is stored now is judged as if it were there; the level itself follows real numbers.

@@ -3,7 +3,7 @@
 import logging
 import time
 
-from dfs.repeats import Repeats
+from dfs.repeats import LogLimiter
 
 
 def start_logging(level: str, path: str | None = None) -> None:
@@ -14,5 +14,5 @@ def start_logging(level: str, path: str | None = None) -> None:
     )
     formatter.converter = time.gmtime
     handler.setFormatter(formatter)
-    handler.addFilter(Repeats())
+    handler.addFilter(LogLimiter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)

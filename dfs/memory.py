@@ -20,7 +20,7 @@ LARGEST_KEPT = 32 << 20  # bytes of one buffer, the most that glibc accepts
 TRIM_ABOVE = 256 << 20  # bytes free at the top of the heap before the kernel gets some back
 TOP_PAD = 16 << 20  # bytes asked for at a time
 ARENAS = 2
-GIVE_BACK = 60.0  # seconds between times that free memory is given back
+TRIM_INTERVAL = 60.0  # seconds between times that free memory is given back
 
 
 def tune_allocator() -> bool:
@@ -38,7 +38,7 @@ def tune_allocator() -> bool:
     return all(taken)
 
 
-def give_back() -> bool:
+def trim_heap() -> bool:
     """Give the kernel what is free now; whether there was any (never where it is not glibc).
 
     Takes some 20 ms for each 100 MiB that is in use, and 50 ms for each that is given back.
@@ -47,13 +47,13 @@ def give_back() -> bool:
     return trim is not None and trim(0) == 1
 
 
-async def give_back_often() -> None:
+async def trim_heap_periodically() -> None:
     """Do so every minute, until cancelled; first free the cycles of what is not old.
 
     That looks at what was made since the last time and is still there, 15 ms for 100,000 objects.
     What is older is left to the collector's own rule: a full collection takes too long.
     """
     while True:
-        await trio.sleep(GIVE_BACK)
+        await trio.sleep(TRIM_INTERVAL)
         gc.collect(1)
-        give_back()
+        trim_heap()

@@ -1,6 +1,6 @@
 """Numbers for Prometheus: gathered in the loop when somebody asks, served at a port of their own.
 
-Nothing counts twice: a scrape reads what `.statistics()` of every part has anyway into a `Page`,
+Nothing counts twice: a scrape reads what `.statistics()` of every part has anyway into a `MetricsPage`,
 which takes a fraction of a millisecond in the loop; the text is made of it on a thread, by
 `prometheus_client`.  So metrics cost nothing between scrapes, and no thread ever touches state that
 belongs to the loop.
@@ -16,18 +16,18 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.errors import ConfigError
-from dfs.workers import Listed
+from dfs.workers import ListedWorker
 
 log = logging.getLogger(__name__)
 
 LOOPBACK = "127.0.0.1"
 HEAD_LIMIT = 8192  # bytes of a request's head
-PATIENCE = 10.0  # seconds for a request
-CLIENTS = 8  # connections at once
+REQUEST_TIMEOUT = 10.0  # seconds for a request
+MAX_CONNECTIONS = 8  # connections at once
 GAUGE, COUNTER, SUMMARY = "gauge", "counter", "summary"
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """One metric with all its samples: (suffix of the name, labels, value)."""
 
     kind: str
@@ -35,7 +35,7 @@ class Family(NamedTuple):
     samples: list[tuple[str, dict[str, str], float]]
 
 
-class Row(NamedTuple):
+class MetricSpec(NamedTuple):
     """How one number of some `.statistics()` is shown."""
 
     key: str
@@ -44,12 +44,12 @@ class Row(NamedTuple):
     text: str
 
 
-class Page:
+class MetricsPage:
     """What a scrape finds; names get the prefix `dfs_`, counters the suffix `_total`."""
 
     def __init__(self) -> None:
         """Empty."""
-        self.families: dict[str, Family] = {}
+        self.families: dict[str, MetricFamily] = {}
 
     def gauge(self, name: str, text: str, value: float, **labels: Any) -> None:
         """A number that goes up and down."""
@@ -63,7 +63,7 @@ class Page:
         """How often something happened, and the sum of what it took."""
         self._add(SUMMARY, name, text, [("_count", count), ("_sum", total)], labels)
 
-    def table(self, rows: Iterable[Row], numbers: Mapping[str, Any], **labels: Any) -> None:
+    def table(self, rows: Iterable[MetricSpec], numbers: Mapping[str, Any], **labels: Any) -> None:
         """The rows whose key is among `numbers`; others are of another version or role."""
         for key, kind, name, text in rows:
             value = numbers.get(key)
@@ -71,7 +71,7 @@ class Page:
                 suffix = "_total" if kind == COUNTER else ""
                 self._add(kind, name, text, [(suffix, value)], labels)
 
-    def workers(self, workers: Iterable[Listed]) -> None:
+    def workers(self, workers: Iterable[ListedWorker]) -> None:
         """The background loops."""
         for worker in workers:
             s = worker.status()
@@ -124,12 +124,12 @@ class Page:
     ) -> None:
         family = self.families.get(name)
         if family is None:
-            family = self.families[name] = Family(kind, text, [])
+            family = self.families[name] = MetricFamily(kind, text, [])
         texts = {key: str(value) for key, value in labels.items()}
         family.samples.extend((suffix, texts, float(value)) for suffix, value in values)
 
 
-def render(families: Mapping[str, Family]) -> tuple[bytes, str]:
+def render(families: Mapping[str, MetricFamily]) -> tuple[bytes, str]:
     """(text, content type) of a page, with the process's own numbers; for a thread."""
     # Not before the first scrape: the import takes 70 ms, which a daemon that nobody asks saves.
     from prometheus_client import (
@@ -166,7 +166,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 class MetricsServer:
     """Serves `/metrics` and `/healthz`; `address` is set once it listens."""
 
-    def __init__(self, fill: Callable[[Page], None], health: Callable[[], str]) -> None:
+    def __init__(self, fill: Callable[[MetricsPage], None], health: Callable[[], str]) -> None:
         """`fill` writes the numbers of now into a page; `health` says what is wrong, "" if nothing.
 
         Both are called in the loop and must be quick.
@@ -196,12 +196,12 @@ class MetricsServer:
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         clients = self._clients
-        if len(clients) >= CLIENTS:
+        if len(clients) >= MAX_CONNECTIONS:
             # Not this one: whoever keeps silent would keep out those who watch over the daemon.
             oldest = next(iter(clients))
             del clients[oldest]
             oldest.cancel()
-        scope = trio.CancelScope(deadline=trio.current_time() + PATIENCE)
+        scope = trio.CancelScope(deadline=trio.current_time() + REQUEST_TIMEOUT)
         clients[scope] = None
         try:
             with scope:
@@ -220,7 +220,7 @@ class MetricsServer:
         if method not in (b"GET", b"HEAD"):
             status, body = "405 Method Not Allowed", b"only GET\n"
         elif target == b"/metrics":
-            page = Page()
+            page = MetricsPage()
             self._fill(page)
             status = "200 OK"
             body, kind = await trio.to_thread.run_sync(
@@ -253,22 +253,26 @@ async def _head(stream: trio.SocketStream) -> bytes:
 # --------------------------------------------------------------------- what every daemon can tell
 
 RPC = (
-    Row("connects", COUNTER, "rpc_connects", "Connections opened to other nodes"),
-    Row("failures", COUNTER, "rpc_connect_failures", "Connection attempts that failed"),
-    Row(
+    MetricSpec("connects", COUNTER, "rpc_connects", "Connections opened to other nodes"),
+    MetricSpec("failures", COUNTER, "rpc_connect_failures", "Connection attempts that failed"),
+    MetricSpec(
         "late",
         COUNTER,
         "rpc_late_answers",
         "Replies that arrived after the caller had stopped waiting",
     ),
-    Row("accepted", COUNTER, "rpc_accepted_connections", "Connections accepted"),
-    Row("refused", COUNTER, "rpc_refused_requests", "Large requests refused for lack of memory"),
-    Row("calls", COUNTER, "rpc_calls", "Requests sent to other nodes"),
-    Row("server_bytes", GAUGE, "inflight_server_bytes", "Bytes of large requests being served"),
+    MetricSpec("accepted", COUNTER, "rpc_accepted_connections", "Connections accepted"),
+    MetricSpec(
+        "refused", COUNTER, "rpc_refused_requests", "Large requests refused for lack of memory"
+    ),
+    MetricSpec("calls", COUNTER, "rpc_calls", "Requests sent to other nodes"),
+    MetricSpec(
+        "server_bytes", GAUGE, "inflight_server_bytes", "Bytes of large requests being served"
+    ),
 )
 
 
-def measure_rpc(page: Page, statistics: Mapping[str, Any]) -> None:
+def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
     """From `RpcEndpoint.statistics()`."""
     page.table(RPC, statistics)
     for method, (requests, tasks, seconds) in sorted(statistics["methods"].items()):
@@ -312,7 +316,7 @@ def measure_rpc(page: Page, statistics: Mapping[str, Any]) -> None:
         )
 
 
-def measure_disk(page: Page, usage: tuple[int, int], statistics: Mapping[str, Any]) -> None:
+def measure_disk(page: MetricsPage, usage: tuple[int, int], statistics: Mapping[str, Any]) -> None:
     """From `Disk.usage()` and the real disk's statistics."""
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
@@ -322,7 +326,7 @@ def measure_disk(page: Page, usage: tuple[int, int], statistics: Mapping[str, An
         page.summary("fsync_seconds", text, statistics["syncs"], statistics["sync_seconds"])
 
 
-def measure_limit(page: Page, level: str) -> None:
+def measure_disk_level(page: MetricsPage, level: str) -> None:
     """How full the disk is, see `dfs.limits`."""
     for name in ("ok", "near", "backfill", "full"):
         page.gauge(

@@ -15,7 +15,7 @@ LINKS = 40  # symbolic links that are followed, as in the kernel
 _ESCAPED = re.compile(rb"\\([0-7]{3})")  # space, tab, newline and backslash in names
 
 
-class Mount(NamedTuple):
+class MountEntry(NamedTuple):
     """One mounted file system; `str` names it for people."""
 
     device: str  # major:minor
@@ -32,7 +32,7 @@ class Mount(NamedTuple):
         return f"{self.source} ({self.kind})"
 
 
-def mounts(pid: int | str = "self") -> list[Mount]:
+def mounts(pid: int | str = "self") -> list[MountEntry]:
     """Everything that a process sees mounted; of several at one place the visible one is the last.
 
     Raises `OSError` if the process has ended, or may not be looked at.
@@ -40,7 +40,7 @@ def mounts(pid: int | str = "self") -> list[Mount]:
     return parse(Path(f"/proc/{pid}/mountinfo").read_bytes())
 
 
-def mounts_at(path: str | os.PathLike[str]) -> list[Mount]:
+def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
     """What is mounted at exactly this path, absolute and without links; the visible one last."""
     wanted = os.fspath(path)
     return [mount for mount in mounts() if mount.point == wanted]
@@ -66,7 +66,7 @@ def canonical(path: Path) -> Path:
     return path
 
 
-def parse(text: bytes) -> list[Mount]:
+def parse(text: bytes) -> list[MountEntry]:
     """The lines of proc(5)'s mountinfo."""
     found = []
     for line in filter(None, text.split(b"\n")):
@@ -75,7 +75,7 @@ def parse(text: bytes) -> list[Mount]:
         names = fields[fields.index(b"-", 6) + 1 :][:2]
         device, point, kind, source = map(_text, (fields[2], fields[4], *names))
         numbers = int(fields[0]), int(fields[1])
-        found.append(Mount(device, point, kind, source, *numbers, *map(_text, fields[3:6:2])))
+        found.append(MountEntry(device, point, kind, source, *numbers, *map(_text, fields[3:6:2])))
     return found
 
 

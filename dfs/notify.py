@@ -8,7 +8,7 @@ import socket
 
 SOCKET, WATCHDOG = "NOTIFY_SOCKET", "WATCHDOG_USEC"
 VARIABLES = frozenset((SOCKET, WATCHDOG, "WATCHDOG_PID"))  # for who was started, not for others
-PATIENCE = 1.0  # seconds that systemd may take to read what was told before
+SEND_TIMEOUT = 1.0  # seconds that systemd may take to read what was told before
 
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 
@@ -21,7 +21,7 @@ def notify(*lines: str) -> None:
     if address.startswith("@"):
         address = f"\0{address[1:]}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as to:
-        to.settimeout(PATIENCE)
+        to.settimeout(SEND_TIMEOUT)
         try:
             to.sendto("\n".join(lines).encode(errors="replace"), address)
         except OSError:

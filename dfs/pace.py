@@ -11,10 +11,10 @@ BUCKET = 10.0  # seconds a meter adds up before it starts another sum
 WINDOW = 120.0  # seconds a meter looks back
 LONGEST_STEP = 1.0  # seconds; a longer step counts as this long: it waited for something
 LONGEST_REST = 2.0  # seconds
-MOST = 8.0  # a backlog multiplies a bandwidth at most by this
+MAX_SPEEDUP = 8.0  # a backlog multiplies a bandwidth at most by this
 
 
-class Meter:
+class RateMeter:
     """Items and bytes per second over the last two minutes."""
 
     __slots__ = ("_buckets", "_since", "bytes", "items")
@@ -73,7 +73,7 @@ class Tranquility:
         return min(LONGEST_REST, self.level * self._average * hurry)
 
 
-class Bandwidth:
+class BandwidthLimit:
     """At most `rate` bytes a second on average, up to eight times that as the backlog grows.
 
     The rate is `rate * (1 + backlog / deep)`: a backlog of `deep` bytes doubles it.  After a pause
@@ -90,7 +90,7 @@ class Bandwidth:
 
     def current(self, backlog: float = 0) -> float:
         """Bytes a second with `backlog` bytes to move."""
-        return self.rate * min(MOST, 1.0 + max(0.0, backlog) / self.deep)
+        return self.rate * min(MAX_SPEEDUP, 1.0 + max(0.0, backlog) / self.deep)
 
     def delay(self, now: float, size: int, backlog: float = 0) -> float:
         """Count `size` bytes; seconds to wait before the next ones."""

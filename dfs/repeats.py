@@ -10,7 +10,7 @@ LINES = 100  # of one message in a minute
 MINUTE = 60.0  # seconds
 
 
-class Repeats(logging.Filter):
+class LogLimiter(logging.Filter):
     """Lets each message pass `LINES` times a minute, whatever its arguments.
 
     The last one says that more are left out.

@@ -5,7 +5,7 @@ import re
 from dfs.errors import InvalidArgument
 
 UNITS = "KMGTPE"
-MOST = (1 << 63) - 1
+MAX_LIMIT = (1 << 63) - 1
 _SIZE = re.compile(rf"(\d+)(\.\d+)?\s*(?:([{UNITS}])i?)?B?", re.IGNORECASE)
 
 
@@ -32,7 +32,7 @@ def parse_number(text: str) -> int:
 
 
 def _limit(text: str, number: int) -> int:
-    if not 0 < number <= MOST:
+    if not 0 < number <= MAX_LIMIT:
         raise InvalidArgument(
             f"{text!r} is not a valid limit: write a value from 1 to 2^63-1, or none"
         )

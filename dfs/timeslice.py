@@ -15,7 +15,7 @@ import platform
 from struct import Struct
 
 SHORT = 100_000  # ns, the least that the kernel takes
-USUAL = 0  # what everybody gets who has no wish
+DEFAULT = 0  # what everybody gets who has no wish
 
 # struct sched_attr: size, policy, flags, nice, priority, runtime, deadline, period, clamps
 _ATTRIBUTES = Struct("=IIQiIQQQII")
@@ -25,13 +25,13 @@ _CALLS = {"x86_64": (314, 315), "aarch64": (274, 275)}  # sched_setattr, sched_g
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def wished() -> int | None:
+def get_timeslice() -> int | None:
     """The turn of the calling thread in ns; None where that cannot be known."""
     found = _attributes()
     return None if found is None else int(found[_RUNTIME])
 
 
-def wish(turn: int) -> bool:
+def set_timeslice(turn: int) -> bool:
     """Ask for turns of `turn` ns for the calling thread; whether the system takes that."""
     found = _attributes()
     if found is None:

@@ -3,7 +3,7 @@
 A worker has a name, a state, a line of progress, its rate and its last error, and does everything
 in `run_once`, so that tests, the simulator and an operator run one round when they want it.  A
 round that fails is told in the status and tried again later; only an error that is none of ours
-ends the node.  Loops of another shape are listed through `Observed`.
+ends the node.  Loops of another shape are listed through `ObservedLoop`.
 
 `handlers` serves the list: `dfs node workers`.
 """
@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import trio
 
 from dfs.clock import Clock
-from dfs.env import Context, Env, Handler, Reply
+from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -28,11 +28,11 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.pace import Bandwidth, Meter, Tranquility
+from dfs.pace import BandwidthLimit, RateMeter, Tranquility
 
 log = logging.getLogger(__name__)
 
-ELSEWHERE = (Busy, DeadlineExceeded, NoQuorum, NotHome, StaleEpoch, Unreachable)
+REMOTE_ERRORS = (Busy, DeadlineExceeded, NoQuorum, NotHome, StaleEpoch, Unreachable)
 WAITING, RUNNING, FAILED, PAUSED = "waiting", "running", "failed", "paused"
 STATUS = """Fields of a worker's status, all of them always there:
 name, state ("waiting" | "running" | "failed" | "paused"), progress (a line for people),
@@ -42,7 +42,7 @@ last_error_at (ns of wall time, 0 = never), next_in (s until the next round, Non
 steerable (whether it can be run, paused and resumed)."""
 
 
-class Listed(Protocol):
+class ListedWorker(Protocol):
     """Anything `dfs node workers` can show."""
 
     @property
@@ -76,9 +76,9 @@ class Worker(ABC):
         self._due: float | None = None
         self._step_at: float | None = None
         self._state = WAITING
-        self.meter = Meter()
+        self.meter = RateMeter()
         self.tranquility = Tranquility()
-        self.bandwidth: Bandwidth | None = None
+        self.bandwidth: BandwidthLimit | None = None
         self.progress = ""
         self.fraction: float | None = None
         self.rounds = 0
@@ -165,7 +165,7 @@ class Worker(ABC):
         except DfsError as e:
             self.last_error = str(e)
             self._state = FAILED
-            self.failures += not isinstance(e, ELSEWHERE)
+            self.failures += not isinstance(e, REMOTE_ERRORS)
             log.warning("%s: %s", self.name, e)
         else:
             self._state = WAITING
@@ -203,7 +203,7 @@ class Worker(ABC):
             await resumed.wait()
 
 
-class Observed:
+class ObservedLoop:
     """A loop that is no `Worker`, listed by what it says about itself.
 
     `look` returns any of the fields of `STATUS`, in particular `items` and `bytes` done so far, of
@@ -215,7 +215,7 @@ class Observed:
         self.name = name
         self._clock = clock
         self._look = look
-        self._meter = Meter()
+        self._meter = RateMeter()
         self._seen: tuple[int, int] | None = None  # items and bytes at the last look
 
     def status(self) -> dict[str, Any]:
@@ -246,19 +246,19 @@ class Observed:
         }
 
 
-def lines(workers: Iterable[Listed]) -> tuple[tuple[str, str, str, str], ...]:
+def lines(workers: Iterable[ListedWorker]) -> tuple[tuple[str, str, str, str], ...]:
     """(name, state, progress, last error) of each, as `node.status` has it."""
     found = (w.status() for w in workers)
     return tuple((s["name"], s["state"], s["progress"], s["last_error"]) for s in found)
 
 
-def handlers(workers: Callable[[], Iterable[Listed]]) -> dict[str, Handler]:
+def handlers(workers: Callable[[], Iterable[ListedWorker]]) -> dict[str, Handler]:
     """`node.workers` and `node.steer` for the workers a daemon has now."""
 
-    def listed(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def listed(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (tuple(w.status() for w in workers()),), b""
 
-    def steer(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def steer(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         name, action = args
         every = {w.name: w for w in workers()}
         worker = every.get(name)

@@ -2,8 +2,8 @@
 
 import sys
 
-from dfs.cycles import spare_start_and_end
-from dfs.interrupt import Quietly
+from dfs.cycles import tune_for_startup
+from dfs.interrupt import QuietInterrupt
 
 
 def main() -> int:
@@ -19,7 +19,7 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    with Quietly():
-        spare_start_and_end()
+    with QuietInterrupt():
+        tune_for_startup()
         status = main()
     sys.exit(status)

@@ -44,7 +44,7 @@ _XATTRS = (Opcode.SETXATTR, Opcode.REMOVEXATTR)
 _EXCHANGE = 2  # flag of RENAME2: done twice it is undone
 
 
-async def repeat(
+async def replay_request(
     operations: "Operations",
     handler: "Handler",
     head: "Head",

@@ -21,7 +21,7 @@ from typing import Self
 PERIOD = 0.02  # seconds that a read may wait in vain
 
 
-class Alarm:
+class ReadAlarm:
     """The process's interval timer and SIGALRM; for the main thread, which reads the device.
 
     Contract with `fuse.listen`: `before_read` is the last thing before a read, `asleep` is set

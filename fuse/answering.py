@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 Handler = Callable[..., Coroutine[Any, Any, Any]]
 # What is done with an open file, by its handle.
-THROUGH = frozenset(
+HANDLE_OPERATIONS = frozenset(
     ("read", "write", "flush", "fsync", "fallocate", "lseek", "copy_file_range"),
 )
 _GONE = (errno.ENOENT, errno.ESTALE)
@@ -44,9 +44,9 @@ def through_handle() -> Iterator[None]:
         raise FUSEError(errno_through_handle(e.errno)) from None
 
 
-def answering(handler: Handler) -> Handler:
+def fuse_handler(handler: Handler) -> Handler:
     """Let only `FUSEError` out of a handler; tell when it waits."""
-    opened = handler.__name__ in THROUGH
+    opened = handler.__name__ in HANDLE_OPERATIONS
 
     @functools.wraps(handler)
     async def answer(self: Any, *args: Any) -> Any:

@@ -15,23 +15,23 @@ from dfs.client.filesystem import FileSystem
 from dfs.codec import Buffer
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.invalidate import Invalidator
-from dfs.fuse.sizes import Sizes
+from dfs.fuse.sizes import StaleSizes
 
 # The kernel ends a request in the midst of what is written only where a page ends: after one that
 # it has filled in part, or when the request is long.
 PAGE = 4096
-LONG = 64 << 10  # bytes; kernels take 128 KiB at least
-MOST = 100  # sizes that the kernel may have for a file; beyond that it may have any
+LONG_WRITE = 64 << 10  # bytes; kernels take 128 KiB at least
+MAX_SIZES = 100  # sizes that the kernel may have for a file; beyond that it may have any
 ANY = 1 << 63  # among those sizes: the kernel may have any, until the next append shows which
 
 
-class Appends:
+class AppendTracker:
     """Handles opened with O_APPEND; true while there are any."""
 
     __slots__ = ("_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes")
 
     def __init__(
-        self, fs: FileSystem, inodes: OpenInodes, sizes: Sizes, invalidator: Invalidator
+        self, fs: FileSystem, inodes: OpenInodes, sizes: StaleSizes, invalidator: Invalidator
     ) -> None:
         """No file is open."""
         self._fs = fs
@@ -83,8 +83,8 @@ class Appends:
         ends = self._ends.get(ino)
         if ends is not None:
             ends.add(size)
-            if len(ends) > MOST:
-                self._ends[ino] = {ANY, *sorted(ends)[-MOST // 2 :]}
+            if len(ends) > MAX_SIZES:
+                self._ends[ino] = {ANY, *sorted(ends)[-MAX_SIZES // 2 :]}
 
     def _move(self, ino: int) -> None:
         if ino in self._ends:
@@ -105,7 +105,7 @@ class Appends:
         self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
         right = not (self._fs.session.company or self._sizes.may_be_stale(ino))
         at = offset if right else -1
-        more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG)
+        more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
             self._move(ino)
         return len(data)

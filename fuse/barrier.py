@@ -7,7 +7,7 @@ still have older names, pages and sizes, of the locked file and of any other tha
 - Sizes: an invalidation leaves the old size in place, and appends, mappings, `sendfile`, `splice`
   and `copy_file_range` use it without asking (`dfs.fuse.sizes`).  So for each open file that
   another client has changed, the barrier raises the kernel's size with a notification.  No
-  notification lowers it, so the `Prober` also calls `stat` on the file, which makes the kernel
+  notification lowers it, so the `StatProber` also calls `stat` on the file, which makes the kernel
   fetch the attributes.  That works only where a path or a descriptor in /proc leads to the file.
 
 On a mount that is alone nothing is queued and no size is old, and the barrier costs nothing.
@@ -21,23 +21,23 @@ from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.inodes import InodeTable
 from dfs.fuse.invalidate import Invalidator
-from dfs.fuse.prober import Prober
-from dfs.fuse.sizes import Sizes
+from dfs.fuse.prober import StatProber
+from dfs.fuse.sizes import StaleSizes
 
-PATIENCE = 30.0  # seconds that the kernel may take to catch up
+TIMEOUT = 30.0  # seconds that the kernel may take to catch up
 LONGEST_PATH = 4096  # bytes
 
 
-class Barrier:
+class LockBarrier:
     """The barrier of one mount; call from the loop."""
 
     def __init__(
         self,
         fs: FileSystem,
         invalidator: Invalidator,
-        sizes: Sizes,
+        sizes: StaleSizes,
         inodes: InodeTable,
-        prober: Prober,
+        prober: StatProber,
     ) -> None:
         """`sizes` and `inodes` describe what the kernel of this mount has."""
         self._fs = fs
@@ -53,7 +53,7 @@ class Barrier:
 
     async def cross(self, ino: int, pid: int) -> None:
         """Wait until the kernel has caught up, for a lock of the process `pid`; or raise EIO."""
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(TIMEOUT):
             async with self._busy:  # an earlier lock may be working on sizes that this one needs
                 behind, self._sizes.behind = self._sizes.behind, set()
                 try:
@@ -64,7 +64,7 @@ class Barrier:
                     self._sizes.behind |= behind
                     raise
             return
-        raise FsError(f"the kernel did not drop its caches within {PATIENCE:g} s", errno.EIO)
+        raise FsError(f"the kernel did not drop its caches within {TIMEOUT:g} s", errno.EIO)
 
     async def _resize(self, ino: int, pid: int) -> None:
         """Give the kernel the size of an open file."""

@@ -25,16 +25,16 @@ from dfs.errors import DfsError, FsError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from dfs.client.data.openfile import File
+    from dfs.client.data.openfile import OpenFile
 
 log = logging.getLogger(__name__)
 
-MOMENT = 1.0  # seconds in which the kernel tries again, and for which an inode is held
+PIN_SECONDS = 1.0  # seconds in which the kernel tries again, and for which an inode is held
 LATE = 0.25  # seconds by which this process is late if it has stood still
-HELD = 1000  # inodes at most; then those that were held first are let go
+MAX_PINS = 1000  # inodes at most; then those that were held first are let go
 
 
-class Contention:
+class OpenRetryPins:
     """Holds inodes for opens that are tried again."""
 
     __slots__ = ("_fs", "_held", "_names", "_until", "_wake", "on_pin")
@@ -43,7 +43,7 @@ class Contention:
         """Nothing is held."""
         self._fs = fs
         self._until = 0.0  # what is looked up before this (trio's clock) is held
-        self._held: deque[tuple[float, File]] = deque()  # (when to let go, file), in this order
+        self._held: deque[tuple[float, OpenFile]] = deque()  # (when to let go, file), in this order
         self._names: dict[int, tuple[int, bytes]] = {}  # (parent, name) it was found by last
         self._wake = trio.Event()
         # Told of an inode that is held, and with False when it is let go.
@@ -62,7 +62,7 @@ class Contention:
 
     def open_failed(self) -> None:
         """An open found that what was looked up is gone: it will be tried again."""
-        self._until = trio.current_time() + MOMENT
+        self._until = trio.current_time() + PIN_SECONDS
 
     async def look_up(self, parent: int, name: bytes) -> Attr | None:
         """What a name stands for, which is held for a moment if it is a file; else None."""
@@ -76,10 +76,10 @@ class Contention:
         """Hold a file for a moment that may have no name any more."""
         self._hold(self._fs.files.open(ino))
 
-    def _hold(self, file: "File") -> None:
+    def _hold(self, file: "OpenFile") -> None:
         self.on_pin(file.ino, True)
-        self._held.append((trio.current_time() + MOMENT, file))
-        if len(self._held) in {1, HELD + 1}:
+        self._held.append((trio.current_time() + PIN_SECONDS, file))
+        if len(self._held) in {1, MAX_PINS + 1}:
             self._wake.set()
 
     def pin_count(self, ino: int) -> int:
@@ -107,7 +107,7 @@ class Contention:
         """
         held, least = self._held, 0.0
         while True:
-            while len(held) <= HELD:
+            while len(held) <= MAX_PINS:
                 self._wake = trio.Event()
                 until = max(held[0][0], least) if held else math.inf
                 with trio.move_on_at(until) as scope:
@@ -115,7 +115,7 @@ class Contention:
                 if scope.cancelled_caught:
                     if (now := trio.current_time()) <= until + LATE:
                         break
-                    least = now + MOMENT
+                    least = now + PIN_SECONDS
             await self._let_go()
 
     async def unpin_all(self) -> None:

@@ -8,16 +8,16 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 
-class Bare(Protocol):
+class NameOnlyForm(Protocol):
     """An entry of a listing that has no attributes, filled again and again."""
 
     def fill(self, ino: int, kind: int) -> Any:
         """What is listed of an inode; `kind` is its `S_IFMT >> 12`."""
 
 
-class Forms(NamedTuple):
+class ReplyForms(NamedTuple):
     """The forms of one transport."""
 
     attributes: Callable[[], Any]  # a new object for the attributes of an inode
     add_entry: Callable[[Any, bytes, Any, int], bool]  # (page, name, entry, cookie): False if full
-    name_only: Callable[[], Bare] | None  # None: listings have attributes always
+    name_only: Callable[[], NameOnlyForm] | None  # None: listings have attributes always

@@ -21,35 +21,35 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.sent import Sent, arrived
-from dfs.client.session.succession import Outcome, Succession
+from dfs.client.session.sent import CommitTrace, was_committed
+from dfs.client.session.succession import LastCommit, SessionRecovery
 from dfs.client.session.unsaved import Ranges
 from dfs.codec import Buffer
 from dfs.errors import FsError
-from dfs.fuse.again import repeat
-from dfs.fuse.barrier import Barrier
+from dfs.fuse.again import replay_request
+from dfs.fuse.barrier import LockBarrier
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.guard import guarded
-from dfs.fuse.holder import END, MOUNTED, SERVING, TRACE
+from dfs.fuse.holder import END, MOUNTED, SERVING, SESSION_FILE
 from dfs.fuse.inoderecords import InodeRecords
-from dfs.fuse.kepthandles import KeptHandles, mark
-from dfs.fuse.keptinodes import KeptInodes
-from dfs.fuse.keptlocks import KeptLocks
+from dfs.fuse.kepthandles import LoggedHandles, mark
+from dfs.fuse.keptinodes import LoggedInodes
+from dfs.fuse.keptlocks import LoggedLocks
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.desk import Desk
+from dfs.fuse.kernel.desk import RequestBuffer
 from dfs.fuse.kernel.protocol import Opcode
 from dfs.fuse.kernel.requests import Handler, Head
 from dfs.fuse.kernel.transport import KernelTransport
-from dfs.fuse.lineage import Lineage
+from dfs.fuse.lineage import SessionFiles
 from dfs.fuse.operations import Operations
-from dfs.fuse.slate import Full, Slate
+from dfs.fuse.slate import HandoffLog, HandoffLogFull
 from dfs.fuse.squashed import SquashedOperations
-from dfs.fuse.turns import Turn, end_with
-from dfs.fuse.unsaved import WRITTEN, KeptChanges
-from dfs.ids import PAST_INO
+from dfs.fuse.turns import SupervisorHandoff, exit_with_supervisor
+from dfs.fuse.unsaved import WRITTEN, LoggedChanges
+from dfs.ids import HISTORY_INO
 
 if TYPE_CHECKING:
-    from dfs.client.data.openfile import File
+    from dfs.client.data.openfile import OpenFile
 
 log = logging.getLogger(__name__)
 
@@ -69,12 +69,12 @@ _PAIR = Struct("@QQ")
 _WORD = Struct("@Q")
 
 
-class KeptDesk(Desk):
+class LoggedRequestBuffer(RequestBuffer):
     """Requests lie on the slate until they are answered."""
 
     operations: Operations
 
-    def __init__(self, slate: Slate) -> None:
+    def __init__(self, slate: HandoffLog) -> None:
         """With what the process before left there."""
         self.buffer = slate.inbox
         for at in range(0, len(slate.inbox), 4096):  # else a kill could fail a read half way
@@ -101,9 +101,9 @@ class KeptDesk(Desk):
                 slate.put(DID, unique, _PAIR.pack(SURE, 0))
         for _, agreed in slate.records(AGREED):
             minor, features = _PAIR.unpack(agreed)
-            self.agreement = wire.Agreement(minor, wire.Feature(features))
+            self.agreement = wire.InitAgreement(minor, wire.InitFeature(features))
 
-    def agreed(self, agreement: wire.Agreement) -> None:
+    def agreed(self, agreement: wire.InitAgreement) -> None:
         """The kernel says INIT once."""
         self._slate.put(AGREED, 0, _PAIR.pack(*agreement))
 
@@ -119,7 +119,7 @@ class KeptDesk(Desk):
             self._parked[by] = unique
         try:
             self._slate.put(REQUEST, unique, self._slate.inbox[:size])
-        except Full as e:  # after a crash its sender would hang
+        except HandoffLogFull as e:  # after a crash its sender would hang
             log.warning("request %d is not recorded for crash recovery: %s", unique, e)
         self._noted.add(unique)
 
@@ -130,12 +130,12 @@ class KeptDesk(Desk):
         self._noted.add(unique)
         self._naming[trio.lowlevel.current_task()] = unique
 
-    def trace(self) -> Sent | None:
+    def trace(self) -> CommitTrace | None:
         """Notes what becomes of the change of names that this task commits, if it does."""
         unique = self._naming.get(trio.lowlevel.current_task())
         if unique is None or unique in self._sent:  # what it does after that matters to nobody
             return None
-        return Sent(partial(self._did, unique))
+        return CommitTrace(partial(self._did, unique))
 
     def changed(self) -> None:
         """This task has done something under the delegation."""
@@ -148,7 +148,9 @@ class KeptDesk(Desk):
         """Note how far the request at hand has come with an append: it must not be done twice."""
         unique = self.at_hand
         self._noted.add(unique)
-        with contextlib.suppress(Full):  # then its data cannot be kept either, which is told
+        with contextlib.suppress(
+            HandoffLogFull
+        ):  # then its data cannot be kept either, which is told
             self._did(unique, no, number)
 
     def _did(self, unique: int, no: int, index: int) -> None:
@@ -159,17 +161,19 @@ class KeptDesk(Desk):
             self._sent.discard(unique)
             self._slate.drop(DID, unique)
 
-    def judge(self, outcome: Outcome, *, known: bool, redone: bool) -> None:
+    def judge(self, outcome: LastCommit, *, known: bool, redone: bool) -> None:
         """Find out what the process before has done.
 
-        `outcome`: of its last commit, () if nobody knows; `known`: as of `KeptChanges.restore`;
+        `outcome`: of its last commit, () if nobody knows; `known`: as of `LoggedChanges.restore`;
         `redone`: that did something again.  Then one request may have been done that is not noted.
         """
         found = {unique: _PAIR.unpack(did) for unique, did in self._slate.records(DID)}
         if redone:
             found = dict.fromkeys(self._minted, (DOUBT, 0)) | found
         for unique, (no, index) in found.items():
-            if no == SURE or (known if no == HERE else no != DOUBT and arrived(outcome, no, index)):
+            if no == SURE or (
+                known if no == HERE else no != DOUBT and was_committed(outcome, no, index)
+            ):
                 self._done.add(unique)
                 self._slate.put(DID, unique, _PAIR.pack(SURE, 0))
             elif no in (HERE, DOUBT) or not (outcome or no == KEEPING):
@@ -191,7 +195,7 @@ class KeptDesk(Desk):
         unique = self.at_hand
         if gone:
             self._back.pop(unique, None)
-            with contextlib.suppress(Full):
+            with contextlib.suppress(HandoffLogFull):
                 self._slate.put(ASTRAY, thread)
         else:
             self._back[unique] = thread
@@ -204,13 +208,13 @@ class KeptDesk(Desk):
         else:
             self._awaited.drop(ino)
 
-    def awaited(self, fs: FileSystem) -> list["File"]:
+    def awaited(self, fs: FileSystem) -> list["OpenFile"]:
         """Those that the process before held, opened."""
         old = [ino for ino, _ in self._slate.records(OLD_AWAITED)]
         self._slate.drop(OLD_AWAITED, *old)
         return [fs.files.open(ino) for ino in (*old, *dict(self._awaited.items()))]
 
-    async def hold_again(self, files: Iterable["File"], fs: FileSystem) -> None:
+    async def hold_again(self, files: Iterable["OpenFile"], fs: FileSystem) -> None:
         """Hold what is `awaited` for another moment."""
         contention = self.operations.contention
         contention.on_pin = self.awaits
@@ -261,7 +265,7 @@ class KeptDesk(Desk):
         unknown = self._unanswered.pop(mark(unique), 0)
         try:
             done = self._was_done(unique, head[1])
-            return await repeat(self.operations, handler, head, body, minted, done=done)
+            return await replay_request(self.operations, handler, head, body, minted, done=done)
         finally:
             if unknown:
                 close = self.operations.release
@@ -281,10 +285,10 @@ class KeptDesk(Desk):
         return False if traced and unique not in self._doubted else None
 
 
-class _Heir(Succession):
+class _Heir(SessionRecovery):
     """Takes the place of the process before, and of mounts that died otherwise (`others`)."""
 
-    def __init__(self, slate: Slate, others: Succession) -> None:
+    def __init__(self, slate: HandoffLog, others: SessionRecovery) -> None:
         self._slate = slate
         self._others = others
         own = [nonce for _, nonce in slate.records(NONCE)]
@@ -296,7 +300,7 @@ class _Heir(Succession):
         self.predecessors = tuple(dict.fromkeys((*reversed(own), *others.predecessors)))[:16]
         self._nonce = b""
         self.recovered = not self._owner
-        self.outcome: Outcome = ()  # of the session whose changes are on the slate
+        self.outcome: LastCommit = ()  # of the session whose changes are on the slate
 
     def before_open(self, nonce: bytes) -> None:
         self._asked += 1
@@ -305,7 +309,7 @@ class _Heir(Succession):
         self._slate.drop(NONCE, self._asked - NAMED)
         self._others.before_open(nonce)
 
-    def after_open(self, outcomes: Sequence[Outcome]) -> None:
+    def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         self.outcome = dict(zip(self.predecessors, outcomes, strict=False)).get(self._owner, ())
         super().after_open(outcomes)
         self._others.after_open(outcomes)
@@ -322,15 +326,15 @@ class _Heir(Succession):
         self.own()
 
 
-class _Changes(KeptChanges):
+class _Changes(LoggedChanges):
     """Those, and which request makes which inode."""
 
-    desk: KeptDesk
+    desk: LoggedRequestBuffer
 
     def inode_allocated(self, ino: int) -> None:
         self.desk.minted(ino)
 
-    def trace_next_commit(self) -> Sent | None:
+    def trace_next_commit(self) -> CommitTrace | None:
         return self.desk.trace()
 
     def data_written(self, ino: int, offset: int, data: Buffer) -> None:
@@ -348,36 +352,36 @@ class _Changes(KeptChanges):
         self.desk.changed()
 
 
-class Held:
+class MountRecovery:
     """See the module's docstring; `device` is open already if there was a process before."""
 
-    def __init__(self, turn: Turn) -> None:
+    def __init__(self, turn: SupervisorHandoff) -> None:
         """Nothing is done about what the process before has left."""
         self._turn, self.device = turn, turn.device
         self._socket = socket.socket(fileno=turn.supervisor_socket)
-        self.log = Slate(turn.log)
+        self.log = HandoffLog(turn.log)
         paths = [Path(os.fsdecode(path)) for _, path in self.log.records(PATH)]
         self.session_file = (paths[0], turn.session_file) if paths else None
-        self.requests = KeptDesk(self.log)
+        self.requests = LoggedRequestBuffer(self.log)
         self.changes = _Changes(self.log)
         self.changes.desk = self.requests
         (self._starts,) = [_WORD.unpack(n)[0] for _, n in self.log.records(STARTS)] or [0]
         self.log.put(STARTS, 0, _WORD.pack(self._starts + 1))
-        self.handles = KeptHandles(self.log, lambda: self.requests.at_hand, self._starts)
+        self.handles = LoggedHandles(self.log, lambda: self.requests.at_hand, self._starts)
         self.requests.made((left.request, left.number) for left in self.handles.inherited)
         self.requests.on_answered = self.handles.answered
-        self._references = KeptInodes(self.log)
-        self._awaited: list[File] = []
+        self._references = LoggedInodes(self.log)
+        self._awaited: list[OpenFile] = []
         self._restored = trio.Event()
         self._heir: _Heir
         self._transport: KernelTransport
-        self._locks: KeptLocks | None = None
+        self._locks: LoggedLocks | None = None
 
-    def succession(self, others: Succession) -> Succession:
+    def succession(self, others: SessionRecovery) -> SessionRecovery:
         """Whose place our session takes."""
-        if self.session_file is None and isinstance(others, Lineage):  # it says that we live
+        if self.session_file is None and isinstance(others, SessionFiles):  # it says that we live
             self.log.put(PATH, 0, os.fsencode(others.own_file[0]))
-            socket.send_fds(self._socket, [TRACE], [others.own_file[1]])
+            socket.send_fds(self._socket, [SESSION_FILE], [others.own_file[1]])
         self._heir = _Heir(self.log, others)
         return self._heir
 
@@ -428,9 +432,9 @@ class Held:
         self.log.put(MOUNT, 0, where.encode())
         socket.send_fds(self._socket, [MOUNTED + where.encode()], [self._transport.device])
 
-    def locks(self, fs: FileSystem, barrier: Barrier) -> KeptLocks:
+    def locks(self, fs: FileSystem, barrier: LockBarrier) -> LoggedLocks:
         """Those of programs, which have them still."""
-        self._locks = KeptLocks(fs, barrier, self.log)
+        self._locks = LoggedLocks(fs, barrier, self.log)
         return self._locks
 
     async def restore(self, fs: FileSystem, operations: Operations) -> None:
@@ -453,7 +457,7 @@ class Held:
             operations.succeed()
         for left in self.handles.inherited:
             operations.reopened(left.number, left.ino, left.flags)
-            if left.number < PAST_INO and not left.flags & os.O_DIRECTORY:
+            if left.number < HISTORY_INO and not left.flags & os.O_DIRECTORY:
                 await fs.files.check_unlinked(left.ino)  # perhaps
         self.handles.inherited.clear()
         await self._references.linger(fs, operations.lingering)
@@ -485,4 +489,4 @@ class Held:
 
     async def exit_with_supervisor(self) -> None:
         """Until the kernel sees to that."""
-        await end_with(self._turn)
+        await exit_with_supervisor(self._turn)

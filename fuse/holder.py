@@ -2,7 +2,7 @@
 
 `python -m fuse --survive ...` is this.  It keeps /dev/fuse open, so the kernel sees no end of the
 mount, and the slate (`dfs.fuse.slate`).  It starts the process that serves, and has another one go
-on when that was killed.  If none serves for `PATIENCE` seconds the mount ends: by then others may
+on when that was killed.  If none serves for `RESTART_TIMEOUT` seconds the mount ends: by then others may
 have the volume, and nobody shall wait for ever.  It ends with a process that ends in order, with
 its status.
 
@@ -32,7 +32,7 @@ from pathlib import Path
 
 from dfs import linux
 
-PATIENCE = 15.0  # seconds without a process that serves
+RESTART_TIMEOUT = 15.0  # seconds without a process that serves
 LOOK = 1.0  # seconds between looks whether its main thread is gone and others are not
 PAUSE = 0.3  # seconds before another one is started that did not come to serve
 STABLE = 1.0  # seconds; who served for less was perhaps ended by what he was asked
@@ -41,7 +41,7 @@ AGAIN = 60.0  # seconds after which another spare is made if one has died
 
 # What processes tell; with the first comes the device, with the second a file whose lock says that
 # the mount lives (`dfs.fuse.lineage`), with the last the number of a spare that is loaded.
-MOUNTED, TRACE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
+MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
 NAME = b"dfs-serves"  # of the process that does, as `ps` shows it
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _SUBREAPER = 36  # of prctl(2): who is left by his parent becomes our child
@@ -75,7 +75,7 @@ def is_mounted(device: int, number: str, point: str, table: str) -> bool:
     return bool(points)
 
 
-class Spare:
+class SpareProcess:
     """A process that is loaded, or about to be, and waits to be called."""
 
     def __init__(self) -> None:
@@ -105,7 +105,7 @@ class Spare:
             self._life = -1
 
 
-class Holder:
+class MountSupervisor:
     """One mount; `run` returns the exit status."""
 
     def __init__(self, arguments: list[str]) -> None:
@@ -117,8 +117,8 @@ class Holder:
         self._where = ""  # the mount, as in /proc/self/mountinfo
         self._child = 0  # the process that serves, or is about to
         self._ended: dict[int, int] = {}  # status of children of ours
-        self._spare = Spare()
-        self._next: Spare | None = None  # of the version that is installed now
+        self._spare = SpareProcess()
+        self._next: SpareProcess | None = None  # of the version that is installed now
         self._starts_next = 0  # its process
         self._spare_due = 0.0  # when a spare that has died is replaced
         self._to_end = self._to_renew = self._told = False
@@ -165,7 +165,10 @@ class Holder:
 
     def _late(self) -> bool:
         """Whether nobody has served for too long."""
-        return self._missed_since is not None and time.monotonic() > self._missed_since + PATIENCE
+        return (
+            self._missed_since is not None
+            and time.monotonic() > self._missed_since + RESTART_TIMEOUT
+        )
 
     # ------------------------------------------------------------------ processes
 
@@ -202,10 +205,10 @@ class Holder:
                 socket.send_fds(spare.calls, [b"s"], [self._device, self._trace])
                 return called
         spare.close()
-        self._spare = Spare()
+        self._spare = SpareProcess()
         return 0
 
-    def _start(self, spare: Spare, *, serves: bool) -> int:
+    def _start(self, spare: SpareProcess, *, serves: bool) -> int:
         """Start a process that makes spares, and serves at once or when it is called; 0: cannot."""
         passed = [self._slate, self._theirs.fileno(), self._device, self._trace]
         passed += [spare.theirs.fileno()]
@@ -238,7 +241,7 @@ class Holder:
             self._to_renew = False
             if self._next is not None:
                 self._next.close()
-            self._next = Spare()
+            self._next = SpareProcess()
             self._starts_next = self._start(self._next, serves=False)
         if self._next is not None:
             if self._next.pid:
@@ -255,7 +258,7 @@ class Holder:
             self._spare_due = now + AGAIN
         elif now > self._spare_due:
             self._spare.close()
-            self._spare = Spare()
+            self._spare = SpareProcess()
             self._start(self._spare, serves=False)
 
     def _status(self, pid: int) -> int | None:
@@ -285,7 +288,7 @@ class Holder:
             said, descriptors, _, _ = socket.recv_fds(self._ours, 4096, 1)
             if said[:1] == MOUNTED:
                 self._device, self._where = descriptors[0], said[1:].decode()
-            elif said == TRACE:
+            elif said == SESSION_FILE:
                 self._trace = descriptors[0]
             elif said == SERVING:
                 self._serves_since = time.monotonic()
@@ -319,4 +322,4 @@ def main(arguments: list[str]) -> int:
     if "--daemon" in arguments:
         sys.stderr.write("error: --daemon and --survive exclude each other\n")
         return 2
-    return Holder(arguments).run()
+    return MountSupervisor(arguments).run()

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterator
 from struct import Struct
 
-from dfs.fuse.slate import Full, Slate
+from dfs.fuse.slate import HandoffLog, HandoffLogFull
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ class InodeRecords:
 
     __slots__ = ("_kind", "_last", "_numbers", "_slate")
 
-    def __init__(self, slate: Slate, kind: int) -> None:
+    def __init__(self, slate: HandoffLog, kind: int) -> None:
         """Index the records of `kind`."""
         self._slate, self._kind = slate, kind
         self._numbers = {_INO.unpack_from(data)[0]: number for number, data in slate.records(kind)}
@@ -46,7 +46,7 @@ class InodeRecords:
             number = self._last = self._last + 1
         try:
             self._slate.put(self._kind, number, _INO.pack(ino), content)
-        except Full as e:
+        except HandoffLogFull as e:
             log.warning("inode %x would give errors after a crash of this process: %s", ino, e)
         else:
             self._numbers[ino] = number

@@ -13,7 +13,7 @@ longest ago.  Whoever serves that asks the kernel to forget those of them that n
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from dfs.ids import PAST_INO, ROOT_INO
+from dfs.ids import HISTORY_INO, ROOT_INO
 from dfs.volume.items import GROUP_SIZE
 
 Name = tuple[int, bytes]  # (parent, name)
@@ -82,7 +82,7 @@ class InodeTable:
                 self.displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
             return
         self._enter(ino, key, place)
-        if ino > PAST_INO:
+        if ino > HISTORY_INO:
             self.on_past(ino, True)
         if self.used > self._prune_at:
             self._crowded()
@@ -105,7 +105,7 @@ class InodeTable:
                 del counts[ino]
             return False
         counts.pop(ino, None)
-        if ino > PAST_INO:
+        if ino > HISTORY_INO:
             self.on_past(ino, False)
         place = self._places.pop(ino, None)
         if place is not None:

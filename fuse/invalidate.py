@@ -46,7 +46,7 @@ class Invalidator:
         limit: int = LIMIT,
         prune: Callable[[int, Sequence[int]], None] = notify_prune,
     ) -> None:
-        """Start the thread; the functions are those of a `Transport`."""
+        """Start the thread; the functions are those of a `FuseTransport`."""
         self.device = -1  # the mount's, once there is one; before that nothing is pruned
         self._notify_prune = prune
         self._to_prune: list[int] = []

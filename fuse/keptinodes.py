@@ -5,15 +5,15 @@ inode number, which is enough for everything that the volume contains. It is not
 inode of `.snapshots`, whose number is the mount's own, nor for one that was removed.
 """
 
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.codec import pack, unpack
 from dfs.fuse.inoderecords import InodeRecords
 from dfs.fuse.kepthandles import decode_place, encode_place
-from dfs.fuse.lingering import Lingering
+from dfs.fuse.lingering import LingeringFiles
 from dfs.fuse.operations import Operations
-from dfs.fuse.slate import Slate
+from dfs.fuse.slate import HandoffLog
 from dfs.volume.items import Inode
 
 PAST, REMOVED, LINGERING = 42, 43, 44  # kinds of records
@@ -25,15 +25,15 @@ _FIELDS = (
 )  # fmt: skip
 
 
-class KeptInodes:
+class LoggedInodes:
     """Writes those inodes down while the kernel holds them."""
 
-    def __init__(self, slate: Slate) -> None:
+    def __init__(self, slate: HandoffLog) -> None:
         """Nothing is in force before `restore`."""
         self._past = InodeRecords(slate, PAST)
         self._removed = InodeRecords(slate, REMOVED)
         self._lingering = InodeRecords(slate, LINGERING)
-        self._left: list[File] = []
+        self._left: list[OpenFile] = []
 
     def reopen(self, fs: FileSystem) -> None:
         """Open the files that lingered (`dfs.fuse.lingering`), before `fs` could purge them."""
@@ -42,7 +42,7 @@ class KeptInodes:
             file.unnamed = file.unnamed or bool(unnamed)
             self._left.append(file)
 
-    async def linger(self, fs: FileSystem, lingering: Lingering) -> None:
+    async def linger(self, fs: FileSystem, lingering: LingeringFiles) -> None:
         """Hand them to `lingering`, once the volume has all that the previous process did."""
         lingering.on_pin = self._note_lingering
         for file in self._left:
@@ -52,7 +52,7 @@ class KeptInodes:
             await fs.files.close(file)
         self._left.clear()
 
-    def _note_lingering(self, ino: int, file: File | None) -> None:
+    def _note_lingering(self, ino: int, file: OpenFile | None) -> None:
         if file is None:
             self._lingering.drop(ino)
         else:

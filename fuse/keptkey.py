@@ -4,15 +4,15 @@ The next process cannot rely on the user's secret: the volume may have been reke
 may be gone, and the key command may prompt a person.  The slate is memory, like the process's own.
 """
 
-from dfs.fuse.slate import Slate
+from dfs.fuse.slate import HandoffLog
 
 KEY = 60  # kind of the record: the volume's ID, then its key
 
 
-class KeptKey:
+class LoggedKey:
     """A `dfs.client.encryption.KeyCache`."""
 
-    def __init__(self, slate: Slate) -> None:
+    def __init__(self, slate: HandoffLog) -> None:
         """With the key that an earlier process has left, if any."""
         self._slate = slate
 

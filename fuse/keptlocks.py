@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from dfs.client.filesystem import FileSystem
 from dfs.codec import pack, unpack
-from dfs.fuse.barrier import Barrier
-from dfs.fuse.kernel.locks import Lock
+from dfs.fuse.barrier import LockBarrier
+from dfs.fuse.kernel.locks import KernelLock
 from dfs.fuse.locks import MountLocks
-from dfs.fuse.slate import Slate
-from dfs.ids import PAST_INO
+from dfs.fuse.slate import HandoffLog
+from dfs.ids import HISTORY_INO
 from dfs.volume import locks as table
-from dfs.volume.locks import Place
+from dfs.volume.locks import LockTarget
 
 if TYPE_CHECKING:
     from dfs.client.session.session import Session
@@ -26,14 +26,14 @@ LOST, PROCESSES = 45, 46
 Kept = tuple[bool, int, int, int, int]  # flock, start, end, kind, owner
 
 
-class KeptLocks(MountLocks):
+class LoggedLocks(MountLocks):
     """`MountLocks` that leave a trace; `restore` follows that of the process before.
 
     Files are known by the kernel's inode numbers. In `.snapshots` those are not the numbers of the
     session that has the locks.
     """
 
-    def __init__(self, fs: FileSystem, barrier: Barrier, slate: Slate) -> None:
+    def __init__(self, fs: FileSystem, barrier: LockBarrier, slate: HandoffLog) -> None:
         """With what is on the slate, which is not in force yet."""
         super().__init__(fs, barrier)
         self._slate = slate
@@ -46,7 +46,7 @@ class KeptLocks(MountLocks):
         """Tell the home what programs have locked; `inodes`: those of the open handles."""
         slate, claims = self._slate, set()
         lost = {number: unpack(data) for number, data in slate.records(LOST)}
-        handles = {handle & ~PAST_INO: handle for handle in inodes}
+        handles = {handle & ~HISTORY_INO: handle for handle in inodes}
         for number, through in slate.records(THROUGH):
             if number not in handles:  # it was being closed, which ends its locks
                 slate.drop(THROUGH, number)
@@ -57,11 +57,14 @@ class KeptLocks(MountLocks):
             handle.locks_lost = self._numbers.get(ino) in lost  # each use checks that again
             claims |= {(ino, *claim) for claim in handle.locks}
             self._files[ino] = session, handle.file.ino
-        held: dict[Session, list[tuple[Place, table.Lock]]] = {self._fs.session: []}
+        held: dict[Session, list[tuple[LockTarget, table.RangeLock]]] = {self._fs.session: []}
 
-        def claimed(ino: int, kept: tuple[Kept, ...]) -> list[tuple[Place, table.Lock]]:
+        def claimed(ino: int, kept: tuple[Kept, ...]) -> list[tuple[LockTarget, table.RangeLock]]:
             return [
-                (Place(self._files[ino][1], flock), table.Lock(start, end, kind, (0, owner)))
+                (
+                    LockTarget(self._files[ino][1], flock),
+                    table.RangeLock(start, end, kind, (0, owner)),
+                )
                 for flock, start, end, kind, owner in kept
                 if (ino, flock, owner) in claims
             ]
@@ -89,7 +92,7 @@ class KeptLocks(MountLocks):
             session, inner = self._files[ino]
             held = tuple(_kept(place, lock) for place, lock in session.locks.locks_on(inner))
             if gone := session.locks.lost:
-                places = Place(inner, flock=False), Place(inner, flock=True)
+                places = LockTarget(inner, flock=False), LockTarget(inner, flock=True)
                 lost = tuple(_kept(place, lock) for place in places for lock in gone.at(place))
         slate, number = self._slate, self._numbers.get(ino)
         if not (held or lost):
@@ -111,7 +114,7 @@ class KeptLocks(MountLocks):
         slate.put(PROCESSES, number, pack(tuple((o, self._pids.get(o, 0)) for o in owners)))
 
     async def set(
-        self, ino: int, handle: int, owner: int, lock: Lock, *, flock: bool, wait: bool
+        self, ino: int, handle: int, owner: int, lock: KernelLock, *, flock: bool, wait: bool
     ) -> None:
         """Write it down, too."""
         session, opened = self._fs.open_file(handle)
@@ -119,7 +122,7 @@ class KeptLocks(MountLocks):
             await super().set(ino, handle, owner, lock, flock=flock, wait=wait)
         finally:
             if opened.locks:
-                self._slate.put(THROUGH, handle & ~PAST_INO, pack(tuple(opened.locks)))
+                self._slate.put(THROUGH, handle & ~HISTORY_INO, pack(tuple(opened.locks)))
             self._files[ino] = session, opened.file.ino
             self._note(ino)
 
@@ -133,9 +136,9 @@ class KeptLocks(MountLocks):
     async def released(self, ino: int, handle: int, owner: int) -> None:
         """Write it down, too."""
         await super().released(ino, handle, owner)
-        self._slate.drop(THROUGH, handle & ~PAST_INO)
+        self._slate.drop(THROUGH, handle & ~HISTORY_INO)
         self._note(ino)
 
 
-def _kept(place: Place, lock: table.Lock) -> Kept:
+def _kept(place: LockTarget, lock: table.RangeLock) -> Kept:
     return place.flock, lock.start, lock.end, lock.kind, lock.owner[1]

@@ -8,10 +8,10 @@ import pyfuse3
 from dfs.codec import Buffer
 from dfs.errors import ConfigError
 from dfs.fuse import bare
-from dfs.fuse.forms import Forms
+from dfs.fuse.forms import ReplyForms
 from dfs.fuse.kernel import notices
 from dfs.fuse.listen import Listener, devices, listening
-from dfs.fuse.transport import Transport
+from dfs.fuse.transport import FuseTransport
 
 if TYPE_CHECKING:
     from dfs.fuse.operations import Operations
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 # Workers.  Each keeps a 1 MiB buffer once it has received a request; which of them do, and that
 # they stay, is up to the listener: with it pyfuse3 starts all and ends none.
 MIN_TASKS, MAX_TASKS = 16, 64
-FORMS = Forms(
+FORMS = ReplyForms(
     pyfuse3.EntryAttributes, pyfuse3.readdir_reply, bare.BareEntry if bare.SUPPORTED else None
 )
 
 
-class LibfuseTransport(Transport):
+class LibfuseTransport(FuseTransport):
     """There can be one in a process: pyfuse3 keeps its state in the module."""
 
     forms = FORMS

@@ -17,19 +17,19 @@ from pathlib import Path
 from types import TracebackType
 from urllib.parse import quote
 
-from dfs.client.session.succession import Outcome, Succession
+from dfs.client.session.succession import LastCommit, SessionRecovery
 from dfs.clock import SystemClock
 
 log = logging.getLogger(__name__)
 
 MAGIC = "dfs-session 1"
-NAMED = 4  # of one process: it may have died while it opened the next session
-MOST = 16  # that a home takes
-KEPT = 2 * 86400 * 10**9  # ns that a file of another boot may be of use to somebody
+NONCES_PER_PROCESS = 4  # of one process: it may have died while it opened the next session
+MAX_PREDECESSORS = 16  # that a home takes
+RETENTION_NS = 2 * 86400 * 10**9  # ns that a file of another boot may be of use to somebody
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Lineage(Succession):
+class SessionFiles(SessionRecovery):
     """The file of this process, and those of the dead until their sessions have ended.
 
     A context manager: what is left after an error tells the next mount that something may be open.
@@ -48,7 +48,9 @@ class Lineage(Succession):
         directory.mkdir(parents=True, exist_ok=True)
         stem = quote(volume, safe="")
         found = [self._claim(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
-        self.predecessors = tuple(nonce for nonces in found for nonce in nonces[-NAMED:])[-MOST:]
+        self.predecessors = tuple(
+            nonce for nonces in found for nonce in nonces[-NONCES_PER_PROCESS:]
+        )[-MAX_PREDECESSORS:]
         self.own_file = trace or self._begin(directory / f"{stem}@{secrets.token_hex(4)}.session")
         self._path, self._file = self.own_file
 
@@ -80,7 +82,7 @@ class Lineage(Succession):
                     stack.pop_all()
                     self._dead.append((path, file))
                     return found
-                if self._now - os.fstat(file).st_mtime_ns > KEPT:
+                if self._now - os.fstat(file).st_mtime_ns > RETENTION_NS:
                     path.unlink()
             except BlockingIOError:
                 pass  # it lives
@@ -95,7 +97,7 @@ class Lineage(Succession):
         except OSError as e:
             log.warning("a mount after a crash will have to wait for 15 s: %s: %s", self._path, e)
 
-    def after_open(self, outcomes: Sequence[Outcome]) -> None:
+    def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """The dead have no sessions any more."""
         super().after_open(outcomes)
         self._release(forget=True)
@@ -107,7 +109,7 @@ class Lineage(Succession):
             os.close(file)
         self._dead.clear()
 
-    def __enter__(self) -> "Lineage":
+    def __enter__(self) -> "SessionFiles":
         """Nothing more to do."""
         return self
 
@@ -121,13 +123,13 @@ class Lineage(Succession):
         os.close(self._file)
 
 
-def lineage(
+def session_files(
     directory: str | None, volume: str, trace: tuple[Path, int] | None = None
-) -> contextlib.AbstractContextManager[Succession]:
+) -> contextlib.AbstractContextManager[SessionRecovery]:
     """The lineage of a volume's mounts that share a directory; none without one."""
     if directory is not None:
         try:
-            return Lineage(Path(directory), volume, SystemClock().time_ns(), trace)
+            return SessionFiles(Path(directory), volume, SystemClock().time_ns(), trace)
         except OSError as e:
             log.warning("a mount after a crash will have to wait for 15 s: %s", e)
-    return contextlib.nullcontext(Succession())
+    return contextlib.nullcontext(SessionRecovery())

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
 from dfs.fuse.inodes import InodeTable
@@ -34,12 +34,12 @@ AGAIN = 1.0  # seconds between requests to the kernel to drop the inodes that it
 
 
 class _Held(NamedTuple):
-    file: File
+    file: OpenFile
     since: float
     ours: bool  # this mount has removed it, or created it without a name
 
 
-class Lingering:
+class LingeringFiles:
     """Holds such files open; call from the loop."""
 
     def __init__(self, fs: FileSystem, inodes: InodeTable, invalidator: Invalidator) -> None:
@@ -48,13 +48,15 @@ class Lingering:
         self._inodes = inodes
         self._invalidator = invalidator
         self._held: dict[int, _Held] = {}
-        self._due: deque[tuple[File, bool]] = deque()  # to be closed, and whether to be purged here
+        self._due: deque[tuple[OpenFile, bool]] = (
+            deque()
+        )  # to be closed, and whether to be purged here
         self._closing = trio.Lock()
         self._closed = 0
         self._wake = trio.Event()
         self._make_room: Callable[[], Awaitable[bool]] | None = None
         # Called with the file when an inode is held, and with None when it is released.
-        self.on_pin: Callable[[int, File | None], None] = lambda _ino, _file: None
+        self.on_pin: Callable[[int, OpenFile | None], None] = lambda _ino, _file: None
 
     def __contains__(self, ino: object) -> bool:
         """Whether an inode is held."""
@@ -77,7 +79,7 @@ class Lingering:
             self._add(self._fs.files.open_orphan(ino), ours=False)
             self._invalidator.prune([ino])
 
-    def _add(self, file: File, *, ours: bool) -> None:
+    def _add(self, file: OpenFile, *, ours: bool) -> None:
         self._held[file.ino] = _Held(file, trio.current_time(), ours)
         self.on_pin(file.ino, file)
         self._wake.set()

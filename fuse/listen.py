@@ -23,7 +23,7 @@ from typing import Any
 
 import trio
 
-from dfs.fuse.alarm import Alarm
+from dfs.fuse.alarm import ReadAlarm
 
 STREAK = 16  # requests taken in a row before other tasks get a turn
 WAIT = "_wait_fuse_readable"  # what pyfuse3 calls before it reads a request
@@ -33,7 +33,7 @@ WORKER = "_session_loop"  # what pyfuse3 starts as a worker: it waits, reads, ha
 class Listener:
     """The duty to listen on a FUSE device, shared by the workers of `pyfuse3.main`."""
 
-    def __init__(self, fd: int, alarm: Alarm) -> None:
+    def __init__(self, fd: int, alarm: ReadAlarm) -> None:
         """Nobody listens yet; `fd` is the device, opened."""
         self._fd = fd
         self.alarm = alarm
@@ -145,7 +145,7 @@ def listening(device: int) -> Iterator[Listener]:
     import pyfuse3
 
     wait, worker = getattr(pyfuse3, WAIT, None), getattr(pyfuse3, WORKER, None)
-    with Alarm() as alarm:
+    with ReadAlarm() as alarm:
         listener = Listener(device, alarm)
         if wait is None or worker is None:
             alarm.before_read()

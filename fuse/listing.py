@@ -11,10 +11,10 @@ LARGE = 50_000  # entries; about as many as are listed within the second that at
 SHARE = 4  # of the entries of a page one in so many must be looked up
 
 
-class Listing:
+class LargeListing:
     """One reader of a large directory."""
 
-    __slots__ = ("_looked", "_probe", "_shown", "names_only", "ino")
+    __slots__ = ("_looked", "_probe", "_shown", "ino", "names_only")
 
     def __init__(self, ino: int) -> None:
         """At its beginning."""
@@ -42,7 +42,7 @@ class Listing:
             self._looked += 1
 
 
-class Listings:
+class LargeListings:
     """The readers of large directories, by handle and by directory."""
 
     __slots__ = ("_by_handle", "_by_ino", "large")
@@ -50,8 +50,8 @@ class Listings:
     def __init__(self, large: int = LARGE) -> None:
         """A directory of more than `large` entries is large."""
         self.large = large
-        self._by_handle: dict[int, Listing] = {}
-        self._by_ino: dict[int, list[Listing]] = {}
+        self._by_handle: dict[int, LargeListing] = {}
+        self._by_ino: dict[int, list[LargeListing]] = {}
 
     def __len__(self) -> int:
         """Number of readers."""
@@ -61,10 +61,10 @@ class Listings:
         """A reader is at the beginning of a directory of `size` entries."""
         self.end(handle)
         if size > self.large:
-            listing = self._by_handle[handle] = Listing(ino)
+            listing = self._by_handle[handle] = LargeListing(ino)
             self._by_ino.setdefault(ino, []).append(listing)
 
-    def get(self, handle: int) -> Listing | None:
+    def get(self, handle: int) -> LargeListing | None:
         """The reader, if its directory is large."""
         return self._by_handle.get(handle)
 

@@ -8,39 +8,41 @@ import fcntl
 
 import trio
 
-from dfs.client.data.filelocks import Claim
+from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
-from dfs.fuse.barrier import Barrier
-from dfs.fuse.kernel.locks import Lock
+from dfs.fuse.barrier import LockBarrier
+from dfs.fuse.kernel.locks import KernelLock
 from dfs.volume.locks import SHARED
 
-MOST = 4096  # processes whose numbers are remembered
+MAX_PIDS = 4096  # processes whose numbers are remembered
 
 
 class MountLocks:
-    """See `dfs.fuse.kernel.locks.Locks`."""
+    """See `dfs.fuse.kernel.locks.KernelLocks`."""
 
-    def __init__(self, fs: FileSystem, barrier: Barrier) -> None:
+    def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
         """Nobody has locked anything."""
         self._fs = fs
         self._barrier = barrier
         self._pids: dict[int, int] = {}  # by owner
 
-    async def test(self, _ino: int, handle: int, owner: int, wanted: Lock) -> Lock | None:
+    async def test(
+        self, _ino: int, handle: int, owner: int, wanted: KernelLock
+    ) -> KernelLock | None:
         """F_GETLK; processes of other mounts have the number 0."""
-        claim = Claim(owner, start=wanted.start, end=wanted.end)
+        claim = LockClaim(owner, start=wanted.start, end=wanted.end)
         found = await self._fs.find_lock(handle, claim, shared=wanted.kind == fcntl.F_RDLCK)
         if found is None:
             return None
         kind = fcntl.F_RDLCK if found.kind == SHARED else fcntl.F_WRLCK
-        return Lock(found.start, found.end, kind, self._pids.get(found.owner[1], 0))
+        return KernelLock(found.start, found.end, kind, self._pids.get(found.owner[1], 0))
 
     async def set(
-        self, ino: int, handle: int, owner: int, lock: Lock, *, flock: bool, wait: bool
+        self, ino: int, handle: int, owner: int, lock: KernelLock, *, flock: bool, wait: bool
     ) -> None:
         """A signal ends the wait for a lock, and nothing else."""
-        claim = Claim(owner, flock, lock.start, lock.end)
+        claim = LockClaim(owner, flock, lock.start, lock.end)
         if lock.kind == fcntl.F_UNLCK:
             if self._fs.unlock_nowait(handle, claim):
                 return
@@ -50,7 +52,7 @@ class MountLocks:
         await self._fs.lock(handle, claim, shared=lock.kind == fcntl.F_RDLCK, wait=wait)
         self._pids.pop(owner, None)
         self._pids[owner] = lock.pid
-        if len(self._pids) > MOST:
+        if len(self._pids) > MAX_PIDS:
             del self._pids[next(iter(self._pids))]
         if self._barrier.is_clear(ino):
             return

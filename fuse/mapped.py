@@ -13,7 +13,7 @@ from dfs.client.posix import acl
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
 from dfs.fuse.operations import Operations
-from dfs.idmap import SAME
+from dfs.idmap import IDENTITY
 
 
 class _Members:
@@ -30,8 +30,8 @@ class _Members:
 class MappedOperations(Operations):
     """`Operations` with mapped numbers of users and groups."""
 
-    uids = SAME
-    gids = SAME
+    uids = IDENTITY
+    gids = IDENTITY
 
     def _volume(self, ctx: Any) -> Requester:
         """The caller, by the volume's numbers."""

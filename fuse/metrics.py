@@ -2,47 +2,51 @@
 
 from typing import TYPE_CHECKING
 
-from dfs.metrics import COUNTER, GAUGE, Page, Row
+from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
 
 if TYPE_CHECKING:
     from dfs.client.filesystem import FileSystem
     from dfs.fuse.inodes import InodeTable
     from dfs.fuse.invalidate import Invalidator
-    from dfs.fuse.transport import Transport
+    from dfs.fuse.transport import FuseTransport
 
 SESSION = (
-    Row("commits", COUNTER, "mount_commits", "Commit requests that changed the volume"),
-    Row(
+    MetricSpec("commits", COUNTER, "mount_commits", "Commit requests that changed the volume"),
+    MetricSpec(
         "conflicts",
         COUNTER,
         "mount_conflicts",
         "Operations retried after a conflict with another client",
     ),
-    Row("pending", GAUGE, "mount_pending_bytes", "Bytes of metadata changes that are not sent yet"),
-    Row(
+    MetricSpec(
+        "pending", GAUGE, "mount_pending_bytes", "Bytes of metadata changes that are not sent yet"
+    ),
+    MetricSpec(
         "opens",
         COUNTER,
         "mount_sessions",
         "Sessions opened; more than 1 means that a session was lost",
     ),
-    Row(
+    MetricSpec(
         "age", GAUGE, "mount_view_age_seconds", "Time since the last reply from the volume's leader"
     ),
 )
 FILES = (
-    Row("open", GAUGE, "mount_open_files", "Open files"),
-    Row("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written but not yet committed"),
+    MetricSpec("open", GAUGE, "mount_open_files", "Open files"),
+    MetricSpec("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written but not yet committed"),
 )
-NOTICES = (Row("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),)
-INODES = (Row("inodes", GAUGE, "mount_inodes", "Inodes that the kernel has references to"),)
+NOTICES = (
+    MetricSpec("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),
+)
+INODES = (MetricSpec("inodes", GAUGE, "mount_inodes", "Inodes that the kernel has references to"),)
 
 
 def measure(
     fs: "FileSystem",
-    transport: "Transport",
+    transport: "FuseTransport",
     invalidator: "Invalidator",
     inodes: "InodeTable",
-    page: Page,
+    page: MetricsPage,
 ) -> None:
     """Write the numbers of now into a page."""
     for kind, count in transport.requests().items():

@@ -17,24 +17,24 @@ import trio
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.past.browsing import BrowsingFileSystem
-from dfs.cycles import spare_what_is_there
+from dfs.cycles import freeze_startup_objects
 from dfs.errors import ConfigError, DfsError, FsError, leaves
-from dfs.fuse.barrier import Barrier
+from dfs.fuse.barrier import LockBarrier
 from dfs.fuse.grouped import GroupedOperations
 from dfs.fuse.guard import guarded
-from dfs.fuse.held import Held
+from dfs.fuse.held import MountRecovery
 from dfs.fuse.locks import MountLocks
 from dfs.fuse.mapped import MappedOperations
 from dfs.fuse.metrics import measure
-from dfs.fuse.mountpoint import claimed
+from dfs.fuse.mountpoint import lock_mountpoint
 from dfs.fuse.operations import Operations
-from dfs.fuse.prober import Prober
+from dfs.fuse.prober import StatProber
 from dfs.fuse.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.squashed import SquashedOperations
-from dfs.fuse.transport import KERNEL, Transport, default, make
-from dfs.fuse.visitor import visit
+from dfs.fuse.transport import KERNEL, FuseTransport, default_transport, make_transport
+from dfs.fuse.visitor import run_visitor
 from dfs.fuse.writeback import write_back
-from dfs.idmap import SAME, IdMap
+from dfs.idmap import IDENTITY, IdMap
 from dfs.ids import ROOT_INO
 from dfs.metrics import MetricsServer
 from dfs.mountinfo import mounts_at
@@ -68,12 +68,12 @@ class MountOptions:
     relatime: bool = False
     noexec: bool = False
     source: str = ""  # the name for /proc/mounts, if it is to be another one
-    uids: IdMap = SAME  # which users of the volume are others here
-    gids: IdMap = SAME
+    uids: IdMap = IDENTITY  # which users of the volume are others here
+    gids: IdMap = IDENTITY
     group: int | None = None  # that all files are shown to have, with their owners' rights
     anonymous: Caller | None = None  # who root is taken for
     allow_other: bool = True  # only has an effect for root
-    transport: str = field(default_factory=default)  # one of `transport.NAMES`
+    transport: str = field(default_factory=default_transport)  # one of `transport.NAMES`
     metrics: tuple[str, int] | None = None  # where to serve its numbers
 
     def fuse_options(self) -> set[str]:
@@ -163,15 +163,15 @@ async def _find_root(fs: FileSystem, options: MountOptions) -> int:
 
 @contextlib.asynccontextmanager
 async def mounted(
-    fs: FileSystem, options: MountOptions, held: Held | None = None
-) -> AsyncIterator[Transport]:
+    fs: FileSystem, options: MountOptions, held: MountRecovery | None = None
+) -> AsyncIterator[FuseTransport]:
     """The file system in the kernel for the length of the block; `serve` must run inside.
 
     `held`: the mount outlives this process, and may have outlived others.
     """
     find = partial(_find_root, fs, options)
     root = await (find() if held is None else held.root(fs, find))
-    transport = make(options.transport) if held is None else held.transport()
+    transport = make_transport(options.transport) if held is None else held.transport()
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
     operations = _operations(
@@ -183,9 +183,9 @@ async def mounted(
         forms=transport.forms,
         open_inodes=None if held is None else held.handles,
     )
-    prober = Prober(options.mountpoint)
+    prober = StatProber(options.mountpoint)
     if options.transport == KERNEL and not fs.session.exclusive:
-        barrier = Barrier(fs, invalidator, operations.sizes, operations.inodes, prober)
+        barrier = LockBarrier(fs, invalidator, operations.sizes, operations.inodes, prober)
         operations.locks = (MountLocks if held is None else held.locks)(fs, barrier)
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = operations.inodes.__contains__
@@ -193,7 +193,7 @@ async def mounted(
         if held is not None and held.device >= 0:
             where = held.adopt(operations, options.mountpoint)
         else:
-            async with claimed(options.mountpoint):  # nothing is mounted there yet
+            async with lock_mountpoint(options.mountpoint):  # nothing is mounted there yet
                 transport.mount(operations, options.mountpoint, options.fuse_options())
                 where = mounts_at(options.mountpoint)[-1].device
             if held is not None:
@@ -255,7 +255,10 @@ async def mounted(
 
 
 async def serve(
-    fs: FileSystem, options: MountOptions, ready: Callable[[], None], held: Held | None = None
+    fs: FileSystem,
+    options: MountOptions,
+    ready: Callable[[], None],
+    held: MountRecovery | None = None,
 ) -> None:
     """Mount, call `ready`, serve until SIGTERM, SIGINT or an unmount; then commit what is dirty.
 
@@ -295,7 +298,7 @@ def _wrong(fs: FileSystem) -> str:
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 
-async def _hand_over(mountpoint: str, transport: Transport) -> None:
+async def _hand_over(mountpoint: str, transport: FuseTransport) -> None:
     """Have the kernel hand over what it keeps, while programs go on: they may leave no pause."""
 
     async def wait() -> None:
@@ -311,7 +314,7 @@ _LOST = (
 )
 
 
-async def _until_lost(fs: FileSystem, transport: Transport) -> None:
+async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     lost = trio.Event()
     fs.session.on_fenced(lambda _held, _inos: lost.set())
     if not fs.session.over:
@@ -327,11 +330,11 @@ async def _when_served(fs: FileSystem, options: MountOptions, ready: Callable[[]
     A moment is given to the warm-up, or whoever comes first would find it in the way.
     """
     # What it says is no matter: a volume without a quorum is mounted all the same.
-    await visit("stat", "--", options.mountpoint)
+    await run_visitor("stat", "--", options.mountpoint)
     tune(options.mountpoint, writeback=options.exclusive)
     with trio.move_on_after(WARM_TIMEOUT):
         await fs.session.wait_warm()
-    spare_what_is_there()
+    freeze_startup_objects()
     ready()
 
 
@@ -347,7 +350,7 @@ async def _give_way(fs: FileSystem) -> None:
 
 
 async def _until_signal(
-    signals: AsyncIterator[int], fs: FileSystem, options: MountOptions, transport: Transport
+    signals: AsyncIterator[int], fs: FileSystem, options: MountOptions, transport: FuseTransport
 ) -> None:
     number = await anext(signals)
     if number == signal.SIGUSR1:

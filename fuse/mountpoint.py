@@ -22,7 +22,7 @@ from dfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 
-PATIENCE = 10.0  # seconds for another process to mount, which takes milliseconds
+LOCK_TIMEOUT = 10.0  # seconds for another process to mount, which takes milliseconds
 POLL = 0.01  # seconds
 
 
@@ -57,7 +57,7 @@ def _check_free(mountpoint: str) -> None:
 
 
 @asynccontextmanager
-async def claimed(mountpoint: str) -> AsyncIterator[None]:
+async def lock_mountpoint(mountpoint: str) -> AsyncIterator[None]:
     """Nobody else mounts there during the block, and nothing is mounted when it begins.
 
     Raises `ConfigError` that names what is mounted, or says that somebody is about to mount.
@@ -76,7 +76,7 @@ async def claimed(mountpoint: str) -> AsyncIterator[None]:
 
 
 async def _lock(directory: int, mountpoint: str) -> None:
-    give_up = trio.current_time() + PATIENCE
+    give_up = trio.current_time() + LOCK_TIMEOUT
     while True:
         try:
             fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -84,7 +84,7 @@ async def _lock(directory: int, mountpoint: str) -> None:
             if trio.current_time() >= give_up:
                 raise ConfigError(
                     f"mount point {mountpoint} is locked by another process, which has been"
-                    f" preparing to mount there for {PATIENCE:g} s: find it with `lslocks`, then"
+                    f" preparing to mount there for {LOCK_TIMEOUT:g} s: find it with `lslocks`, then"
                     " stop it or wait"
                 ) from None
             await trio.sleep(POLL)

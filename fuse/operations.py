@@ -23,31 +23,31 @@ import trio
 
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
-from dfs.client.posix.acl import ACCESS, grants, of_bits
+from dfs.client.posix.acl import ACCESS, from_mode, grants
 from dfs.client.posix.attributes import Misled
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
-from dfs.fuse.answering import answering
-from dfs.fuse.appends import Appends
+from dfs.fuse.answering import fuse_handler
+from dfs.fuse.appends import AppendTracker
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.callers import groups_of, sees_every_process
-from dfs.fuse.contention import Contention
-from dfs.fuse.forms import Forms
+from dfs.fuse.contention import OpenRetryPins
+from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.inodes import InodeTable
 from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.kernel.answers import FORMS
-from dfs.fuse.kernel.locks import Locks
-from dfs.fuse.lingering import Lingering
+from dfs.fuse.kernel.locks import KernelLocks
+from dfs.fuse.lingering import LingeringFiles
 from dfs.fuse.parts import Parts
-from dfs.fuse.privileges import CAP_FSETID, Privileges, has_capability
-from dfs.fuse.push import Push
-from dfs.fuse.readdir import Directories
-from dfs.fuse.removed import Removed
-from dfs.fuse.replaced import Replaced
-from dfs.fuse.sizes import Sizes
-from dfs.fuse.validity import SHORT, Keeps, Validity
+from dfs.fuse.privileges import CAP_FSETID, PrivilegeDropper, has_capability
+from dfs.fuse.push import PagePrefill
+from dfs.fuse.readdir import DirectoryReader
+from dfs.fuse.removed import RemovedInodes
+from dfs.fuse.replaced import ReplacedDirectories
+from dfs.fuse.sizes import StaleSizes
+from dfs.fuse.validity import SHORT, CacheValidity, ListingCache
 from dfs.volume import items
 
 log = logging.getLogger(__name__)
@@ -72,7 +72,7 @@ class Operations(Parts, binding.Operations):
     enable_writeback_cache = False
     enable_acl = False
     brief = False  # whether the kernel must ask again each second, whoever may change something
-    locks: Locks | None = None  # None: the kernel keeps those of this mount
+    locks: KernelLocks | None = None  # None: the kernel keeps those of this mount
     _groups_of = staticmethod(groups_of)
     _capable = staticmethod(has_capability)
 
@@ -89,7 +89,7 @@ class Operations(Parts, binding.Operations):
         acls: bool = False,
         atimes: AccessTimes | None = None,
         waits: Callable[[], None] = lambda: None,
-        forms: Forms = FORMS,
+        forms: ReplyForms = FORMS,
         open_inodes: OpenInodes | None = None,
     ) -> None:
         """Serve `fs`; `waits` is called whenever a handler begins to wait for something.
@@ -109,24 +109,24 @@ class Operations(Parts, binding.Operations):
         self._invalidator = invalidator
         self.inodes = InodeTable(prune=invalidator.prune)
         self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
-        self.validity = Validity(fs.session, invalidator.expire, brief=self.brief)
-        self.directories = Directories(
+        self.validity = CacheValidity(fs.session, invalidator.expire, brief=self.brief)
+        self.directories = DirectoryReader(
             *(fs, self.inodes, self._blank(), self._fill, atimes),
             forms=forms,
             validity=self.validity,
             uncached=lambda: self._sizes.names_uncached,
         )
-        self.removed = Removed()
-        self._replaced = Replaced(fs, self.inodes, self.removed)
+        self.removed = RemovedInodes()
+        self._replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self._inside = self._replaced.inside
-        self._sizes = Sizes()
+        self._sizes = StaleSizes()
         self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
-        self.appends = Appends(fs, self.open_inodes, self._sizes, invalidator)
-        self.contention = Contention(fs)
-        self.lingering = Lingering(fs, self.inodes, invalidator)
+        self.appends = AppendTracker(fs, self.open_inodes, self._sizes, invalidator)
+        self.contention = OpenRetryPins(fs)
+        self.lingering = LingeringFiles(fs, self.inodes, invalidator)
         self._inherited_until = 0.0  # when the kernel asks again for what another process told it
-        self.push = Push(fs)
-        self._privileges = Privileges(
+        self.push = PagePrefill(fs)
+        self._privileges = PrivilegeDropper(
             fs, invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._time_ns = fs.session.cluster.clock.time_ns
@@ -146,7 +146,7 @@ class Operations(Parts, binding.Operations):
         return not self.enable_acl or sees_every_process()
 
     @property
-    def sizes(self) -> Sizes:
+    def sizes(self) -> StaleSizes:
         """The files of which the kernel may have an old size."""
         return self._sizes
 
@@ -651,7 +651,7 @@ class Operations(Parts, binding.Operations):
             wanted |= 2
         owner = attr.uid, attr.gid
         groups = {attr.gid} if attr.gid in self._groups_of(ctx) else {attr.gid, ctx.gid}
-        bits = of_bits(attr.mode)
+        bits = from_mode(attr.mode)
         return not ctx.uid or all(grants(bits, owner, (ctx.uid, gid), wanted) for gid in groups)
 
     async def read(self, fh: int, offset: int, size: int) -> Any:
@@ -717,10 +717,10 @@ class Operations(Parts, binding.Operations):
             return REMOVED  # a working directory, say; the kernel itself lists it as empty
         return self.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
-    def keeps(self, handle: int) -> Keeps:
+    def keeps(self, handle: int) -> ListingCache:
         """What the kernel may do about listings of a directory that was opened just now."""
         if self._atimes is not None or handle == REMOVED:
-            return Keeps.NOTHING
+            return ListingCache.NOTHING
         return self.validity.listing_cache(self.open_inodes.inode(handle))
 
     def succeed(self) -> None:
@@ -785,7 +785,7 @@ HANDLERS = tuple(
 
 def _wrap(kind: type[Operations]) -> None:
     for name in vars(kind).keys() & set(HANDLERS):
-        setattr(kind, name, answering(getattr(kind, name)))
+        setattr(kind, name, fuse_handler(getattr(kind, name)))
 
 
 _wrap(Operations)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dfs.client.filesystem import Caller
 from dfs.client.posix.attributes import fs_error
-from dfs.fuse.answering import answering
+from dfs.fuse.answering import fuse_handler
 from dfs.fuse.binding import FileInfo
 
 if TYPE_CHECKING:
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from dfs.client.filesystem import Attr, FileSystem
     from dfs.fuse.handles import OpenInodes
     from dfs.fuse.invalidate import Invalidator
-    from dfs.fuse.lingering import Lingering
-    from dfs.fuse.privileges import Privileges
-    from dfs.fuse.replaced import Replaced
+    from dfs.fuse.lingering import LingeringFiles
+    from dfs.fuse.privileges import PrivilegeDropper
+    from dfs.fuse.replaced import ReplacedDirectories
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
@@ -30,23 +30,23 @@ class Parts:
 
     _fs: "FileSystem"
     _invalidator: "Invalidator"
-    _privileges: "Privileges"
-    _replaced: "Replaced"
+    _privileges: "PrivilegeDropper"
+    _replaced: "ReplacedDirectories"
     _attributes: "Callable[[Attr], Any]"
     _entry: "Callable[[int, bytes, Attr], Any]"
     _inside: "Callable[..., Any]"
     _umask: "Callable[[Any], int]"
     _opened: "Callable[[int, int, int], None]"
-    lingering: "Lingering"
+    lingering: "LingeringFiles"
     open_inodes: "OpenInodes"
 
-    @answering
+    @fuse_handler
     async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
         """STATX: attributes, and when the inode was made."""
         attr = await self._replaced.attributes(ino)
         return self._attributes(attr), attr.btime
 
-    @answering
+    @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
         """FALLOCATE; room is taken when something is written, so there is none to be reserved."""
         end = start + length
@@ -58,7 +58,7 @@ class Parts:
         elif not mode & KEEP_SIZE:
             await self._fs.allocate(fh, end)
 
-    @answering
+    @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
         """LSEEK: SEEK_DATA and SEEK_HOLE.
 
@@ -75,7 +75,7 @@ class Parts:
             raise fs_error(errno.ENXIO)
         return start if whence == os.SEEK_DATA else size
 
-    @answering
+    @fuse_handler
     async def tmpfile(self, parent: int, mode: int, flags: int, ctx: Any) -> tuple[FileInfo, Any]:
         """TMPFILE: a file without a name; LINK may give it one."""
         work = self._fs.create_unnamed(
@@ -86,7 +86,7 @@ class Parts:
         self.lingering.pin(attr.ino)
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
-    @answering
+    @fuse_handler
     async def copy_file_range(
         self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
     ) -> int:

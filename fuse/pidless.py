@@ -19,7 +19,7 @@ CAREFUL = 10.0  # seconds after an ESTALE in which its retry is expected
 TRUSTED = 2.0  # seconds in which a retry is expected whose lookup another process has answered
 
 
-class Pidless:
+class PidlessCallers:
     """The files that such callers may open without being sent back; call from the loop."""
 
     __slots__ = ("_admitted", "_trusted_until", "_until")

@@ -24,7 +24,7 @@ from dfs.client.posix import privileges
 from dfs.errors import FsError
 from dfs.fuse.callers import read_proc, status_field, uid_of
 from dfs.fuse.invalidate import Invalidator
-from dfs.ids import PAST_INO
+from dfs.ids import HISTORY_INO
 
 CAP_FOWNER, CAP_FSETID = 3, 4
 
@@ -41,7 +41,7 @@ def has_capability(ctx: Any, capability: int) -> bool:
     return bool(effective >> capability & 1) and users == Path("/proc/self/uid_map").read_bytes()
 
 
-class Privileges:
+class PrivilegeDropper:
     """Drops the privileges of a mount's files; call from the loop.
 
     `plain` holds open files that are known to have none, so that most writes cost one look at it.
@@ -73,7 +73,7 @@ class Privileges:
         `ctx` is None if the caller is unknown, and then the bits stay.  `forced`: the bits go
         whatever /proc says of the caller.  `capability`: whether the capabilities go.
         """
-        if ino >= PAST_INO:  # the change itself is refused
+        if ino >= HISTORY_INO:  # the change itself is refused
             return False
         session = self._fs.session
         set_id, capable = await session.read(lambda txn: privileges.find(txn, ino))

@@ -38,7 +38,7 @@ while message := os.read(0, 1 << 16):
 """
 
 
-class Prober:
+class StatProber:
     """The process of one mount; one task at a time may use it."""
 
     def __init__(self, mountpoint: str) -> None:

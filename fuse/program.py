@@ -17,17 +17,17 @@ from dfs.client.opening import open_volume
 from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.client.session.session import DEADLINE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, to_wire
-from dfs.fuse.held import Held
-from dfs.fuse.keptkey import KeptKey
-from dfs.fuse.lineage import lineage
+from dfs.fuse.held import MountRecovery
+from dfs.fuse.keptkey import LoggedKey
+from dfs.fuse.lineage import session_files
 from dfs.fuse.mount import MountOptions, check_system, serve
 from dfs.fuse.mountpoint import check_mountpoint
-from dfs.fuse.transport import KERNEL, NAMES, default
-from dfs.fuse.turns import Turn, wait_turn
+from dfs.fuse.transport import KERNEL, NAMES, default_transport
+from dfs.fuse.turns import SupervisorHandoff, wait_until_called
 from dfs.idmap import ANONYMOUS, IdMap, parse_anonymous
 from dfs.interrupt import is_interrupt
 from dfs.logs import start_logging
-from dfs.memory import give_back_often, tune_allocator
+from dfs.memory import trim_heap_periodically, tune_allocator
 from dfs.metrics import parse_listen
 from dfs.notify import READY, notify, status
 from dfs.poller import current_poller
@@ -116,7 +116,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--transport",
         choices=NAMES,
-        default=default(),
+        default=default_transport(),
         help="FUSE implementation: the one built into dfs, or libfuse (default: %(default)s)",
     )
     parser.add_argument(
@@ -158,7 +158,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-class Ready:
+class ReadyNotifier:
     """Tells whoever started us, once, that the mount is there or why it is not."""
 
     def __init__(self, fd: int | None) -> None:
@@ -181,7 +181,9 @@ class Ready:
             os.close(fd)
 
 
-async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None = None) -> None:
+async def mount(
+    arguments: argparse.Namespace, ready: ReadyNotifier, turn: SupervisorHandoff | None = None
+) -> None:
     """Mount and serve until the end; `turn`: of a mount that outlives this process."""
     read_only = arguments.read_only or arguments.at is not None
     options = MountOptions(
@@ -210,7 +212,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
         raise ConfigError("--at and --survive exclude each other")
     check_system()
     await current_poller().enable()
-    held = None if turn is None else Held(turn)
+    held = None if turn is None else MountRecovery(turn)
     if held is None or held.device < 0:
         check_mountpoint(options.mountpoint)
     make = FileSystem if arguments.at else BrowsingFileSystem
@@ -222,9 +224,9 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
         reached(Path(arguments.cluster), name=name) as cluster,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(give_back_often)
+        nursery.start_soon(trim_heap_periodically)
         trace = None if held is None else held.session_file
-        with lineage(remembered, arguments.volume, trace) as succession:
+        with session_files(remembered, arguments.volume, trace) as succession:
             async with open_volume(
                 *(cluster, arguments.volume),
                 mode=mode,
@@ -234,7 +236,7 @@ async def mount(arguments: argparse.Namespace, ready: Ready, turn: Turn | None =
                 succession=succession if held is None else held.succession(succession),
                 watch=True,
                 require_encryption=arguments.require_encryption,
-                key_cache=None if held is None else KeptKey(held.log),
+                key_cache=None if held is None else LoggedKey(held.log),
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
@@ -255,7 +257,7 @@ def _errors(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _detach() -> Ready:
+def _detach() -> ReadyNotifier:
     """Continue in a child; the parent waits for its word and exits with it."""
     read, write = os.pipe()
     if os.fork():
@@ -269,7 +271,7 @@ def _detach() -> Ready:
     os.close(read)
     os.setsid()
     os.chdir("/")
-    return Ready(write)
+    return ReadyNotifier(write)
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -281,8 +283,8 @@ def main(argv: list[str] | None = None) -> int:
     for name in ("cluster", "log", "mountpoint", "sessions"):
         if getattr(arguments, name) and not (arguments.held and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
-    ready = Ready(arguments.ready_fd)
-    turn = wait_turn(arguments.held, ready.close) if arguments.held else None
+    ready = ReadyNotifier(arguments.ready_fd)
+    turn = wait_until_called(arguments.held, ready.close) if arguments.held else None
     if arguments.held and turn is None:
         return 0
     if arguments.daemon:
@@ -292,7 +294,7 @@ def main(argv: list[str] | None = None) -> int:
         ready = _detach()
     start_logging("debug" if arguments.verbose else "info", arguments.log)
     tune_allocator()
-    timeslice.wish(timeslice.SHORT)
+    timeslice.set_timeslice(timeslice.SHORT)
     try:
         trio.run(mount, arguments, ready, turn)
     except BaseException as e:

@@ -24,10 +24,10 @@ log = logging.getLogger(__name__)
 
 LIMIT = 16 << 10  # bytes of a file: what may lie in its volume's tree
 Store = Callable[..., None]  # (inode, offset, bytes)
-MOST = 100_000  # files that are remembered as pushed; then all are forgotten
+MAX_FILES = 100_000  # files that are remembered as pushed; then all are forgotten
 
 
-class Push:
+class PagePrefill:
     """What was pushed; call from the loop."""
 
     def __init__(self, fs: FileSystem) -> None:
@@ -47,7 +47,7 @@ class Push:
         data = self._fs.read_whole_nowait(handle, LIMIT, held)
         if data is None:
             return
-        if len(self._known) >= MOST:
+        if len(self._known) >= MAX_FILES:
             self._known.clear()
         self._known.add(ino)
         try:

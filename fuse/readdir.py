@@ -10,11 +10,11 @@ from typing import Any
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.fuse.binding import EntryAttributes
-from dfs.fuse.forms import Bare, Forms
+from dfs.fuse.forms import NameOnlyForm, ReplyForms
 from dfs.fuse.inodes import InodeTable
 from dfs.fuse.kernel.answers import FORMS
-from dfs.fuse.listing import Listings
-from dfs.fuse.validity import SHORT, Validity
+from dfs.fuse.listing import LargeListings
+from dfs.fuse.validity import SHORT, CacheValidity
 from dfs.volume import items
 
 PAGE_MIN, PAGE_FIRST, PAGE_MAX = 32, 256, 2048  # entries that are asked for at once
@@ -22,7 +22,7 @@ PAGE_MIN, PAGE_FIRST, PAGE_MAX = 32, 256, 2048  # entries that are asked for at 
 Fill = Callable[[EntryAttributes, Attr], EntryAttributes]
 
 
-class Directories:
+class DirectoryReader:
     """What all open directories of a mount have in common, and who reads large ones."""
 
     def __init__(
@@ -33,8 +33,8 @@ class Directories:
         fill: Fill,
         atimes: AccessTimes | None = None,
         *,
-        forms: Forms = FORMS,
-        validity: Validity,
+        forms: ReplyForms = FORMS,
+        validity: CacheValidity,
         uncached: Callable[[], bool] = lambda: False,
     ) -> None:
         """`fill(blank, attr)` puts attributes into an entry: one for all, since a reply copies it.
@@ -53,7 +53,7 @@ class Directories:
         self._reply = forms.add_entry
         self._bare = None if forms.name_only is None else forms.name_only()
         self._page = PAGE_FIRST  # entries that fit in the kernel's buffer, as seen last
-        self.listings = Listings()
+        self.listings = LargeListings()
 
     async def read(self, fh: int, ino: int, start: int, token: Any) -> None:
         """Fill the buffer behind `token` from the cookie `start` on."""
@@ -77,7 +77,7 @@ class Directories:
             listing.shown(1, await self._entries(fh, ino, start, token, self._bare))
 
     async def _entries(
-        self, fh: int, ino: int, start: int, token: Any, first: Bare | None
+        self, fh: int, ino: int, start: int, token: Any, first: NameOnlyForm | None
     ) -> bytes:
         """Entries with attributes; returns the name of the first one, bare if `first` is given."""
         fs, looked_up, fill, blank = self._fs, self._inodes.looked_up, self._fill, self._blank
@@ -109,7 +109,7 @@ class Directories:
             total += taken
             limit = PAGE_MIN
 
-    async def _names(self, fh: int, start: int, token: Any, entry: Bare) -> int:
+    async def _names(self, fh: int, start: int, token: Any, entry: NameOnlyForm) -> int:
         """Entries without attributes; returns how many."""
         fs, reply, fill = self._fs, self._reply, entry.fill
         limit, total = self._page, 0

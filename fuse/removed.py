@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-class Removed:
+class RemovedInodes:
     """Attributes of inodes that are gone, by inode."""
 
     __slots__ = ("_attributes", "on_change")

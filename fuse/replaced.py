@@ -12,17 +12,17 @@ from typing import TypeVar
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import FsError
 from dfs.fuse.inodes import InodeTable
-from dfs.fuse.removed import Removed
+from dfs.fuse.removed import RemovedInodes
 
 T = TypeVar("T")
 
 
-class Replaced:
+class ReplacedDirectories:
     """Says which of the two an error of an operation on names means."""
 
     __slots__ = ("_fs", "_inodes", "_removed")
 
-    def __init__(self, fs: FileSystem, inodes: InodeTable, removed: Removed) -> None:
+    def __init__(self, fs: FileSystem, inodes: InodeTable, removed: RemovedInodes) -> None:
         """`inodes`: by which names the kernel knows them."""
         self._fs = fs
         self._inodes = inodes

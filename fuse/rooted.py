@@ -19,7 +19,7 @@ from dfs.errors import ConfigError, FsError
 from dfs.fuse.binding import EntryAttributes
 from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.operations import Operations
-from dfs.fuse.transport import Transport
+from dfs.fuse.transport import FuseTransport
 from dfs.ids import ROOT_INO
 
 _INODES = {  # requests that name inodes, and where
@@ -71,7 +71,7 @@ def rooted(kind: type[Operations], folder: int) -> type[Operations]:
     return cast("type[Operations]", type("RootedOperations", (kind,), members))
 
 
-def rooted_invalidator(transport: Transport, folder: int) -> Invalidator:
+def rooted_invalidator(transport: FuseTransport, folder: int) -> Invalidator:
     """It tells the kernel of changes of the root by the number that it knows."""
     if folder == ROOT_INO:
         return Invalidator(

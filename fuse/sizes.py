@@ -16,15 +16,19 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from dfs.fuse.pidless import Pidless
+from dfs.fuse.pidless import PidlessCallers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-BACK = 60.0  # seconds in which who was sent back comes: this process may stand still meanwhile
-MOMENT = 1.0  # the same, for who has found nothing: mostly he goes on to something else
-DOUBT = 10.0  # seconds after which no thread has old attributes on its way
-MOST = 1000  # who was sent back and is remembered
+RETRY_WINDOW = (
+    60.0  # seconds in which who was sent back comes: this process may stand still meanwhile
+)
+ABSENT_RETRY_WINDOW = (
+    1.0  # the same, for who has found nothing: mostly he goes on to something else
+)
+LATE_REPLY_WINDOW = 10.0  # seconds after which no thread has old attributes on its way
+MAX_TRACKED = 1000  # who was sent back and is remembered
 
 
 class _Sent:
@@ -39,7 +43,7 @@ class _Sent:
         self.until = 0.0
 
 
-class Sizes:
+class StaleSizes:
     """Inodes of whose size the kernel is not sure; call from the loop.
 
     Threads outside our PID namespace all have the number 0: `dfs.fuse.pidless` has their rules.
@@ -55,7 +59,7 @@ class Sizes:
         self._sent: dict[tuple[int, int], _Sent] = {}  # by thread and inode
         self._astray: dict[int, float] = {}  # thread -> until when it is expected to find another
         self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
-        self._pidless = Pidless()
+        self._pidless = PidlessCallers()
         # Told of threads: with True when one is sent back, with False when it has come.
         self.on_retry: Callable[[int, bool], None] = lambda _thread, _gone: None
 
@@ -71,7 +75,7 @@ class Sizes:
         """
         if ino in self._changes:
             return True
-        return ino in self._told and trio.current_time() < self._told[ino] + DOUBT
+        return ino in self._told and trio.current_time() < self._told[ino] + LATE_REPLY_WINDOW
 
     def __bool__(self) -> bool:
         """Whether somebody was sent back and is expected."""
@@ -114,8 +118,8 @@ class Sizes:
         sent = self._sent.pop((thread, ino), None) or _Sent()
         sent.change, sent.looked = self._last, False
         sent.expected += 1
-        sent.until = trio.current_time() + BACK
-        if len(self._sent) >= MOST:
+        sent.until = trio.current_time() + RETRY_WINDOW
+        if len(self._sent) >= MAX_TRACKED:
             del self._sent[next(iter(self._sent))]
         self._sent[thread, ino] = sent
 
@@ -125,9 +129,9 @@ class Sizes:
         if not thread:
             self._pidless.expect_retry()
             return
-        if len(self._astray) >= MOST:
+        if len(self._astray) >= MAX_TRACKED:
             del self._astray[next(iter(self._astray))]
-        self._astray[thread] = trio.current_time() + BACK
+        self._astray[thread] = trio.current_time() + RETRY_WINDOW
 
     def trust(self, thread: int) -> None:
         """Do not send a thread back from its next open: it has looked its path up again already."""
@@ -151,7 +155,9 @@ class Sizes:
                 self._pidless.admit(ino, change)
             return
         if self.expects(thread):
-            self._astray[thread] = trio.current_time() + (BACK if ino else MOMENT)
+            self._astray[thread] = trio.current_time() + (
+                RETRY_WINDOW if ino else ABSENT_RETRY_WINDOW
+            )
         sent = self._sent.get((thread, ino))
         if sent is not None:
             sent.looked = True
@@ -194,5 +200,5 @@ class Sizes:
         if self._changes.get(ino, 0) <= change and self._changes.pop(ino, 0):
             self._told.pop(ino, None)
             self._told[ino] = trio.current_time()
-            if len(self._told) > MOST:
+            if len(self._told) > MAX_TRACKED:
                 del self._told[next(iter(self._told))]

@@ -38,7 +38,7 @@ _HEAD = Struct("@QQ")
 _KEY = Struct("@Q")
 
 
-class Full(Exception):
+class HandoffLogFull(Exception):
     """There is no room for a record."""
 
 
@@ -48,7 +48,7 @@ def readable(file: int) -> bool:
     return not head or _HEAD.unpack(head) == (MAGIC, VERSION)
 
 
-class Slate:
+class HandoffLog:
     """The records; one process at a time has them."""
 
     def __init__(self, file: int, room: int = ROOM) -> None:
@@ -105,7 +105,7 @@ class Slate:
     # ------------------------------------------------------------------ records
 
     def put(self, kind: int, number: int, *parts: Buffer) -> None:
-        """Write a record, in place of one with the same number; raises `Full`."""
+        """Write a record, in place of one with the same number; raises `HandoffLogFull`."""
         key = kind << 56 | number
         self._enter(key, *self._append(key, parts))
 
@@ -138,7 +138,7 @@ class Slate:
         limit = self._room - 8 - (0 if size <= SMALL or not key else RESERVE)
         if self._end + size > limit:
             if self._live + size > limit:
-                raise Full(f"{self._live} bytes are waiting to be committed")
+                raise HandoffLogFull(f"{self._live} bytes are waiting to be committed")
             self._move()
         view, start = self._view, self._base() + self._end
         _HEAD.pack_into(view, start, size, key)
@@ -155,7 +155,7 @@ class Slate:
         try:
             return os.pwrite(self._file, part, at) == len(part)
         except OSError as e:
-            raise Full(f"no memory for {len(part)} bytes: {e.strerror}") from None
+            raise HandoffLogFull(f"no memory for {len(part)} bytes: {e.strerror}") from None
 
     def _move(self) -> None:
         """Copy what is left to the other space, and go on there."""

@@ -26,7 +26,7 @@ from dfs.fuse.visitor import is_visitor
 
 R, W, X = 4, 2, 1
 EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
-MOST = 1000  # threads that were just refused something
+MAX_REFUSED = 1000  # threads that were just refused something
 NOW = 1_000_000_000  # nanoseconds: who may only write may set times to about now
 
 
@@ -57,7 +57,7 @@ class SquashedOperations(MappedOperations):
         return ctx.uid != 0 and super()._capable(ctx, capability)
 
     async def _grants(self, attr: Attr, wanted: int) -> bool:
-        entries = acl.of_bits(attr.mode)
+        entries = acl.from_mode(attr.mode)
         if self.enable_acl:
             try:
                 entries = acl.decode(await self._fs.getxattr(attr.ino, acl.ACCESS))
@@ -119,14 +119,14 @@ class SquashedOperations(MappedOperations):
         try:
             await self._check(parent, X)
         except FsError:
-            if is_visitor(ctx.pid):  # the mount's own `Prober`
+            if is_visitor(ctx.pid):  # the mount's own `StatProber`
                 return await super().lookup(parent, name, ctx)
             attr = await self._fs.find(parent, name)
             if attr is None or not ctx.pid or self.inodes.name_of(attr.ino) != (parent, name):
                 raise
             entry = await super().lookup(parent, name, ctx)
             entry.entry_timeout = entry.attr_timeout = 0.0
-            if len(self._refused) >= MOST:
+            if len(self._refused) >= MAX_REFUSED:
                 self._refused.clear()
             self._refused[ctx.pid] = entry.st_ino
             return entry

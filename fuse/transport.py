@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from dfs.codec import Buffer
 from dfs.errors import ConfigError
-from dfs.fuse.forms import Forms
-from dfs.metrics import Page
+from dfs.fuse.forms import ReplyForms
+from dfs.metrics import MetricsPage
 
 if TYPE_CHECKING:
     from dfs.fuse.operations import Operations
@@ -22,15 +22,15 @@ NAMES = (KERNEL, PYFUSE3)
 VARIABLE = "DFS_FUSE_TRANSPORT"  # of the environment: which one, if nothing else is said
 
 
-class Transport(ABC):
+class FuseTransport(ABC):
     """The transport of one mount; its methods are called in the order in which they stand here."""
 
-    forms: Forms  # of what handlers answer with
+    forms: ReplyForms  # of what handlers answer with
     device = -1  # the descriptor that requests come from, once it is mounted
     answered: Callable[[], None] | None = None  # to be called by who has answered a request
     # Has the kernel write and drop the pages of all open files.
     forget: Callable[[], Awaitable[None]] | None = None
-    measure: Callable[[Page], None] | None = None  # writes the numbers of the mount
+    measure: Callable[[MetricsPage], None] | None = None  # writes the numbers of the mount
 
     @abstractmethod
     def mount(self, operations: "Operations", mountpoint: str, options: Collection[str]) -> None:
@@ -81,12 +81,12 @@ class Transport(ABC):
         """Hand the kernel a part of a file's content."""
 
 
-def default() -> str:
+def default_transport() -> str:
     """The name of the transport that is taken if nobody says which."""
     return os.environ.get(VARIABLE) or KERNEL
 
 
-def make(name: str) -> Transport:
+def make_transport(name: str) -> FuseTransport:
     """A transport by its name; raises `ConfigError` if it needs what is not installed."""
     if name == KERNEL:
         from dfs.fuse.kernel.transport import KernelTransport

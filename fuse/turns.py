@@ -27,7 +27,7 @@ _PDEATHSIG, _SET_NAME = 1, 15
 _prctl = ctypes.CDLL(None).prctl
 
 
-class Turn(NamedTuple):
+class SupervisorHandoff(NamedTuple):
     """What the holder gives to the process that serves: descriptors, and its own number."""
 
     log: int
@@ -37,7 +37,7 @@ class Turn(NamedTuple):
     supervisor: int
 
 
-def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
+def wait_until_called(told: str, leave: Callable[[], None]) -> SupervisorHandoff | None:
     """Wait until it is our turn to serve; None if that never comes.
 
     `told`: by the holder, `slate:socket:device:trace:calls:how`.  `leave` is called in spares, to
@@ -45,7 +45,7 @@ def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
     """
     holder = os.getppid()
     slate, ours, device, trace, calls, *how = told.split(":")
-    found = Turn(int(slate), int(ours), int(device), int(trace), holder)
+    found = SupervisorHandoff(int(slate), int(ours), int(device), int(trace), holder)
     if not how:  # that holder is of an older version, and has only one process wait, at a pipe
         if int(calls) >= 0 and not os.read(int(calls), 1):
             return None
@@ -71,13 +71,13 @@ def wait_turn(told: str, leave: Callable[[], None]) -> Turn | None:
     return found if _holder_lives(found) else None
 
 
-def _holder_lives(turn: Turn) -> bool:
+def _holder_lives(turn: SupervisorHandoff) -> bool:
     poll = select.poll()
     poll.register(turn.supervisor_socket, 0)
     return not poll.poll(0)  # it says only that the other side is closed
 
 
-async def end_with(turn: Turn) -> None:
+async def exit_with_supervisor(turn: SupervisorHandoff) -> None:
     """End with the holder, also if it was not our parent yet when our turn came."""
     while os.getppid() != turn.supervisor:
         if not _holder_lives(turn):

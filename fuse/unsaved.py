@@ -20,12 +20,12 @@ from struct import Struct
 
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.delegation import inodes_of
-from dfs.client.session.sent import arrived
-from dfs.client.session.succession import Outcome
-from dfs.client.session.unsaved import Ranges, Unsaved
+from dfs.client.session.sent import was_committed
+from dfs.client.session.succession import LastCommit
+from dfs.client.session.unsaved import ChangeRecorder, Ranges
 from dfs.codec import Buffer, pack, unpack
 from dfs.errors import DfsError
-from dfs.fuse.slate import Full, Slate
+from dfs.fuse.slate import HandoffLog, HandoffLogFull
 from dfs.volume.items import inode_key
 
 log = logging.getLogger(__name__)
@@ -40,10 +40,10 @@ _NUMBER = Struct("@Q")
 Piece = tuple[int, int, int, bytes | None]  # number, inode, offset and data; None: cut there
 
 
-class KeptChanges(Unsaved):
+class LoggedChanges(ChangeRecorder):
     """Keeps them, once `restore` has seen to those of the process before."""
 
-    def __init__(self, slate: Slate) -> None:
+    def __init__(self, slate: HandoffLog) -> None:
         """Nothing is done about what is there."""
         self._slate = slate
         self._last = 0
@@ -67,7 +67,7 @@ class KeptChanges(Unsaved):
         self._last += 1
         try:
             self._slate.put(kind, self._last, *parts)
-        except Full as e:
+        except HandoffLogFull as e:
             log.warning("a crash of this process would lose data: %s", e)
             self._slate.put(VOID, 0)
             self._keeps = False
@@ -175,7 +175,9 @@ class KeptChanges(Unsaved):
 
     # ------------------------------------------------------------------ the next process
 
-    async def restore(self, fs: FileSystem, outcome: Outcome, own: Callable[[bool], None]) -> bool:
+    async def restore(
+        self, fs: FileSystem, outcome: LastCommit, own: Callable[[bool], None]
+    ) -> bool:
         """Commit what the process before had done, or say that it is lost; then keep what comes.
 
         `outcome`: of the last commit of its session that is in the journal, () if nobody knows.
@@ -237,7 +239,7 @@ class KeptChanges(Unsaved):
                 await fs.files.replay_writes(ino, [(offset, data) for _, offset, data in left])
             del self._owed[ino]
 
-    def _arrivals(self, outcome: Outcome) -> tuple[dict[int, int], set[int]]:
+    def _arrivals(self, outcome: LastCommit) -> tuple[dict[int, int], set[int]]:
         """Inode -> number of the last piece that is in the file already; and where nobody knows.
 
         A commit is only sent when what became of the one before is on the slate.
@@ -249,7 +251,7 @@ class KeptChanges(Unsaved):
                 if not outcome and kind == APPENDING:
                     unknown.add(ino)
                     there[ino] = upto
-                elif arrived(outcome, no, index):
+                elif was_committed(outcome, no, index):
                     there[ino] = upto
         done = {number for number, _ in self._slate.records(CHANGED)}
         for number, data in self._slate.records(PLACING):

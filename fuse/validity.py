@@ -18,20 +18,20 @@ from math import inf
 import trio
 
 from dfs.client.filesystem import Attr
-from dfs.client.session.delegation import LEASE
+from dfs.client.session.delegation import LEASE_SECONDS
 from dfs.client.session.session import Session
-from dfs.ids import PAST_INO
+from dfs.ids import HISTORY_INO
 
 SHORT = 1.0  # seconds
 LONGEST = 3600.0  # for what never changes
-MOST = 10_000  # names that the kernel is told of at once; others are valid for a second
+MAX_NAMES = 10_000  # names that the kernel is told of at once; others are valid for a second
 MARGIN = 1.0  # seconds for a listing and who looks at its entries
 LATE = 0.5  # seconds after which no thread of a program has an old answer on its way
 Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Entries = Sequence[tuple[bytes, int, Attr]]  # of a directory, as `FileSystem.readdir` has them
 
 
-class Keeps(Enum):
+class ListingCache(Enum):
     """Which listings the kernel answers from its caches."""
 
     NOTHING = auto()
@@ -62,7 +62,7 @@ class _Told:
         return found | self.names
 
 
-class Validity:
+class CacheValidity:
     """Says it for each answer, in the step in which that is given; call from the loop."""
 
     def __init__(
@@ -101,7 +101,11 @@ class Validity:
         valid = self._seconds()
         if valid > SHORT and not self._alone:
             told = self._told
-            if ino >= PAST_INO or parent >= PAST_INO or told.count + len(told.names) >= MOST:
+            if (
+                ino >= HISTORY_INO
+                or parent >= HISTORY_INO
+                or told.count + len(told.names) >= MAX_NAMES
+            ):
                 return SHORT
             told.names[parent, name] = ino
         return valid
@@ -113,7 +117,7 @@ class Validity:
             told, count = self._told, len(entries)
             page = parent, entries[0][0], count
             if page not in told.pages:
-                if parent >= PAST_INO or told.count + len(told.names) + count > MOST:
+                if parent >= HISTORY_INO or told.count + len(told.names) + count > MAX_NAMES:
                     return SHORT
                 told.count += count
                 told.listed.add(parent)
@@ -123,18 +127,18 @@ class Validity:
     def listing_started(self, ino: int, valid: float) -> None:
         """A listing of a directory begins, whose names are valid for so many seconds."""
         if valid > SHORT:
-            if len(self._listed) >= MOST:
+            if len(self._listed) >= MAX_NAMES:
                 self._listed.clear()
             self._listed[ino] = self._now() + valid - MARGIN
 
-    def listing_cache(self, ino: int) -> Keeps:
+    def listing_cache(self, ino: int) -> ListingCache:
         """What the kernel may do about listings of a directory that is being opened.
 
         Once names have to be looked up again, another listing is the cheapest way.
         """
-        if self._seconds() <= SHORT or ino >= PAST_INO:
-            return Keeps.NOTHING
-        return Keeps.OLD if self._now() < self._listed.get(ino, -inf) else Keeps.NEXT
+        if self._seconds() <= SHORT or ino >= HISTORY_INO:
+            return ListingCache.NOTHING
+        return ListingCache.OLD if self._now() < self._listed.get(ino, -inf) else ListingCache.NEXT
 
     def renamed(self, old: tuple[int, bytes], new: tuple[int, bytes], ino: int) -> None:
         """To the kernel a new name, (parent, name), is valid for as long as the old one was."""
@@ -150,7 +154,7 @@ class Validity:
             return min(left, LONGEST) // 1
         now = self._now()
         if now >= self._turn:
-            self._turn = now + LEASE
+            self._turn = now + LEASE_SECONDS
             self._before, self._told = self._told, _Told()
             self._lasting = self.expires()
         return left // 1 if self._lasting else SHORT
@@ -173,7 +177,7 @@ class Validity:
             while True:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
-                with trio.move_on_after(LEASE):  # then nothing is valid any more
+                with trio.move_on_after(LEASE_SECONDS):  # then nothing is valid any more
                     await self._forget()
                 self._late = {}
                 self._go()

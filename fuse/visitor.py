@@ -13,7 +13,7 @@ import trio
 from dfs.fuse.callers import read_proc
 
 
-async def visit(*command: str) -> str:
+async def run_visitor(*command: str) -> str:
     """Run a program that uses the mount; what it complains about, "" if nothing.
 
     When this is cancelled the program is left alone: it ends with the mount at the latest.

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from dfs.fuse.visitor import visit
+from dfs.fuse.visitor import run_visitor
 from dfs.mountinfo import KIND, mounts_at
 
 log = logging.getLogger(__name__)
 
-PATIENCE = 10.0  # seconds until requests are answered; who goes on writing keeps some under way
+IDLE_TIMEOUT = 10.0  # seconds until requests are answered; who goes on writing keeps some under way
 
 
 async def write_back(
@@ -35,9 +35,9 @@ async def write_back(
     there = mounts_at(mountpoint)
     if not there or there[-1].kind != KIND:
         return  # detached: there is no way to its files any more
-    if why := await visit("sync", "--file-system", "--", mountpoint):
+    if why := await run_visitor("sync", "--file-system", "--", mountpoint):
         log.warning("data written to open files may be lost: %s", why)
-    with trio.move_on_after(PATIENCE):
+    with trio.move_on_after(IDLE_TIMEOUT):
         await wait_idle()
         if forget is not None:
             await forget()

@@ -1,11 +1,11 @@
 """`python -m metadata`: the metadata daemon of a node."""
 
-from dfs.cycles import spare_start_and_end
-from dfs.interrupt import Quietly
+from dfs.cycles import tune_for_startup
+from dfs.interrupt import QuietInterrupt
 
 if __name__ == "__main__":
-    with Quietly():
-        spare_start_and_end()
+    with QuietInterrupt():
+        tune_for_startup()
         from functools import partial
 
         from dfs.cluster.map import METADATA

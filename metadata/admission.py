@@ -12,11 +12,11 @@ from typing import Any
 
 import trio
 
-from dfs.authority import FILE, Authority
+from dfs.authority import FILE, CertificateAuthority
 from dfs.cluster.map import ClusterMap
-from dfs.env import Context, Env, Handler, Reply
+from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
-from dfs.rpc.credentials import NODE, OPERATOR, USER, Peer
+from dfs.rpc.credentials import NODE, OPERATOR, USER, PeerIdentity
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class Admission:
                 " since: create another with `dfs cluster invite NODE`"
             )
         node, authority = self._node(node_id), self._read()
-        uri = Peer(NODE, node_id.hex()).uri()
+        uri = PeerIdentity(NODE, node_id.hex()).uri()
         certificates = await trio.to_thread.run_sync(_certify, authority, public_key, uri)
         log.info("%s has joined with an invitation", node.name)
         return certificates, authority if node.metadata_addr else b""
@@ -92,30 +92,32 @@ class Admission:
     def handlers(self) -> dict[str, Handler]:
         """All of `auth.*`."""
 
-        async def authority(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def authority(
+            _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
+        ) -> Reply:
             pem = self._read()
             return (await trio.to_thread.run_sync(_certificate, pem) if pem else b"",), b""
 
-        def invite(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def invite(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (self.invite(*args),), b""
 
-        async def certify(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def certify(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             name, public_key = args
-            uri, authority = Peer(USER, name).uri(), self._read_or_refuse()
+            uri, authority = PeerIdentity(USER, name).uri(), self._read_or_refuse()
             return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
 
-        async def operator(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def operator(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             id_, public_key = args
-            uri, authority = Peer(OPERATOR, id_.hex()).uri(), self._read_or_refuse()
+            uri, authority = PeerIdentity(OPERATOR, id_.hex()).uri(), self._read_or_refuse()
             return (await trio.to_thread.run_sync(_certify, authority, public_key, uri),), b""
 
-        def volumes(ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def volumes(ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             if ctx.grants is None:
                 return (None,), b""
             granted = ctx.grants.volumes.items()
             return (tuple((name, volume, writes) for volume, (name, writes) in granted),), b""
 
-        async def join(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def join(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return await self.join(*args), b""
 
         return {
@@ -129,8 +131,8 @@ class Admission:
 
 
 def _certificate(pem: bytes) -> bytes:
-    return Authority(pem).certificate
+    return CertificateAuthority(pem).certificate
 
 
 def _certify(pem: bytes, public_key: bytes, uri: str) -> bytes:
-    return Authority(pem).certify(public_key, uri)
+    return CertificateAuthority(pem).certify(public_key, uri)

@@ -18,13 +18,13 @@ from typing import Any
 
 import trio
 
-from dfs.env import Buffer, Context, Handler, Reply
+from dfs.env import Buffer, Handler, Reply, RequestContext
 from dfs.errors import Corrupt, InvalidArgument
 from dfs.hashing import DIGEST_SIZE, digest
-from dfs.metadata.digests import BLOBS, Digests, Op, partition_of_row
+from dfs.metadata.digests import BLOBS, Op, PartitionDigests, partition_of_row
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_VALUE
-from dfs.rpc.arrivals import Arrivals
+from dfs.rpc.arrivals import ArrivalLog
 
 PREFIX = b"b"  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept
@@ -33,13 +33,13 @@ REPLY = 48 << 20  # bytes of data in one answer
 LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
 
 
-class Blobs:
+class BlobService:
     """Serves `blob.*` from a store; also the node's own way to its blobs."""
 
     def __init__(
         self,
         store: Store,
-        digests: Digests | None = None,
+        digests: PartitionDigests | None = None,
         *,
         admit: Callable[[int], None] = lambda size: None,
         run: int = 0,
@@ -50,7 +50,7 @@ class Blobs:
         `admit(bytes)` raises `DiskFull` when no new blobs of that size are taken from others.
         `run`: a random number of this run of the node; `known_round`: of the collector.
         """
-        self._arrivals = Arrivals(run, known_round, self._stored)
+        self._arrivals = ArrivalLog(run, known_round, self._stored)
         self._store = store
         self._admit = admit
         self._digests = digests
@@ -217,7 +217,7 @@ class Blobs:
 
     # -- handlers
 
-    async def _put(self, _ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+    async def _put(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         (wanted,) = args
         blobs = []
         at = pause = 0
@@ -239,7 +239,7 @@ class Blobs:
         return (len(blobs),), b""
 
     def _get(
-        self, _ctx: Context, args: tuple[Any, ...], _data: memoryview
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply | Awaitable[Reply]:
         (hashes,) = args
         lengths = []
@@ -263,7 +263,7 @@ class Blobs:
         await self.remove_bad()
         return reply
 
-    async def _has(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _has(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         (hashes,) = args
         for blob_hash in hashes:
             _check_hash(blob_hash)
@@ -271,12 +271,14 @@ class Blobs:
         await self._store.sync()  # True promises durability
         return (answer,), b""
 
-    def _arrived(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         cursor, upto, limit = args
         after, names = self._arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
         return (after, tuple((name, 0) for name in names)), b""
 
-    async def _delete(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _delete(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         hashes, before = args
         return (tuple(await self.collect(hashes, before)),), b""
 

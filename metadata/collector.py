@@ -12,15 +12,15 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import ROLES, ClusterMap
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DfsError
 from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.home.routing import Homes
+from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.words import count, human_size
 from dfs.workers import PAUSED, RUNNING, Worker
 
 QUIET = 60.0  # seconds between rounds
-NEED = (QUIET, 15.0, 5.0, 1.0)  # the same by the level of the fullest disk (`dfs.limits.Level`)
+NEED = (QUIET, 15.0, 5.0, 1.0)  # the same by the level of the fullest disk (`dfs.limits.DiskLevel`)
 FOLLOW = 15.0  # seconds between looks whether another node still collects
 LOOK, LOOK_TIMEOUT = 5.0, 1.0  # seconds between looks at all disks; for one answer
 HURRIED = 4  # rounds after which everything has gone that somebody wanted gone
@@ -49,7 +49,7 @@ class Collector(Worker):
     def __init__(
         self,
         env: Env,
-        homes: Homes,
+        homes: VolumeDispatcher,
         get_map: Callable[[], ClusterMap],
         collect: Collect,
         *,
@@ -183,18 +183,18 @@ class Collector(Worker):
     def handlers(self) -> dict[str, Handler]:
         """`gc.status`, `gc.run`, `gc.wanted` and `gc.why`."""
 
-        def status(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def status(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (self._homes.leads(SYSTEM_VOLUME), self.report, self.status()), b""
 
-        def run(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def run(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             self.run_urgently(dry=bool(args and args[0]))
             return (), b""
 
-        def wanted(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        def wanted(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             self.request_space()
             return (), b""
 
-        async def why(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def why(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             if not self.report:
                 return (None,), b""
             path = self._env.disk.path(FILE)

@@ -15,7 +15,7 @@ In the store a bucket is the row `m` table:u8 partition:u16 bucket:u8 -> 32 byte
 row is zero.  The row changes in the same batch as the rows it describes, so there is nothing to
 rebuild after a crash.
 
-Contract.  `Digests.ops` computes new sums from the newest ones it knows, and counts on its result
+Contract.  `PartitionDigests.ops` computes new sums from the newest ones it knows, and counts on its result
 being applied next.  So for each table, between `ops` and the moment the store's reads see the batch
 no other `ops` of that table may run: one writer, or a lock around both.  When the store refuses the
 batch, or the caller does not know whether it took it, `reload` the operations: they are then
@@ -48,7 +48,7 @@ PAGE = 500  # rows read at once
 _BITMAP = PARTITIONS * BUCKETS // 8  # bytes
 
 
-class Table(Protocol):
+class OrderedRows(Protocol):
     """An ordered map that is read synchronously: a store, a snapshot of it, or a test's dict."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -105,7 +105,7 @@ def partition_of_row(table: int, row: bytes) -> int:
 
 
 def rows_of(
-    view: Table, table: int, partition: int, after: bytes = b"", limit: int = PAGE
+    view: OrderedRows, table: int, partition: int, after: bytes = b"", limit: int = PAGE
 ) -> tuple[list[tuple[bytes, bytes]], bool]:
     """Up to `limit` rows of a partition with keys greater than `after`, and whether more follow."""
     prefix, start, end = row_prefix(table, partition)
@@ -116,10 +116,10 @@ def rows_of(
     return rows, more
 
 
-class Digests:
+class PartitionDigests:
     """The digests of a node's tables; see the module's docstring for the contract."""
 
-    def __init__(self, view: Table, *, cache_bytes: int = 16 << 20) -> None:
+    def __init__(self, view: OrderedRows, *, cache_bytes: int = 16 << 20) -> None:
         """Read sums from `view` when needed and keep up to `cache_bytes` of them; call `load`."""
         self._view = view
         self._entries = max(BUCKETS, cache_bytes // _ENTRY)
@@ -324,13 +324,15 @@ class Digests:
         }
 
 
-def recompute(snapshot: Table, table: int, partition: int) -> Generator[int, None, dict[int, int]]:
+def recompute(
+    snapshot: OrderedRows, table: int, partition: int
+) -> Generator[int, None, dict[int, int]]:
     """Compare a partition's digests with its rows; returns {bucket: what its sum lacks}.
 
     Works on a snapshot, in steps that yield the bytes read, so that it can be paced.  What it
     returns is a difference: it stays right while the partition changes, because every change moves
     the rows and the sums alike.  So it may be applied later, to sums that are newer.  Raises
-    `Corrupt` when rows or sums are lost (`Digests.replace_lost`).
+    `Corrupt` when rows or sums are lost (`PartitionDigests.replace_lost`).
     """
     sums = [0] * BUCKETS
     after = b""

@@ -7,14 +7,16 @@ that was not tidied, would only fill the disk.
 from typing import Any
 
 from dfs.clock import Clock
-from dfs.metadata.home.routing import Homes
+from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.journal.host import JournalHost
-from dfs.metadata.maps.nodelife import NodeLife
+from dfs.metadata.maps.nodelife import NodeMembership
 from dfs.metadata.store.engine import Store
-from dfs.workers import Listed, Observed
+from dfs.workers import ListedWorker, ObservedLoop
 
 
-def loops(clock: Clock, store: Store, journals: JournalHost, homes: Homes) -> tuple[Listed, ...]:
+def loops(
+    clock: Clock, store: Store, journals: JournalHost, homes: VolumeDispatcher
+) -> tuple[ListedWorker, ...]:
     """What the parts of the node say about their loops."""
 
     def flush() -> dict[str, Any]:
@@ -46,14 +48,14 @@ def loops(clock: Clock, store: Store, journals: JournalHost, homes: Homes) -> tu
         return {"progress": f"this node leads {s['owned']} of {s['volumes']} volumes"}
 
     return (
-        Observed("store-flush", clock, flush),
-        Observed("store-merge", clock, merge),
-        Observed("journal-log", clock, tidy),
-        Observed("checkpoint", clock, checkpoint),
+        ObservedLoop("store-flush", clock, flush),
+        ObservedLoop("store-merge", clock, merge),
+        ObservedLoop("journal-log", clock, tidy),
+        ObservedLoop("checkpoint", clock, checkpoint),
     )
 
 
-def life_loops(clock: Clock, life: NodeLife) -> tuple[Listed, ...]:
+def life_loops(clock: Clock, life: NodeMembership) -> tuple[ListedWorker, ...]:
     """The loops that follow the cluster map."""
 
     def rebalance() -> dict[str, Any]:
@@ -72,7 +74,7 @@ def life_loops(clock: Clock, life: NodeLife) -> tuple[Listed, ...]:
         return {"progress": "; ".join(life.driver.waiting)}
 
     return (
-        Observed("rebalance", clock, rebalance),
-        Observed("journal-moves", clock, moves),
-        Observed("map-driver", clock, driver),
+        ObservedLoop("rebalance", clock, rebalance),
+        ObservedLoop("journal-moves", clock, moves),
+        ObservedLoop("map-driver", clock, driver),
     )

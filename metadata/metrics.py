@@ -7,140 +7,160 @@ from collections.abc import Mapping
 from typing import Any
 
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
-from dfs.metrics import COUNTER, GAUGE, Page, Row
+from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
 
 STORE = (
-    Row("bytes", GAUGE, "lsm_bytes", "Size of the metadata store's tables"),
-    Row("plain_bytes", GAUGE, "lsm_plain_bytes", "Size of the tables before compression"),
-    Row("entries", GAUGE, "lsm_entries", "Entries in tables, older versions included"),
-    Row("tombstones", GAUGE, "lsm_tombstones", "Deletion markers in tables"),
-    Row("tables", GAUGE, "lsm_tables", "Table files of the metadata store"),
-    Row("runs", GAUGE, "lsm_runs", "Sorted runs that a read may have to search"),
-    Row("levels", GAUGE, "lsm_levels", "Levels of the LSM tree"),
-    Row(
+    MetricSpec("bytes", GAUGE, "lsm_bytes", "Size of the metadata store's tables"),
+    MetricSpec("plain_bytes", GAUGE, "lsm_plain_bytes", "Size of the tables before compression"),
+    MetricSpec("entries", GAUGE, "lsm_entries", "Entries in tables, older versions included"),
+    MetricSpec("tombstones", GAUGE, "lsm_tombstones", "Deletion markers in tables"),
+    MetricSpec("tables", GAUGE, "lsm_tables", "Table files of the metadata store"),
+    MetricSpec("runs", GAUGE, "lsm_runs", "Sorted runs that a read may have to search"),
+    MetricSpec("levels", GAUGE, "lsm_levels", "Levels of the LSM tree"),
+    MetricSpec(
         "memtable_bytes",
         GAUGE,
         "lsm_memtable_bytes",
         "Bytes in memtables, not yet written to tables",
     ),
-    Row("frozen", GAUGE, "lsm_frozen_memtables", "Memtables waiting to be written"),
-    Row(
+    MetricSpec("frozen", GAUGE, "lsm_frozen_memtables", "Memtables waiting to be written"),
+    MetricSpec(
         "snapshot_bytes",
         GAUGE,
         "lsm_snapshot_bytes",
         "Bytes kept only for read snapshots of the store",
     ),
-    Row("cache_bytes", GAUGE, "lsm_cache_bytes", "Bytes of the block cache"),
-    Row("cache_hits", COUNTER, "lsm_cache_hits", "Blocks found in the cache"),
-    Row("cache_misses", COUNTER, "lsm_cache_misses", "Blocks read from disk"),
-    Row("filtered", COUNTER, "lsm_filtered", "Searches of a run that a Bloom filter avoided"),
-    Row("searched", COUNTER, "lsm_searched", "Sorted runs searched by reads"),
-    Row("puts", COUNTER, "lsm_puts", "Operations written to the metadata store"),
-    Row("user_bytes", COUNTER, "lsm_user_bytes", "Bytes of keys and values written"),
-    Row("flushes", COUNTER, "lsm_flushes", "Memtables written to tables"),
-    Row("merges", COUNTER, "lsm_merges", "Compactions finished"),
-    Row(
+    MetricSpec("cache_bytes", GAUGE, "lsm_cache_bytes", "Bytes of the block cache"),
+    MetricSpec("cache_hits", COUNTER, "lsm_cache_hits", "Blocks found in the cache"),
+    MetricSpec("cache_misses", COUNTER, "lsm_cache_misses", "Blocks read from disk"),
+    MetricSpec(
+        "filtered", COUNTER, "lsm_filtered", "Searches of a run that a Bloom filter avoided"
+    ),
+    MetricSpec("searched", COUNTER, "lsm_searched", "Sorted runs searched by reads"),
+    MetricSpec("puts", COUNTER, "lsm_puts", "Operations written to the metadata store"),
+    MetricSpec("user_bytes", COUNTER, "lsm_user_bytes", "Bytes of keys and values written"),
+    MetricSpec("flushes", COUNTER, "lsm_flushes", "Memtables written to tables"),
+    MetricSpec("merges", COUNTER, "lsm_merges", "Compactions finished"),
+    MetricSpec(
         "write_amplification",
         GAUGE,
         "lsm_write_amplification",
         "Bytes written to disk per byte of keys and values",
     ),
-    Row("syncs", COUNTER, "wal_syncs", "Syncs of the store's write-ahead log"),
-    Row(
+    MetricSpec("syncs", COUNTER, "wal_syncs", "Syncs of the store's write-ahead log"),
+    MetricSpec(
         "sync_calls",
         COUNTER,
         "wal_sync_calls",
         "Writers that waited for a sync of the write-ahead log",
     ),
-    Row("lost_ranges", GAUGE, "lsm_lost_ranges", "Ranges lost with damaged tables"),
-    Row("quarantined", GAUGE, "lsm_quarantined_tables", "Damaged tables in quarantine"),
+    MetricSpec("lost_ranges", GAUGE, "lsm_lost_ranges", "Ranges lost with damaged tables"),
+    MetricSpec("quarantined", GAUGE, "lsm_quarantined_tables", "Damaged tables in quarantine"),
 )
 JOURNALS = (
-    Row("journals", GAUGE, "journal_volumes", "Volume journals on this node"),
-    Row("active", GAUGE, "journal_active", "Journals with pending work"),
-    Row("segments", GAUGE, "journal_segments", "Segment files of the journal log"),
-    Row("bytes", GAUGE, "journal_bytes", "Size of the journal log"),
-    Row("live", GAUGE, "journal_live_bytes", "Bytes of journal entries that are still needed"),
-    Row("batches", COUNTER, "journal_batches", "Batches written to the journal log"),
-    Row("ended", GAUGE, "journal_ended", "Deleted volumes whose journals have been discarded"),
+    MetricSpec("journals", GAUGE, "journal_volumes", "Volume journals on this node"),
+    MetricSpec("active", GAUGE, "journal_active", "Journals with pending work"),
+    MetricSpec("segments", GAUGE, "journal_segments", "Segment files of the journal log"),
+    MetricSpec("bytes", GAUGE, "journal_bytes", "Size of the journal log"),
+    MetricSpec(
+        "live", GAUGE, "journal_live_bytes", "Bytes of journal entries that are still needed"
+    ),
+    MetricSpec("batches", COUNTER, "journal_batches", "Batches written to the journal log"),
+    MetricSpec(
+        "ended", GAUGE, "journal_ended", "Deleted volumes whose journals have been discarded"
+    ),
 )
 HOMES = (
-    Row("volumes", GAUGE, "volumes", "Volumes that have a replica on this node"),
-    Row("owned", GAUGE, "volumes_owned", "Volumes that this node is the leader of"),
-    Row(
+    MetricSpec("volumes", GAUGE, "volumes", "Volumes that have a replica on this node"),
+    MetricSpec("owned", GAUGE, "volumes_owned", "Volumes that this node is the leader of"),
+    MetricSpec(
         "take_overs",
         COUNTER,
         "volume_take_overs",
         "Times that this node became the leader of a volume",
     ),
-    Row("forwarded", COUNTER, "volume_forwarded", "Requests forwarded to a volume's leader"),
+    MetricSpec("forwarded", COUNTER, "volume_forwarded", "Requests forwarded to a volume's leader"),
 )
 INTENTS = (
-    Row("taken", COUNTER, "intents", "Syncs recorded in this node's intent log"),
-    Row(
+    MetricSpec("taken", COUNTER, "intents", "Syncs recorded in this node's intent log"),
+    MetricSpec(
         "bytes", GAUGE, "intent_bytes", "Bytes of intents that are not yet known to be in a journal"
     ),
 )
 COLLECTOR = (
-    Row(
+    MetricSpec(
         "round", GAUGE, "gc_round", "Number of the last GC cycle; only on the node that runs the GC"
     ),
-    Row("chunk_bytes", GAUGE, "gc_used_bytes", "Bytes of file data in use, including history"),
-    Row(
+    MetricSpec(
+        "chunk_bytes", GAUGE, "gc_used_bytes", "Bytes of file data in use, including history"
+    ),
+    MetricSpec(
         "waiting_bytes",
         GAUGE,
         "gc_garbage_bytes",
         "Bytes of unreferenced file data that await deletion",
     ),
-    Row("deleted", GAUGE, "gc_deleted", "Chunks and tree nodes that the last GC cycle deleted"),
-    Row(
+    MetricSpec(
+        "deleted", GAUGE, "gc_deleted", "Chunks and tree nodes that the last GC cycle deleted"
+    ),
+    MetricSpec(
         "deleted_bytes",
         GAUGE,
         "gc_deleted_bytes",
         "Bytes of file data that the last GC cycle deleted",
     ),
-    Row("states", GAUGE, "gc_history_states", "Restore points that retention policies keep"),
-    Row("held", GAUGE, "gc_held_up", "Number of conditions that block garbage collection"),
-    Row("took", GAUGE, "gc_round_seconds", "Duration of the last GC cycle"),
+    MetricSpec("states", GAUGE, "gc_history_states", "Restore points that retention policies keep"),
+    MetricSpec("held", GAUGE, "gc_held_up", "Number of conditions that block garbage collection"),
+    MetricSpec("took", GAUGE, "gc_round_seconds", "Duration of the last GC cycle"),
 )
 KV = (
-    Row("gets", COUNTER, "kv_gets", "Key-value reads that this node coordinated"),
-    Row("puts", COUNTER, "kv_puts", "Key-value writes that this node coordinated"),
-    Row("repairs", COUNTER, "kv_read_repairs", "Replicas repaired by reads"),
-    Row("hedges", COUNTER, "kv_hedges", "Reads that sent a hedged request to one more replica"),
-    Row("replans", COUNTER, "kv_replans", "Operations restarted with a newer cluster map"),
-    Row("failures", COUNTER, "quorum_failures", "Key-value operations that reached no quorum"),
-    Row("stale", COUNTER, "stale_epoch", "Requests refused because of an outdated cluster map"),
-    Row("under_way", GAUGE, "kv_under_way", "Key-value operations in progress"),
-    Row(
+    MetricSpec("gets", COUNTER, "kv_gets", "Key-value reads that this node coordinated"),
+    MetricSpec("puts", COUNTER, "kv_puts", "Key-value writes that this node coordinated"),
+    MetricSpec("repairs", COUNTER, "kv_read_repairs", "Replicas repaired by reads"),
+    MetricSpec(
+        "hedges", COUNTER, "kv_hedges", "Reads that sent a hedged request to one more replica"
+    ),
+    MetricSpec("replans", COUNTER, "kv_replans", "Operations restarted with a newer cluster map"),
+    MetricSpec(
+        "failures", COUNTER, "quorum_failures", "Key-value operations that reached no quorum"
+    ),
+    MetricSpec(
+        "stale", COUNTER, "stale_epoch", "Requests refused because of an outdated cluster map"
+    ),
+    MetricSpec("under_way", GAUGE, "kv_under_way", "Key-value operations in progress"),
+    MetricSpec(
         "siblings_max",
         GAUGE,
         "siblings_max",
         "Largest number of concurrent values seen for one key",
     ),
-    Row("requests", COUNTER, "kv_replica_requests", "Key-value requests served as a replica"),
-    Row(
+    MetricSpec(
+        "requests", COUNTER, "kv_replica_requests", "Key-value requests served as a replica"
+    ),
+    MetricSpec(
         "passes",
         COUNTER,
         "kv_replica_batches",
         "Store batches that those requests were combined into",
     ),
-    Row("merges", COUNTER, "kv_merges", "Key-value entries merged"),
-    Row("hints_bytes", GAUGE, "hints_bytes", "Bytes of hints stored for unreachable nodes"),
-    Row("hints_age", GAUGE, "hints_age_seconds", "Age of the oldest hint"),
-    Row(
+    MetricSpec("merges", COUNTER, "kv_merges", "Key-value entries merged"),
+    MetricSpec("hints_bytes", GAUGE, "hints_bytes", "Bytes of hints stored for unreachable nodes"),
+    MetricSpec("hints_age", GAUGE, "hints_age_seconds", "Age of the oldest hint"),
+    MetricSpec(
         "hints_dropped",
         COUNTER,
         "hints_dropped",
         "Hints dropped because of their age or for lack of space",
     ),
-    Row("merkle_drift", COUNTER, "merkle_drift", "Merkle digests that did not match their rows"),
-    Row("inflight_bytes", GAUGE, "inflight_bytes", "Bytes of replica writes in progress"),
+    MetricSpec(
+        "merkle_drift", COUNTER, "merkle_drift", "Merkle digests that did not match their rows"
+    ),
+    MetricSpec("inflight_bytes", GAUGE, "inflight_bytes", "Bytes of replica writes in progress"),
 )
 
 
 def measure(
-    page: Page,
+    page: MetricsPage,
     m: ClusterMap,
     number: int,
     *,

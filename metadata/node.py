@@ -15,42 +15,42 @@ import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.commit import COMMIT
-from dfs.env import Context, Env, Handler, Reply
+from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.grants import status_for
-from dfs.health import Health, broken_loops, watch_disk, watch_map
-from dfs.limits import DiskWatch, Limits
+from dfs.health import Health, failing_workers, watch_disk, watch_map
+from dfs.limits import DiskLimits, DiskWatch
 from dfs.metadata.admission import Admission
 from dfs.metadata.collector import Collect, Collector, in_process
-from dfs.metadata.home.checkpoint import process_folder
-from dfs.metadata.home.routing import Folder, Homes
+from dfs.metadata.home.checkpoint import process_builder
+from dfs.metadata.home.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.loops import life_loops, loops
-from dfs.metadata.maps.boot import Boot
-from dfs.metadata.maps.nodelife import NodeLife
-from dfs.metadata.maps.recovery import Recovery
+from dfs.metadata.maps.boot import BootGuard
+from dfs.metadata.maps.nodelife import NodeMembership
+from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.metadata.metrics import measure
-from dfs.metadata.presence import Presence
-from dfs.metadata.registers.service import KV
+from dfs.metadata.presence import MetadataPresence
+from dfs.metadata.registers.service import KvService
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.scrub import StoreScrub
-from dfs.metadata.sync.steps import Steps, Write
+from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import workers as sync_workers
-from dfs.metrics import Page, measure_limit
+from dfs.metrics import MetricsPage, measure_disk_level
 from dfs.rpc import switching
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.budget import InFlight
+from dfs.rpc.budget import WriteBudget
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.roundkeeper import RoundKeeper
+from dfs.rpc.roundkeeper import GcCycleKeeper
 from dfs.version import VERSION
-from dfs.workers import Listed, lines
+from dfs.workers import ListedWorker, lines
 from dfs.workers import handlers as worker_handlers
 
 # Answered before a majority knows of the node: the others may be yet to come, with an invitation.
@@ -70,8 +70,8 @@ class MetadataNode:
     `folder` overrides how checkpoints are computed (the simulator folds inline).
     """
 
-    boot_class: type[Boot] = Boot
-    life_class: type[NodeLife] = NodeLife
+    boot_class: type[BootGuard] = BootGuard
+    life_class: type[NodeMembership] = NodeMembership
     journals_class: type[JournalHost] = JournalHost
     redundancy_class: type[Redundancy] = Redundancy
 
@@ -81,7 +81,7 @@ class MetadataNode:
         number: int,
         get_map: Callable[[], ClusterMap],
         *,
-        folder: Folder | None = None,
+        folder: TreeBuilder | None = None,
         collect: Collect | None = None,
         reserve: int = 0,
         ring: int = RING_SIZE,
@@ -101,20 +101,20 @@ class MetadataNode:
         self._folder = folder
         self._collect = collect
         self._started = 0.0
-        self._room = DiskWatch(Limits(), env.disk.usage, env.disk.path(), credit=True)
+        self._room = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)
         self.health = Health(env.clock)
         self.store: Store
         self.journals: JournalHost
-        self.homes: Homes
+        self.homes: VolumeDispatcher
         self.witness: Witness
-        self.kv: KV
+        self.kv: KvService
         self.sync: Synchroniser
-        self.workers: tuple[Listed, ...] = ()
+        self.workers: tuple[ListedWorker, ...] = ()
         self.metrics_address = ""
-        self.rounds: RoundKeeper
-        self.boot: Boot | None = None
-        self.life: NodeLife | None = None
-        self.presence: Presence | None = None
+        self.rounds: GcCycleKeeper
+        self.boot: BootGuard | None = None
+        self.life: NodeMembership | None = None
+        self.presence: MetadataPresence | None = None
         self.redundancy: Redundancy | None = None
 
     async def run(
@@ -131,7 +131,7 @@ class MetadataNode:
         env = self._env
         self._started = env.clock.monotonic()
         self.store = store = await Store.open(env, options=self._options())
-        self.rounds = rounds = RoundKeeper(env.disk, self._room.level)
+        self.rounds = rounds = GcCycleKeeper(env.disk, self._room.level)
         await rounds.load()
         self.sync = sync = Synchroniser(
             env, self._number, self._get_map, store, known_round=lambda: rounds.now
@@ -140,8 +140,8 @@ class MetadataNode:
         sync.admit_move = self._room.check_move
         sync.load()
         self.blobs = blobs = sync.blobs
-        self._inflight = inflight = InFlight()
-        self.kv = kv = KV(
+        self._inflight = inflight = WriteBudget()
+        self.kv = kv = KvService(
             env, self._number, self._get_map, store,
             digests=sync.digests, hints=sync.keeper, is_up=self.is_up,
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
@@ -150,8 +150,8 @@ class MetadataNode:
         sync.writer = kv.replica
         self.journals = journals = self.journals_class(env, self._number, self._get_map)
         client = BlobClient(env.rpc, self._get_map, env.clock, inflight=inflight)
-        folder = self._folder or process_folder(env.processes, self._get_map, client)
-        self.homes = homes = Homes(
+        folder = self._folder or process_builder(env.processes, self._get_map, client)
+        self.homes = homes = VolumeDispatcher(
             env, self._number, self._get_map, journals, client, store,
             folder=folder, is_up=self.is_up,
         )  # fmt: skip
@@ -219,7 +219,7 @@ class MetadataNode:
         discard = Discard(env, sync)
         self.workers += (*life_loops(env.clock, life), *synchronising, discard)
         boot.begin()
-        recovery = Recovery(env, number, keeper)
+        recovery = ForcedRecoverySteps(env, number, keeper)
         recovery.forget_forks()
         await self.journals.open()
         boot.load_lineage(self.journals)
@@ -230,7 +230,7 @@ class MetadataNode:
             hints.returned(node)
             repair.returned(node)
 
-        self.presence = presence = Presence(
+        self.presence = presence = MetadataPresence(
             env, number, keeper, boot=boot.boot, load=self._load,
             returned=returned, usurped=boot.on_superseded,
         )  # fmt: skip
@@ -271,12 +271,12 @@ class MetadataNode:
     def _lost_registers(self) -> Steps[None]:
         """Mint under another name from now on; what follows is in the same queue, behind it."""
         self.kv.registers.actors.renew()
-        yield Write(())
+        yield WriteLocal(())
 
-    def _options(self) -> StoreOptions:
+    def _options(self) -> LsmOptions:
         """A reserve as large as the store, up to what a merge can need; small nodes need little."""
         if not self._reserve:
-            return StoreOptions(own=OWN)
+            return LsmOptions(own=OWN)
         disk = self._env.disk
         held = 0
         for name in disk.listdir("lsm"):
@@ -284,7 +284,7 @@ class MetadataNode:
             held += file.size()
             file.close()
         reserve = min(self._reserve, max(LEAST_RESERVE, held))
-        return StoreOptions(own=OWN, reserve_bytes=reserve)
+        return LsmOptions(own=OWN, reserve_bytes=reserve)
 
     def _admit(self, size: int) -> None:
         """Raise `DiskFull` or `Busy` when a client's value of that size is not taken now."""
@@ -298,7 +298,7 @@ class MetadataNode:
     def _load(self) -> float:
         return float(self.kv.statistics().get("under_way", 0))
 
-    def measure(self, page: Page) -> None:
+    def measure(self, page: MetricsPage) -> None:
         """Write the numbers of now into a page of metrics."""
         measure(
             page,
@@ -313,7 +313,7 @@ class MetadataNode:
             waits=len(self._redundancy().get("waits", ())),
         )
         page.workers(self.workers)
-        measure_limit(page, self._room.level().label)
+        measure_disk_level(page, self._room.level().label)
 
     def _redundancy(self) -> dict[str, Any]:
         return self.redundancy.report() if self.redundancy is not None else {}
@@ -330,19 +330,19 @@ class MetadataNode:
         health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "")
         health.add(quarantined)
         watch_disk(health, self._env.disk, self._room)
-        health.add(lambda: broken_loops(self.workers))
+        health.add(lambda: failing_workers(self.workers))
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
 
-    def _lsm(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _lsm(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (self.store.lsm(),), b""
 
-    def _ping(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _ping(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         node_map = self._get_map()
         node_id = node_map.node(self._number).node_id
         return (METADATA, self._number, node_id, node_map.epoch), b""
 
-    def _map_get(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _map_get(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (self._get_map().encode(),), b""
 
     def _journals_full(self) -> bool:
@@ -353,7 +353,7 @@ class MetadataNode:
             return isinstance(e, DiskFull)
         return False
 
-    def _status(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         total, free = self._env.disk.usage()
         node_map = self._get_map()
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []

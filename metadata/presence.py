@@ -7,13 +7,13 @@ changes where anything belongs.  A later life of this very node, seen anywhere, 
 from collections.abc import Callable
 
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.cluster.swimeffects import Snapshot
+from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env
 from dfs.rpc import presence
 from dfs.rpc.mapkeeper import MapKeeper
 
 
-class Presence(presence.Presence):
+class MetadataPresence(presence.DaemonMembership):
     """The gossip, connected with the map keeper and with those who want to know of returns."""
 
     def __init__(
@@ -41,7 +41,7 @@ class Presence(presence.Presence):
         """Whether chunkserver `node` is dead or has left, as far as is known."""
         return self.gossip.status(node, CHUNK) == "dead"
 
-    def _status(self, member: Snapshot, old: str, new: str) -> None:
+    def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
         """Also a restart that nobody missed is told: as "alive" to "alive"."""
         if member.role == METADATA and member.number != self._number and new == "alive":
             self._returned(member.number)

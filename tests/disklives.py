@@ -9,7 +9,7 @@ from random import Random
 import trio
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.segments import Segments, StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.state import ENTRY, NO_HASH
 from dfs.metadata.store.engine import Store
@@ -51,8 +51,8 @@ async def journal_life(env, acknowledged, midway=nothing):
 
 async def chunk_life(env, acknowledged, midway=nothing):
     """Chunks of which each process puts the last ones again, as a client does that saw an error."""
-    options = StoreOptions(segment_size=40_000, reserve=0, hint_every=20_000)
-    store = await Segments.open(env, options)
+    options = ChunkStoreOptions(segment_size=40_000, reserve=0, hint_every=20_000)
+    store = await SegmentStore.open(env, options)
     for suspect, _ in store.recovery.suspects:
         await store.drop([suspect])
     for chunk_id in acknowledged:

@@ -14,7 +14,7 @@ from localcluster import wait_gone, wait_until
 from dfs.admin.mounts import serving
 from dfs.errors import Unreachable
 from dfs.mountservice.client import MountService
-from dfs.mountservice.exchange import exchange
+from dfs.mountservice.exchange import request_json
 
 
 class Service:
@@ -75,7 +75,7 @@ class Service:
 
     def call(self, name, **value):
         """What Docker's engine does: a call of the plugin."""
-        status, answer = trio.run(exchange, self.plugin, "POST", name, value)
+        status, answer = trio.run(request_json, self.plugin, "POST", name, value)
         assert status == 200, answer
         return answer
 

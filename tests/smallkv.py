@@ -1,7 +1,7 @@
 """Small parts for tests of registers: a table, hints, maps of a few nodes."""
 
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.node import Node, Params
+from dfs.cluster.node import ClusterNode, ReplicationParams
 
 
 class Dict(dict):
@@ -24,7 +24,7 @@ class KeepsHints:
 
 
 def member(number, zone=None, weight=1.0):
-    return Node(
+    return ClusterNode(
         number, bytes([number]) * 16, f"n{number}", zone or f"z{number}", "", f"h{number}",
         f"tcp://n{number}:1", f"tcp://n{number}:2", weight, 1.0,
     )  # fmt: skip
@@ -33,5 +33,5 @@ def member(number, zone=None, weight=1.0):
 def make_map(count, n=3, zones=None, params=None):
     nodes = [member(i, zones[i] if zones else None) for i in range(count)]
     return ClusterMap.create(
-        bytes(16), nodes, params=params or Params(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)
+        bytes(16), nodes, params=params or ReplicationParams(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)
     )

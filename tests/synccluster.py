@@ -9,10 +9,10 @@ from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.metadata.digests import TABLES
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.rows import MINT, Registers
-from dfs.metadata.registers.writer import Writer
+from dfs.metadata.registers.rows import MINT, KvReplica
+from dfs.metadata.registers.writer import KvWriter
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import workers
@@ -48,7 +48,7 @@ class Node:
             self.env, number, lambda: cluster.map, self.store, alive=lambda n: n not in cluster.down
         )
         self.sync.load()
-        self.registers = registers = Registers(
+        self.registers = registers = KvReplica(
             self.store,
             number,
             cluster.map,
@@ -56,7 +56,7 @@ class Node:
             hints=self.sync.keeper,
             waiting=self.sync.pull_first.waiting,
         )
-        self.sync.writer = self.writer = Writer(registers, self.store, self.env.clock)
+        self.sync.writer = self.writer = KvWriter(registers, self.store, self.env.clock)
         self.scope = trio.CancelScope()
 
         def renamed():
@@ -118,7 +118,7 @@ class Cluster:
         self.network = SimNetwork(Random(1), Clock())
         nursery.start_soon(self.network.run)
         self.down = set()
-        self.options = StoreOptions(own=OWN)
+        self.options = LsmOptions(own=OWN)
         self.nodes = {n.number: Node(self, n.number) for n in self.map.nodes}
 
     async def start(self):

@@ -9,17 +9,17 @@ import trio
 
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
-from dfs.admin.losses import tell_lost
-from dfs.admin.members import membership, missing
+from dfs.admin.losses import report_lost_chunks
+from dfs.admin.members import change_blockers, membership
 from dfs.admin.nodes import statuses, wait_for_ping
 from dfs.admin.papers import read, store
-from dfs.admin.processes import LOCK_PATIENCE, start
+from dfs.admin.processes import LOCK_TIMEOUT, start
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local
 from dfs.cluster.edits import Add, Edit, Replace, SetWeight
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.datadir import MARKER
 from dfs.errors import ConfigError, DfsError
 from dfs.words import count
@@ -123,10 +123,10 @@ async def update_files(file: Path, timeout: float) -> None:
     log.info(f"{directory.path}: updated map and cluster.json to epoch {newest.epoch}")
 
 
-async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Node]) -> bool:
+async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[ClusterNode]) -> bool:
     """Make and start the nodes that belong on this machine; tell of others, if there are any."""
     newest = cluster.get_map()
-    here: list[Node] = []
+    here: list[ClusterNode] = []
     if directory.has_map() and directory.local_nodes(newest):
         here = [node for node in nodes if is_local(node.metadata_addr or node.chunk_addr)]
         _keep(directory, newest)
@@ -138,8 +138,8 @@ async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Node])
         if read(data) is None and (invitation := await invite(cluster, node)):
             store(data, await accept(invitation))
     if here:
-        with directory.locked(LOCK_PATIENCE):
-            await start(directory.path, tuple(node.name for node in here), LOCK_PATIENCE)
+        with directory.locked(LOCK_TIMEOUT):
+            await start(directory.path, tuple(node.name for node in here), LOCK_TIMEOUT)
     away = [node for node in nodes if node not in here]
     seeds = [n.metadata_addr for n in newest.nodes if n.metadata_addr and n not in nodes][:2]
     for node in away:
@@ -214,10 +214,10 @@ async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
             comparing = await _comparing(cluster, newest)
             if not comparing:
                 log.info(f"done: epoch {newest.epoch} is stable")
-                await tell_lost(cluster, newest)
+                await report_lost_chunks(cluster, newest)
                 return
         if trio.current_time() > end:
-            why = comparing or await missing(cluster) or ["no node reports a cause"]
+            why = comparing or await change_blockers(cluster) or ["no node reports a cause"]
             raise DfsError(
                 f"after {seconds:g} s the change is still under way (epoch {newest.epoch}): "
                 f"{'; '.join(why)}. It continues in the background; `dfs cluster status` shows "

@@ -107,7 +107,7 @@ async def run(cluster: Cluster, *, dry: bool = False) -> None:
     await _ask_all(cluster, "gc.run", (dry,))
 
 
-async def steer(cluster: Cluster, action: str) -> list[str]:
+async def pause_or_resume(cluster: Cluster, action: str) -> list[str]:
     """ "pause" or "resume" collection; names of nodes that did not answer."""
     found = await _ask_all(cluster, "node.steer", (WORKER, action))
     return [name for name, answer in found.items() if isinstance(answer, DfsError)]

@@ -11,14 +11,14 @@ import socket
 import trio
 
 from dfs.admin import machine
-from dfs.admin.invitations import VALID, invitation_for
+from dfs.admin.invitations import LIFETIME, invitation_for
 from dfs.admin.join import serve_here
 from dfs.admin.local import ClusterDir
 from dfs.admin.papers import issue
 from dfs.authority import FILE as AUTHORITY
 from dfs.authority import read as read_authority
 from dfs.cluster.address import is_local
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 METADATA_PORT, CHUNK_PORT = 7401, 7402
 
 
-def members(machines: list[str]) -> list[Node]:
+def members(machines: list[str]) -> list[ClusterNode]:
     """A node for each machine, ZONE=HOST or HOST, which then is a zone of its own."""
     nodes = []
     for number, text in enumerate(machines, 1):
@@ -39,7 +39,7 @@ def members(machines: list[str]) -> list[Node]:
             )
         name = f"node{number}"
         nodes.append(
-            Node(
+            ClusterNode(
                 number=number,
                 node_id=secrets.token_bytes(16),
                 name=name,
@@ -55,7 +55,7 @@ def members(machines: list[str]) -> list[Node]:
     return nodes
 
 
-async def found(nodes: list[Node]) -> list[str]:
+async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
     """Make the cluster and its node on this machine; returns the lines for the others.
 
     Raises `DfsError`.
@@ -78,15 +78,15 @@ async def found(nodes: list[Node]) -> list[str]:
     authority.unlink(missing_ok=True)  # the node has it, and gives it to the others
     others = [other.name for other in cluster.nodes if other != node]
     return [
-        f"dfs node join {name} {await invitation_for(here.file, name, VALID)}" for name in others
+        f"dfs node join {name} {await invitation_for(here.file, name, LIFETIME)}" for name in others
     ]
 
 
-def _places(nodes: tuple[Node, ...] | list[Node]) -> list[tuple[str, ...]]:
+def _places(nodes: tuple[ClusterNode, ...] | list[ClusterNode]) -> list[tuple[str, ...]]:
     return [(node.name, *map(node.address, ROLES)) for node in nodes]
 
 
-async def _find_own(nodes: list[Node]) -> Node:
+async def _find_own(nodes: list[ClusterNode]) -> ClusterNode:
     """The node whose address this machine has; raises `ConfigError`."""
     for node in nodes:
         try:

@@ -4,13 +4,13 @@ import re
 
 from dfs.errors import InvalidArgument
 
-FORMS = {  # of other file systems
+ALIASES = {  # of other file systems
     "ro": "read-only",
     "acl": "acls",
     "user_xattr": "xattrs",
 }
 # What nobody needs to be told here, or is so in any case.
-OTHERS = re.compile(
+IGNORED = re.compile(
     r"rw|defaults|(no)?(auto|user|users|owner|group|fail)|_netdev|(no)?atime|nodiratime|nosuid|nodev"
     r"|exec|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
     re.IGNORECASE,
@@ -26,14 +26,14 @@ def program_arguments(options: list[str]) -> list[str]:
     found = []
     for option in options:
         name, equals, value = option.partition("=")
-        name = FORMS.get(name, name).replace("_", "-")
+        name = ALIASES.get(name, name).replace("_", "-")
         if name in (VALUES if equals else FLAGS):
             found.append(f"--{name}{equals}{value}")
         elif name in FLAGS | VALUES:
             raise InvalidArgument(
                 f"option {name} {'takes no value' if equals else 'needs a value'}"
             )
-        elif not OTHERS.fullmatch(option):
+        elif not IGNORED.fullmatch(option):
             known = ", ".join(sorted(["ro", *FLAGS - {"read-only", "survive"}, *VALUES]))
             raise InvalidArgument(f"there is no option {option}; the options are {known}")
     return found

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.mountinfo import Mount, mounts
+from dfs.mountinfo import MountEntry, mounts
 
 LINKS = {
     "cwd": "has its working directory in",
@@ -20,7 +20,7 @@ LINKS = {
 MOST = 5  # are named
 
 
-class Copy(NamedTuple):
+class MountCopy(NamedTuple):
     """A mount of the same file system elsewhere; `path` leads there from here."""
 
     path: str
@@ -30,7 +30,7 @@ class Copy(NamedTuple):
         """For people."""
         if self.pid is None:
             return self.path
-        return f"the mount namespace of process {named(self.pid)}"
+        return f"the mount namespace of process {describe_process(self.pid)}"
 
 
 def pids() -> list[int]:
@@ -38,7 +38,7 @@ def pids() -> list[int]:
     return sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
 
 
-def named(pid: int) -> str:
+def describe_process(pid: int) -> str:
     """A process for people: number and name."""
     try:
         return f"{pid} ({Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()})"
@@ -46,7 +46,7 @@ def named(pid: int) -> str:
         return str(pid)
 
 
-def users(mount: Mount) -> list[str]:
+def users(mount: MountEntry) -> list[str]:
     """What makes a mount busy, each as a part of a sentence; empty if nothing is found."""
     found = [
         f"{other} is mounted on {other.point}"
@@ -58,7 +58,7 @@ def users(mount: Mount) -> list[str]:
         if pid != os.getpid():  # which has no more than what it was started with, by another one
             how = _use(pid, mount, here=_namespace(pid) == ours)
             if how is not None:
-                found.append(f"process {named(pid)} {how}")
+                found.append(f"process {describe_process(pid)} {how}")
     for device in Path("/sys/block").glob("loop*/loop/backing_file"):
         file = _read(device).removesuffix(b"\n")
         if _within(os.fsdecode(file), mount.point):
@@ -66,25 +66,25 @@ def users(mount: Mount) -> list[str]:
     return found
 
 
-def listed(found: list[str]) -> str:
+def summarize(found: list[str]) -> str:
     """The first of them in one line."""
     more = len(found) - MOST
     return "; ".join(found[:MOST]) + (f"; and {more} more" if more > 0 else "")
 
 
-def copies(mount: Mount) -> list[Copy]:
+def copies(mount: MountEntry) -> list[MountCopy]:
     """Where the file system is mounted still, after it was unmounted from one place.
 
     One for each other mount namespace that has it and a process.
     """
-    found = [Copy(other.point, None) for other in mounts() if _same(other, mount)]
+    found = [MountCopy(other.point, None) for other in mounts() if _same(other, mount)]
     for _, pid, table in other_namespaces():
         if there := [other for other in table if _same(other, mount)]:
-            found.append(Copy(f"/proc/{pid}/root{there[-1].point}", pid))
+            found.append(MountCopy(f"/proc/{pid}/root{there[-1].point}", pid))
     return found
 
 
-def other_namespaces() -> Iterator[tuple[str, int, list[Mount]]]:
+def other_namespaces() -> Iterator[tuple[str, int, list[MountEntry]]]:
     """Each other mount namespace that has a process: its name, one process, and its mounts."""
     seen = {_namespace("self")}
     for pid in pids():
@@ -99,13 +99,13 @@ def other_namespaces() -> Iterator[tuple[str, int, list[Mount]]]:
         yield namespace, pid, table
 
 
-def _same(one: Mount, other: Mount) -> bool:
+def _same(one: MountEntry, other: MountEntry) -> bool:
     """Whether both show one file system: the number of one that is gone may be another's now."""
     return (one.device, one.kind, one.source) == (other.device, other.kind, other.source)
 
 
-def connection(pid: int) -> set[str]:
-    """Devices (as in `Mount`) of the FUSE mounts that a process serves; empty before Linux 6.18."""
+def fuse_devices(pid: int) -> set[str]:
+    """Devices (as in `MountEntry`) of the FUSE mounts that a process serves; empty before Linux 6.18."""
     found = set()
     for info in _entries(pid, "fdinfo"):
         number = re.search(rb"^fuse_connection:\s*(\d+)", _read(info), re.MULTILINE)
@@ -114,12 +114,12 @@ def connection(pid: int) -> set[str]:
     return found
 
 
-def stopped(pid: int) -> bool:
+def is_stopped(pid: int) -> bool:
     """Whether a process was stopped by a signal or a debugger."""
     return _read(Path(f"/proc/{pid}/stat")).rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
 
 
-def _use(pid: int, mount: Mount, *, here: bool) -> str | None:
+def _use(pid: int, mount: MountEntry, *, here: bool) -> str | None:
     """How a process uses a mount; links are compared by name, which only means it `here`."""
     for name, how in LINKS.items() if here else ():
         if _within(_link(Path(f"/proc/{pid}/{name}")), mount.point):

@@ -13,20 +13,20 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.admin.papers import Papers
+from dfs.admin.papers import NodeCredentials
 from dfs.authority import new_key
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.clock import SystemClock
 from dfs.cluster.address import is_local
-from dfs.cluster.map import Node
+from dfs.cluster.map import ClusterNode
 from dfs.errors import ConfigError, DfsError, Forbidden, UnknownMethod, Unreachable
 from dfs.hashing import digest
-from dfs.rpc.credentials import Credential, Guest
+from dfs.rpc.credentials import Credential, GuestCredential
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.usertext import trim
 
-VALID = 3600.0  # seconds
+LIFETIME = 3600.0  # seconds
 TIMEOUT = 10.0
 _PART = 16  # bytes of each of the three things in a code
 
@@ -60,7 +60,9 @@ class Invitation(NamedTuple):
         return cls(f"tcp://{address}", *(parts[i : i + _PART] for i in range(0, 3 * _PART, _PART)))
 
 
-async def invite(cluster: Cluster, node: Node, seconds: float = VALID) -> Invitation | None:
+async def invite(
+    cluster: Cluster, node: ClusterNode, seconds: float = LIFETIME
+) -> Invitation | None:
     """Let a machine join as `node`; None if the cluster has no authority.
 
     The invitation names the first metadata node that gives one: what others can reach comes first.
@@ -107,10 +109,10 @@ async def invitation_for(file: Path, name: str, seconds: float) -> Invitation:
         return given
 
 
-async def accept(invitation: Invitation) -> Papers:
+async def accept(invitation: Invitation) -> NodeCredentials:
     """Join: get papers for an invitation, which is used up then; raises `DfsError`."""
     address = invitation.address
-    async with _asking(invitation, Guest()) as rpc:
+    async with _asking(invitation, GuestCredential()) as rpc:
         (certificate,), _ = await rpc.call(address, "auth.authority", timeout=TIMEOUT)
     if digest(certificate)[:_PART] != invitation.authority:
         raise Forbidden(
@@ -118,11 +120,11 @@ async def accept(invitation: Invitation) -> Papers:
             "address still belongs to the cluster"
         )
     private, public = new_key()
-    async with _asking(invitation, Guest(certificate.decode())) as rpc:
+    async with _asking(invitation, GuestCredential(certificate.decode())) as rpc:
         (certificates, key), _ = await rpc.call(
             address, "auth.join", (invitation.token, public), timeout=TIMEOUT
         )
-    return Papers(private + certificates, key)
+    return NodeCredentials(private + certificates, key)
 
 
 @contextlib.asynccontextmanager

@@ -16,12 +16,12 @@ from dfs.admin import machine
 from dfs.admin.invitations import Invitation, accept
 from dfs.admin.local import ClusterDir, format_node
 from dfs.admin.nodes import bootstrap, endpoint, has_journal, served_before, wait_for_ping
-from dfs.admin.papers import Papers, holder, read, store
-from dfs.admin.processes import LOCK_PATIENCE, start
+from dfs.admin.papers import NodeCredentials, read, store, subject_of
+from dfs.admin.processes import LOCK_TIMEOUT, start
 from dfs.admin.sharedfile import replace_file
 from dfs.client.connect import CLUSTER_ID_SIZE, ClusterRef, connect
 from dfs.cluster.address import is_local
-from dfs.cluster.map import METADATA, ROLES, ClusterMap, Node
+from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.configfile import DAEMON, find
 from dfs.datadir import AMNESIA, DIRECTORIES, MARKER, PROGRAMS
 from dfs.errors import ConfigError, DfsError
@@ -58,7 +58,7 @@ async def join(
 ) -> None:
     """Join with an invitation, or at the addresses of metadata nodes; raises `DfsError`."""
     invitation = _read_invitation(words)
-    papers: Papers | None = None
+    papers: NodeCredentials | None = None
     _check_machine(directory)  # before an invitation is used up
     if invitation is not None and directory is None:
         await machine.prepare()
@@ -100,7 +100,7 @@ def _check_machine(directory: Path | None) -> None:
 
 
 async def join_directory(
-    name: str, ref: ClusterRef, directory: Path, papers: Papers | None = None
+    name: str, ref: ClusterRef, directory: Path, papers: NodeCredentials | None = None
 ) -> None:
     """Make and start the node in a cluster directory, which is made if need be."""
     here = ClusterDir(directory)
@@ -116,12 +116,12 @@ async def join_directory(
     format_node(here.path / name, newest, node)
     if papers is not None:
         _keep_papers(here, here.path / name, papers)
-    with here.locked(LOCK_PATIENCE):
-        await start(here.path, (name,), LOCK_PATIENCE)
+    with here.locked(LOCK_TIMEOUT):
+        await start(here.path, (name,), LOCK_TIMEOUT)
 
 
 async def join_machine(
-    name: str, ref: ClusterRef, *, allow: bool, papers: Papers | None = None
+    name: str, ref: ClusterRef, *, allow: bool, papers: NodeCredentials | None = None
 ) -> None:
     """Make the node in /var/lib/dfs and have systemd run it, now and after every start."""
     newest, node = await _find(name, ref, machine.DATA / name, papers)
@@ -134,7 +134,7 @@ async def join_machine(
         await _complete(newest)
 
 
-async def serve_here(newest: ClusterMap, node: Node, papers: Papers | None) -> None:
+async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredentials | None) -> None:
     """Make a node's data directories and have systemd run it; returns once it answers.
 
     The cluster's files are in /etc/dfs already.  Raises `DfsError`.
@@ -142,7 +142,7 @@ async def serve_here(newest: ClusterMap, node: Node, papers: Papers | None) -> N
     here, data = ClusterDir(machine.ETC), machine.DATA / node.name
     for file in (here.path / "map", here.file):
         file.chmod(file.stat().st_mode | 0o444)  # whatever the umask: the daemons read it
-    machine.give_place(node.name)
+    machine.chown_node_directory(node.name)
     files = ["--cluster-map", str(here.path / "map"), "--data", str(data)]
     as_user = ["runuser", "-u", machine.USER, "--", sys.executable, "-P", "-m", "dfs.cli.main"]
     await machine.call(*as_user, "node", "format", "--new", "--name", node.name, *files)
@@ -189,8 +189,8 @@ async def _complete(newest: ClusterMap) -> None:
 
 
 async def _find(
-    name: str, ref: ClusterRef, data: Path, papers: Papers | None
-) -> tuple[ClusterMap, Node]:
+    name: str, ref: ClusterRef, data: Path, papers: NodeCredentials | None
+) -> tuple[ClusterMap, ClusterNode]:
     """The newest map, and the node in it; raises `ConfigError` if it must not start blank."""
     async with connect(ref, name="dfs") as cluster:
         await cluster.refresh_map()
@@ -201,7 +201,7 @@ async def _find(
                 f"the cluster has no node {name}: add it with `dfs cluster node add {name}` and "
                 "`dfs cluster apply`"
             )
-        if papers is not None and (given := holder(papers).name) != node.node_id.hex():
+        if papers is not None and (given := subject_of(papers).name) != node.node_id.hex():
             invited = next((n.name for n in newest.nodes if n.node_id.hex() == given), "another")
             raise ConfigError(
                 f"this invitation was for {invited}, not for {name}, and is now used up: get a "
@@ -213,7 +213,7 @@ async def _find(
     return newest, node
 
 
-def _keep_papers(here: ClusterDir, data: Path, papers: Papers) -> None:
+def _keep_papers(here: ClusterDir, data: Path, papers: NodeCredentials) -> None:
     """For the daemons, and for the commands and mounts of this machine unless they have others."""
     store(data, papers)
     if not (here.path / FILE).exists():
@@ -232,7 +232,7 @@ def _write_files(here: ClusterDir, newest: ClusterMap) -> None:
     here.adopt(newest)
 
 
-def _allow_address(node: Node, *, allow: bool) -> None:
+def _allow_address(node: ClusterNode, *, allow: bool) -> None:
     """See that the daemons may listen where they are to; raises `ConfigError`."""
     file = machine.ETC / OPTIONS
     text = file.read_text() if file.exists() else ""
@@ -254,5 +254,5 @@ def _allow_address(node: Node, *, allow: bool) -> None:
     replace_file(file, f"{text}{line}\n".encode())
 
 
-def _addresses(node: Node) -> list[str]:
+def _addresses(node: ClusterNode) -> list[str]:
     return [address for role in ROLES if (address := node.address(role))]

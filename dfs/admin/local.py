@@ -32,10 +32,10 @@ from dfs.admin.papers import issue_all
 from dfs.admin.sharedfile import replace_file
 from dfs.authority import FILE as AUTHORITY
 from dfs.cluster.address import is_local
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.configfile import FILE as CONFIG
 from dfs.configfile import VARIABLE
-from dfs.datadir import DIRECTORIES, MARKER, PROGRAMS, Marker, format_directory, read_map
+from dfs.datadir import DIRECTORIES, MARKER, PROGRAMS, DirectoryMarker, format_directory, read_map
 from dfs.errors import ConfigError, DfsError
 from dfs.mountinfo import KIND, canonical, mounts
 from dfs.notify import VARIABLES as NOT_PASSED  # whoever started us waits for our word only
@@ -47,7 +47,7 @@ INIT_TIMEOUT = 10.0  # seconds for another command to make a cluster, which is a
 STOP_TIMEOUT = 10.0  # seconds from SIGTERM to SIGKILL
 _POLL = 0.02  # seconds
 BULK = frozenset(("chunkserver", "fuse"))  # programs that move megabytes
-LAUNCH = ("-m", "dfs.launch")  # what comes before `Process.command`
+LAUNCH = ("-m", "dfs.launch")  # what comes before `ManagedProcess.command`
 # Beside the nodes' directories.
 RESERVED = frozenset(
     (".", "..", "run", "log", "map", "mnt", "cluster.json", CREDENTIAL, AUTHORITY, CONFIG)
@@ -65,7 +65,7 @@ def check_name(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Process:
+class ManagedProcess:
     """One process of a cluster directory, running or not."""
 
     name: str  # NODE-PROGRAM, or mount-...
@@ -123,7 +123,9 @@ class ClusterDir:
         """The directory that a cluster file lies in."""
         return cls(file.parent)
 
-    def create(self, cluster: ClusterMap, local: Iterable[Node], *, secure: bool = False) -> None:
+    def create(
+        self, cluster: ClusterMap, local: Iterable[ClusterNode], *, secure: bool = False
+    ) -> None:
         """Write the cluster file, the map and the directories of the `local` nodes.
 
         Unless it is `secure`, only a cluster whose nodes are all here has credentials.
@@ -138,7 +140,7 @@ class ClusterDir:
             self._create(cluster, local, names, secure=secure)
 
     def _create(
-        self, cluster: ClusterMap, local: Iterable[Node], names: list[str], *, secure: bool
+        self, cluster: ClusterMap, local: Iterable[ClusterNode], names: list[str], *, secure: bool
     ) -> None:
         if self.file.exists() or (self.path / "map").exists():
             raise ConfigError(
@@ -222,7 +224,7 @@ class ClusterDir:
         with locked(self.path, timeout, "`dfs cluster up` or `down`"):
             yield
 
-    def missing(self, node: Node) -> list[Path]:
+    def missing(self, node: ClusterNode) -> list[Path]:
         """Data directories that a node on this machine should have here and has not."""
         if not is_local(node.metadata_addr or node.chunk_addr):
             return []
@@ -230,19 +232,19 @@ class ClusterDir:
         here = self.roles(node)
         return [self.path / node.name / DIRECTORIES[role] for role in wanted if role not in here]
 
-    def local_nodes(self, cluster: ClusterMap) -> list[Node]:
+    def local_nodes(self, cluster: ClusterMap) -> list[ClusterNode]:
         """The nodes whose data directories are here."""
         return [node for node in cluster.nodes if self.roles(node)]
 
-    def processes(self, node: Node) -> list[Process]:
+    def processes(self, node: ClusterNode) -> list[ManagedProcess]:
         """The daemons of a local node."""
         return [self.process(node, role) for role in self.roles(node)]
 
-    def process(self, node: Node, role: str) -> Process:
+    def process(self, node: ClusterNode, role: str) -> ManagedProcess:
         """The daemon of a node's role."""
         name = f"{node.name}-{PROGRAMS[role]}"
         data = str(self.path / node.name / DIRECTORIES[role])
-        return Process(
+        return ManagedProcess(
             name,
             self.run / f"{name}.pid",
             ("-m", PROGRAMS[role], "--data", data),
@@ -250,14 +252,16 @@ class ClusterDir:
             unique=True,
         )
 
-    def mounts(self) -> list[tuple[Process, str]]:
+    def mounts(self) -> list[tuple[ManagedProcess, str]]:
         """Mounts started from this directory, with their mount points."""
         found = []
         for file in sorted(self.run.glob("mount*.pid")):
             with contextlib.suppress(OSError):
                 told = file.with_suffix(".mountpoint").read_bytes()
                 where = os.fsdecode(told.removesuffix(b"\n"))
-                process = Process(file.stem, file, ("-m", "fuse"), self.log / f"{file.stem}.log")
+                process = ManagedProcess(
+                    file.stem, file, ("-m", "fuse"), self.log / f"{file.stem}.log"
+                )
                 found.append((process, where))
         return found
 
@@ -281,7 +285,7 @@ class ClusterDir:
                 f"{sys.executable}: install dfs in a location that this user can access"
             )
 
-    def start(self, node: Node, role: str) -> subprocess.Popen[bytes] | None:
+    def start(self, node: ClusterNode, role: str) -> subprocess.Popen[bytes] | None:
         """Start one daemon in a session of its own; None if it runs already."""
         process = self.process(node, role)
         if process.pid() is not None:
@@ -292,7 +296,7 @@ class ClusterDir:
             options += ["--config", str(config)]
         return spawn(process, options)
 
-    def roles(self, node: Node) -> list[str]:
+    def roles(self, node: ClusterNode) -> list[str]:
         """Roles of a node whose data directories are here."""
         return [
             role for role in ROLES if (self.path / node.name / DIRECTORIES[role] / MARKER).exists()
@@ -345,7 +349,7 @@ def environment(program: str) -> dict[str, str]:
 
 
 def spawn(
-    process: Process,
+    process: ManagedProcess,
     arguments: list[str],
     pass_fds: tuple[int, ...] = (),
     variables: Mapping[str, str] | None = None,
@@ -374,7 +378,7 @@ def spawn(
     return child
 
 
-def stop(processes: Iterable[Process], *, timeout: float = STOP_TIMEOUT) -> list[str]:
+def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) -> list[str]:
     """Stop processes, politely first; returns the names of those that had to be killed.
 
     One has ended when its last thread has, which may be in the middle of a write: until then it
@@ -406,7 +410,7 @@ def stop(processes: Iterable[Process], *, timeout: float = STOP_TIMEOUT) -> list
     return killed
 
 
-def _open(process: Process, stack: contextlib.ExitStack) -> int:
+def _open(process: ManagedProcess, stack: contextlib.ExitStack) -> int:
     """A descriptor of a process (pidfd_open(2)) until the stack is left; -1 if it does not run."""
     pid = process.pid()
     if pid is None:
@@ -430,7 +434,7 @@ def _wait_ended(process: int, seconds: float) -> bool:
     return bool(poll.poll(max(0.0, seconds) * 1000))
 
 
-def format_node(directory: Path, cluster: ClusterMap, node: Node) -> list[Path]:
+def format_node(directory: Path, cluster: ClusterMap, node: ClusterNode) -> list[Path]:
     """Make a node's data directories for the roles it has; returns those that are new."""
     made: list[Path] = []
     for role in ROLES:
@@ -442,11 +446,11 @@ def format_node(directory: Path, cluster: ClusterMap, node: Node) -> list[Path]:
 
 
 def format_data(
-    path: Path, cluster: ClusterMap, node: Node, role: str, *, own_map: bool = True
+    path: Path, cluster: ClusterMap, node: ClusterNode, role: str, *, own_map: bool = True
 ) -> list[Path]:
     """Make one data directory of a node, with a map in it if asked; [path] if it is new."""
     if not node.address(role):
         raise ConfigError(f"node {node.name} has no {role} role in the map")
     first_map = cluster.encode() if own_map else b""
-    made = format_directory(path, Marker.of(cluster.cluster_id, node, role), first_map)
+    made = format_directory(path, DirectoryMarker.of(cluster.cluster_id, node, role), first_map)
     return [path] if made else []

@@ -10,7 +10,7 @@ from dfs.words import count
 log = logging.getLogger(__name__)
 
 
-async def tell_lost(cluster: Cluster, newest: ClusterMap) -> None:
+async def report_lost_chunks(cluster: Cluster, newest: ClusterMap) -> None:
     """Say what no change of members could bring along."""
     answers = await statuses(cluster.rpc, newest)
     lost = [

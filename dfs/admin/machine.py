@@ -113,7 +113,7 @@ async def _check_program() -> None:
     )
 
 
-def give_place(node: str) -> None:
+def chown_node_directory(node: str) -> None:
     """See that the node's directory is its user's, if it has no data: also if it is root's disk."""
     data = DATA / node
     make_directory(data)  # what it lies in may be root's

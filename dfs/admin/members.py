@@ -14,10 +14,10 @@ from dfs.admin.nodes import PING_TIMEOUT, statuses
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
-from dfs.cluster.domains import beside, common_domains, split_hosts
+from dfs.cluster.domains import common_domains, inherit_domains, split_hosts
 from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
-from dfs.cluster.settings import Settings
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.settings import ClusterSettings
 from dfs.errors import ConfigError, DfsError, Unreachable
 from dfs.words import count
 
@@ -29,8 +29,8 @@ async def membership(file: Path, timeout: float) -> AsyncIterator[tuple[Cluster,
         yield cluster, Membership(cluster, timeout=timeout)
 
 
-async def settings(file: Path, timeout: float, **changes: Any) -> Settings:
-    """What holds for the whole cluster, once these fields of `Settings` are changed."""
+async def settings(file: Path, timeout: float, **changes: Any) -> ClusterSettings:
+    """What holds for the whole cluster, once these fields of `ClusterSettings` are changed."""
     async with membership(file, timeout) as (_, members):
         return await members.settings(**changes)
 
@@ -47,7 +47,7 @@ def new_node(
     rack: str,
     host: str | None,
     weights: tuple[float, float],
-    like: Node | None = None,
+    like: ClusterNode | None = None,
 ) -> NewNode:
     """Fill in what was not given: on a local cluster, the next free loopback ports and a zone.
 
@@ -70,7 +70,7 @@ def new_node(
         host = host or f"host-{name}"
         default_zone = _smallest_zone(cluster, coming)
     host = host or (metadata or chunk or "").removeprefix("tcp://").rpartition(":")[0]
-    zone, rack = beside([*cluster.nodes, *coming], host, zone or "", rack)
+    zone, rack = inherit_domains([*cluster.nodes, *coming], host, zone or "", rack)
     if not zone and like is not None:
         zone, rack = like.zone, rack or like.rack
     return NewNode(
@@ -129,16 +129,16 @@ def _smallest_zone(cluster: ClusterMap, coming: Sequence[NewNode]) -> str:
     return min(sorted(weights), key=lambda zone: weights[zone])
 
 
-class Usage(NamedTuple):
+class NodeUsage(NamedTuple):
     """What nodes hold, by (role, number), of those that answer."""
 
     used: dict[tuple[str, int], int]  # bytes
     disks: dict[tuple[str, int], tuple[int, int]]  # bytes, and how many are free
 
 
-async def usage(cluster: Cluster, newest: ClusterMap) -> Usage:
+async def usage(cluster: Cluster, newest: ClusterMap) -> NodeUsage:
     """Ask all nodes what they hold."""
-    found = Usage({}, {})
+    found = NodeUsage({}, {})
     for (number, role), answer in (await statuses(cluster.rpc, newest)).items():
         if isinstance(answer, dict):
             found.used[role, number] = int(answer.get("used", 0))
@@ -147,7 +147,7 @@ async def usage(cluster: Cluster, newest: ClusterMap) -> Usage:
     return found
 
 
-async def missing(cluster: Cluster) -> list[str]:
+async def change_blockers(cluster: Cluster) -> list[str]:
     """What the cluster's driver, one of the voters, says it waits for."""
     newest = cluster.get_map()
     found: list[tuple[bool, list[str]]] = []
@@ -166,7 +166,7 @@ async def missing(cluster: Cluster) -> list[str]:
     return max(told)[1] if told else []
 
 
-def transition_words(cluster: ClusterMap) -> str:
+def describe_transition(cluster: ClusterMap) -> str:
     """What is under way, in one line; "" when nothing is."""
     if cluster.transition is None:
         return ""

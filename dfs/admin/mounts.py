@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from dfs.admin.holders import pids
-from dfs.admin.local import STOP_TIMEOUT, ClusterDir, Process, locked, spawn, stop
+from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.mountinfo import KIND, canonical, mounts_at
 
@@ -38,7 +38,7 @@ def start_mount(
     its environment.  Raises what the mount failed of, and `DeadlineExceeded` when it has said
     nothing after `timeout` seconds.
     """
-    directory = place or place_of(file)
+    directory = place or runtime_dir_of(file)
     reader, writer = os.pipe()
     try:
         arguments = ["--cluster", str(file.absolute()), "--volume", volume, *options]
@@ -83,7 +83,7 @@ def parse_failure(said: str) -> tuple[int, str] | None:
     return (int(code or DfsError.code), reason) if kind == "error" else None
 
 
-def renew(where: Path) -> None:
+def upgrade_mount(where: Path) -> None:
     """Have a new process serve a mount that survives, and wait until it does; raises `DfsError`.
 
     It is of the version that is installed now.  Programs that use the mount go on.
@@ -169,12 +169,12 @@ def forget_dead(directory: ClusterDir) -> None:
                 forget(process)
 
 
-def _gone(process: Process, where: str) -> bool:
+def _gone(process: ManagedProcess, where: str) -> bool:
     """Whether nothing is left; a dead mount keeps its name, by which `cluster down` finds it."""
     return process.pid() is None and not any(m.kind == KIND for m in mounts_at(where)[-1:])
 
 
-def place_of(file: Path) -> ClusterDir:
+def runtime_dir_of(file: Path) -> ClusterDir:
     """Where pid files and logs of a cluster's mounts go.
 
     That is next to the cluster file, or in the user's own place.
@@ -189,7 +189,7 @@ def _own_place() -> Path:
     return Path(os.environ.get("XDG_RUNTIME_DIR") or Path.home() / ".cache") / "dfs"
 
 
-def place_of_sessions() -> Path:
+def sessions_dir() -> Path:
     """Where mounts without a pid file remember their sessions, until the machine starts again."""
     return Path("/run/dfs") if os.geteuid() == 0 else _own_place()
 
@@ -202,7 +202,7 @@ def _names(directory: ClusterDir) -> Iterator[None]:
         yield
 
 
-def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Process:
+def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> ManagedProcess:
     """A name that no running mount has: mount-VOLUME, mount-VOLUME-2, ..."""
     stem = "mount-" + re.sub(r"[^A-Za-z0-9_.-]", "_", volume)
     taken = {process.name for process, where in directory.mounts() if not _gone(process, where)}
@@ -210,7 +210,7 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Proce
     while True:
         name = stem if number == 1 else f"{stem}-{number}"
         file = pid_file or directory.run / f"{name}.pid"
-        process = Process(name, file, _MODULE, directory.log / f"{name}.log")
+        process = ManagedProcess(name, file, _MODULE, directory.log / f"{name}.log")
         if process.pid() is None and (pid_file is not None or name not in taken):
             return process
         if pid_file is not None:
@@ -234,7 +234,7 @@ def _wait_ready(reader: int, child: subprocess.Popen[bytes], timeout: float) -> 
     return line.decode(errors="replace").strip()
 
 
-def forget(process: Process) -> None:
+def forget(process: ManagedProcess) -> None:
     """Give up a mount's name."""
     process.pid_file.unlink(missing_ok=True)
     process.pid_file.with_suffix(".mountpoint").unlink(missing_ok=True)

@@ -15,8 +15,8 @@ import trio
 
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.members import membership
-from dfs.cluster.domains import beside
-from dfs.cluster.edits import NewNode, let_in, replacement_weights
+from dfs.cluster.domains import inherit_domains
+from dfs.cluster.edits import NewNode, admit_node, replacement_weights
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import check_not_removed
 from dfs.datadir import MARKER, read_map, read_marker
@@ -29,7 +29,7 @@ _POLL = 1.0  # seconds between looks while another change is under way
 
 
 @dataclass(frozen=True, slots=True)
-class Newcomer:
+class JoiningNode:
     """One daemon that is to be a node of its own, and where it stands; "" is not known."""
 
     name: str
@@ -44,7 +44,7 @@ class Newcomer:
         Without a zone it is where others of its host are, or else its host is taken for one.
         """
         host = self.host or self.address.removeprefix("tcp://").rpartition(":")[0]
-        zone, rack = beside(m.nodes, host, self.zone)
+        zone, rack = inherit_domains(m.nodes, host, self.zone)
         weights = replacement_weights(m, "")  # the usual ones
         return NewNode(
             node_id=secrets.token_bytes(16),
@@ -59,7 +59,7 @@ class Newcomer:
         )
 
 
-async def find_map(given: Path, data: Path, who: Newcomer) -> ClusterMap:
+async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
     """The map to make the data directory of `who` with; it is in there.
 
     `given` is the map in a cluster directory, maybe an old one.  Who has data already asks nobody,
@@ -83,7 +83,7 @@ async def find_map(given: Path, data: Path, who: Newcomer) -> ClusterMap:
         return first
 
 
-async def _take_in(file: Path, who: Newcomer) -> ClusterMap:
+async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
     async with membership(file, TIMEOUT) as (_, members):
         waits = False
         while True:
@@ -93,7 +93,7 @@ async def _take_in(file: Path, who: Newcomer) -> ClusterMap:
             if newest.transition is None:
                 new = who.node(newest)
                 with contextlib.suppress(StaleEpoch):  # somebody else was first
-                    await members.propose(let_in(newest, new), f"{who.name} joined")
+                    await members.propose(admit_node(newest, new), f"{who.name} joined")
                     log.info(
                         f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
                         "data once it is running"

@@ -14,7 +14,7 @@ from dfs.admin.local import ClusterDir
 from dfs.client.connect import Cluster, load_map
 from dfs.client.diagnosis import grouped, ping_all, reached, reason
 from dfs.clock import SystemClock
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
 from dfs.env import Priority, Rpc
 from dfs.errors import (
@@ -33,7 +33,7 @@ from dfs.ids import SYSTEM_VOLUME
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.credentials import Credential
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import Trust
+from dfs.rpc.identity import LocalTrust
 from dfs.rpc.latency import LONGEST, SLOW
 from dfs.volume.entries import GENESIS, encode
 
@@ -56,7 +56,7 @@ async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> 
         clock=SystemClock(),
         random=SystemRandom(),
         epoch=lambda: cluster.epoch,
-        trust=Trust.of_servers(directory.path.stat().st_uid if directory else 0),
+        trust=LocalTrust.of_servers(directory.path.stat().st_uid if directory else 0),
         credential=Credential.beside(directory.file) if directory else None,
     )
     async with trio.open_nursery() as nursery:
@@ -99,7 +99,7 @@ async def _from_map(known: ClusterMap, directory: ClusterDir) -> AsyncIterator[C
         yield Cluster(rpc, lambda: newest, blobs, clock, SystemRandom())
 
 
-async def ping(rpc: Rpc, node: Node, role: str, *, timeout: float = PING_TIMEOUT) -> None:
+async def ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float = PING_TIMEOUT) -> None:
     """Return when the daemon answers and is who it should be; raises `DfsError` otherwise."""
     (_, number, node_id, _), _ = await rpc.call(
         node.address(role), "ping", timeout=timeout, priority=Priority.HIGH
@@ -111,12 +111,12 @@ async def ping(rpc: Rpc, node: Node, role: str, *, timeout: float = PING_TIMEOUT
         )
 
 
-async def wait_for_ping(rpc: Rpc, node: Node, role: str, *, timeout: float) -> None:
+async def wait_for_ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float) -> None:
     """Ping until the daemon answers; raises the last failure after `timeout` seconds."""
     await _until_answered(partial(ping, rpc, node, role), timeout)
 
 
-async def wait_until_serving(rpc: Rpc, node: Node, *, timeout: float) -> None:
+async def wait_until_serving(rpc: Rpc, node: ClusterNode, *, timeout: float) -> None:
     """Wait until a metadata daemon serves requests; raises the last failure after `timeout` s.
 
     The daemon answers pings earlier, while it registers its start with a majority and recovers its
@@ -144,7 +144,7 @@ async def _until_answered(ask: Callable[..., Awaitable[None]], timeout: float) -
             return
 
 
-async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Node]) -> bool:
+async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[ClusterNode]) -> bool:
     """Whether a majority of the metadata daemons runs; those of `running` are known to."""
     addresses = {node.metadata_addr for node in cluster.nodes if node.metadata_addr}
     unknown = addresses - {node.metadata_addr for node in running}
@@ -153,7 +153,7 @@ async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Node]) 
     )
 
 
-async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: Node) -> str:
+async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: ClusterNode) -> str:
     """Why a starting metadata daemon needs more daemons than run now; "" if it does not say so."""
     try:
         (status,), _ = await rpc.call(node.metadata_addr, "node.status", timeout=JOURNAL_TIMEOUT)
@@ -177,7 +177,7 @@ async def statuses(
     found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
     slow = False
 
-    async def ask(node: Node, role: str, timeout: float) -> None:
+    async def ask(node: ClusterNode, role: str, timeout: float) -> None:
         nonlocal slow
         began = trio.current_time()
         try:
@@ -294,7 +294,7 @@ async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
     return bool(status.get("chosen", 0))
 
 
-async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: Node) -> str:
+async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode) -> str:
     """Who says that a metadata node may have promised something; "" if it can start blank.
 
     It may not if the cluster is in use and the node has a share in it, votes, or was seen running.
@@ -303,7 +303,7 @@ async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: Node) -> str:
     holders: list[str] = []
     witnesses: list[str] = []
 
-    async def ask(node: Node) -> None:
+    async def ask(node: ClusterNode) -> None:
         with contextlib.suppress(DfsError):  # who does not answer proves nothing
             if await has_journal(rpc, node.metadata_addr, SYSTEM_VOLUME):
                 holders.append(node.name)

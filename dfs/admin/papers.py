@@ -6,23 +6,23 @@ from typing import NamedTuple
 
 from dfs import authority
 from dfs.admin.sharedfile import replace_file
-from dfs.authority import Authority
-from dfs.cluster.map import FIRST_OPERATOR, METADATA, ROLES, ClusterMap, Node
+from dfs.authority import CertificateAuthority
+from dfs.cluster.map import FIRST_OPERATOR, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.datadir import DIRECTORIES, MARKER
-from dfs.rpc.credentials import FILE, NODE, OPERATOR, Peer
+from dfs.rpc.credentials import FILE, NODE, OPERATOR, PeerIdentity
 
 
-class Papers(NamedTuple):
+class NodeCredentials(NamedTuple):
     """What a node is given: file contents."""
 
     credential: bytes
     authority: bytes  # of a node that is to hold metadata, else b""
 
 
-def issue(authority: Authority, node: Node) -> Papers:
+def issue(authority: CertificateAuthority, node: ClusterNode) -> NodeCredentials:
     """The papers of a node."""
-    credential = authority.credential(Peer(NODE, node.node_id.hex()).uri())
-    return Papers(credential, authority.pem if node.metadata_addr else b"")
+    credential = authority.credential(PeerIdentity(NODE, node.node_id.hex()).uri())
+    return NodeCredentials(credential, authority.pem if node.metadata_addr else b"")
 
 
 def issue_all(directory: Path, cluster: ClusterMap) -> None:
@@ -31,7 +31,7 @@ def issue_all(directory: Path, cluster: ClusterMap) -> None:
     Where nodes have no data directories in `directory` yet, the authority is kept there as well, to
     make the first of them (`dfs node format --authority`); it invites the others.
     """
-    made = Authority.create(cluster.cluster_id)
+    made = CertificateAuthority.create(cluster.cluster_id)
     for node in cluster.nodes:
         store(directory / node.name, issue(made, node))
     if any(read(directory / node.name) is None for node in cluster.nodes):
@@ -39,23 +39,23 @@ def issue_all(directory: Path, cluster: ClusterMap) -> None:
     replace_file(directory / FILE, made.credential(operator(cluster).uri()), secret=True)
 
 
-def operator(cluster: ClusterMap) -> Peer:
+def operator(cluster: ClusterMap) -> PeerIdentity:
     """As whom the map lets an operator in."""
     good = min(cluster.operators)
-    return Peer(OPERATOR, "" if good == FIRST_OPERATOR else good.hex())
+    return PeerIdentity(OPERATOR, "" if good == FIRST_OPERATOR else good.hex())
 
 
-def holder(papers: Papers) -> Peer:
+def subject_of(papers: NodeCredentials) -> PeerIdentity:
     """Whom papers are made out to."""
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(papers.credential)
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
-    return Peer.of({"subjectAltName": tuple(("URI", uri) for uri in uris)})
+    return PeerIdentity.of({"subjectAltName": tuple(("URI", uri) for uri in uris)})
 
 
-def store(directory: Path, papers: Papers) -> None:
+def store(directory: Path, papers: NodeCredentials) -> None:
     """Put papers into the data directories of a node, for whoever they belong to."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
@@ -63,7 +63,7 @@ def store(directory: Path, papers: Papers) -> None:
             store_role(data, role, papers)
 
 
-def store_role(data: Path, role: str, papers: Papers) -> None:
+def store_role(data: Path, role: str, papers: NodeCredentials) -> None:
     """Likewise, for one of its daemons.
 
     One that has a credential of this authority keeps it: with another it would start again.
@@ -80,13 +80,15 @@ def _authority(credential: bytes) -> bytes:
     return credential.rpartition(b"-----BEGIN")[2]
 
 
-def read(directory: Path) -> Papers | None:
+def read(directory: Path) -> NodeCredentials | None:
     """The papers of a node that has some."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
         if (data / FILE).exists():
             key = data / authority.FILE
-            return Papers((data / FILE).read_bytes(), key.read_bytes() if key.exists() else b"")
+            return NodeCredentials(
+                (data / FILE).read_bytes(), key.read_bytes() if key.exists() else b""
+            )
     return None
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 
 from dfs import linux
-from dfs.admin.local import ClusterDir, Process, stop
+from dfs.admin.local import ClusterDir, ManagedProcess, stop
 from dfs.admin.nodes import (
     bootstrap,
     endpoint,
@@ -22,7 +22,7 @@ from dfs.admin.nodes import (
 )
 from dfs.admin.unmount import unmount_all
 from dfs.client.diagnosis import reason
-from dfs.cluster.map import METADATA, ROLES, ClusterMap, Node
+from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.datadir import AMNESIA
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
 from dfs.words import count
@@ -30,11 +30,11 @@ from dfs.words import count
 log = logging.getLogger(__name__)
 
 Child = subprocess.Popen[bytes] | None
-Started = tuple[Node, str, Process, Child]
+Started = tuple[ClusterNode, str, ManagedProcess, Child]
 Failure = tuple[str, str]  # the process or node, what is wrong with it
 
-LOCK_PATIENCE = 60.0  # seconds that `down` waits for an `up` at work
-END_PATIENCE = 10.0  # seconds a process is given to notice that its port is taken
+LOCK_TIMEOUT = 60.0  # seconds that `down` waits for an `up` at work
+EXIT_TIMEOUT = 10.0  # seconds a process is given to notice that its port is taken
 
 
 async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
@@ -61,7 +61,7 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
         metadata = [entry for entry in started if entry[1] == METADATA]
         if not failures and await majority_runs(rpc, cluster, (node for node, *_ in metadata)):
 
-            async def serving(node: Node, _role: str) -> None:
+            async def serving(node: ClusterNode, _role: str) -> None:
                 if why := await waits_for_others(rpc, cluster, node):
                     log.warning(f"{node.name} does not serve yet: {why}")
                 else:
@@ -79,7 +79,7 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
     )
 
 
-def _refuse_blank(directory: ClusterDir, nodes: list[Node]) -> list[Failure]:
+def _refuse_blank(directory: ClusterDir, nodes: list[ClusterNode]) -> list[Failure]:
     """Say so where data is missing; the rest of such a node is started all the same."""
     missing = [(node.name, " and ".join(map(str, directory.missing(node)))) for node in nodes]
     return [
@@ -90,12 +90,12 @@ def _refuse_blank(directory: ClusterDir, nodes: list[Node]) -> list[Failure]:
 
 
 async def _wait_for_all(
-    started: list[Started], verb: str, until: Callable[[Node, str], Awaitable[None]]
+    started: list[Started], verb: str, until: Callable[[ClusterNode, str], Awaitable[None]]
 ) -> list[Failure]:
     """Await `until(node, role)` for each process, unless it ends; `verb` names what it must do."""
     failures: list[Failure] = []
 
-    async def wait(node: Node, role: str, process: Process, child: Child) -> None:
+    async def wait(node: ClusterNode, role: str, process: ManagedProcess, child: Child) -> None:
         address = node.address(role)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch, child, process, node, role, nursery.cancel_scope)
@@ -103,13 +103,13 @@ async def _wait_for_all(
                 await until(node, role)
             except DfsError as e:
                 if child is not None:
-                    await trio.sleep(END_PATIENCE)  # if somebody else has its port, it will tell
+                    await trio.sleep(EXIT_TIMEOUT)  # if somebody else has its port, it will tell
                 why = f"runs, but at {address} it does not {verb}: {reason(e, address)}"
                 failures.append((process.name, f"{why}; see {process.log}"))
             nursery.cancel_scope.cancel()
 
     async def watch(
-        child: Child, process: Process, node: Node, role: str, scope: trio.CancelScope
+        child: Child, process: ManagedProcess, node: ClusterNode, role: str, scope: trio.CancelScope
     ) -> None:
         """Notice at once that a process ended instead of waiting for it to answer."""
         if child is None:
@@ -122,7 +122,7 @@ async def _wait_for_all(
         child.wait()
         # the last line is the daemon's reason, after its own name
         said = re.sub(r"^ *dfs \w+: ", "", process.log_tail(1))
-        said += after_loss(said, node, role)
+        said += replacement_advice(said, node, role)
         failures.append((process.name, f"ended with status {child.returncode}: {said}"))
         process.pid_file.unlink(missing_ok=True)
         scope.cancel()
@@ -133,7 +133,7 @@ async def _wait_for_all(
     return failures
 
 
-def after_loss(said: str, node: Node, role: str) -> str:
+def replacement_advice(said: str, node: ClusterNode, role: str) -> str:
     """What to add to the last words of a daemon whose data cannot be trusted any more."""
     if role == METADATA and (LOST_DISK in said or MUST_NOT_VOTE in said):
         return f": `dfs cluster node replace {node.name} NEW` stages a new node in its place"
@@ -172,7 +172,9 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> None:
     )
 
 
-def _choose(directory: ClusterDir, cluster: ClusterMap, names: tuple[str, ...]) -> list[Node]:
+def _choose(
+    directory: ClusterDir, cluster: ClusterMap, names: tuple[str, ...]
+) -> list[ClusterNode]:
     here = directory.local_nodes(cluster)
     local = [node for node in cluster.nodes if node in here or directory.missing(node)]
     if not names:

@@ -17,7 +17,7 @@ from dfs.admin.local import ClusterDir
 from dfs.admin.nodes import PING_TIMEOUT, endpoint, ping
 from dfs.admin.sharedfile import replace_file
 from dfs.cluster.eras import era_of
-from dfs.cluster.map import METADATA, ROLES, ClusterMap, Node
+from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.recovery import has_quorum, holders, recovered
 from dfs.daemon import check_not_removed
 from dfs.datadir import PROGRAMS, RECOVERED_MAP, read_map, read_marker
@@ -27,7 +27,7 @@ from dfs.hashing import PARTITIONS
 from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.journal.survey import JournalEnd, survey
 
-PATIENCE = 5.0  # seconds of silence after which a daemon counts as lost
+LOST_TIMEOUT = 5.0  # seconds of silence after which a daemon counts as lost
 _POLL = 0.1  # seconds
 
 Daemon = tuple[int, str]  # node number, role
@@ -38,7 +38,7 @@ class RecoveryPlan:
     """What a forced recovery would do."""
 
     data: Path  # the metadata directory that gets the map
-    node: Node  # whose directory that is
+    node: ClusterNode  # whose directory that is
     running: bool  # whether its daemon answers
     before: ClusterMap
     after: ClusterMap  # equal to `before` if this recovery has been ordered already
@@ -89,7 +89,7 @@ async def plan(data: Path, names: Sequence[str], chunks_of: Sequence[str] = ()) 
 
 
 def _check_survivors(
-    before: ClusterMap, after: ClusterMap, here: Node, answering: set[Daemon]
+    before: ClusterMap, after: ClusterMap, here: ClusterNode, answering: set[Daemon]
 ) -> None:
     kept = _daemons(after)
     if has_quorum(before, {number for number, role in kept | answering if role == METADATA}):
@@ -114,7 +114,7 @@ def _check_survivors(
         )
 
 
-async def order(found: RecoveryPlan, timeout: float) -> None:
+async def request_recovery(found: RecoveryPlan, timeout: float) -> None:
     """Give the node the recovered map; if its daemon runs, wait until it has restarted with it.
 
     Raises `DfsError` after `timeout` seconds; the recovery then goes on by itself.
@@ -158,7 +158,7 @@ async def _answering(rpc: Rpc, cluster: ClusterMap) -> set[Daemon]:
 
     async def ask(number: int, role: str) -> None:
         try:
-            await ping(rpc, cluster.node(number), role, timeout=PATIENCE)
+            await ping(rpc, cluster.node(number), role, timeout=LOST_TIMEOUT)
         except (Unreachable, DeadlineExceeded, WrongCluster):
             return
         except DfsError as e:
@@ -176,7 +176,7 @@ async def _answering(rpc: Rpc, cluster: ClusterMap) -> set[Daemon]:
 async def _newest(rpc: Rpc, known: ClusterMap, answering: set[Daemon]) -> ClusterMap:
     maps = [known]
     for number, role in sorted(answering):
-        (encoded,), _ = await rpc.call(known.address(role, number), "map.get", timeout=PATIENCE)
+        (encoded,), _ = await rpc.call(known.address(role, number), "map.get", timeout=LOST_TIMEOUT)
         maps.append(ClusterMap.decode(encoded))
     return max(maps, key=lambda m: m.epoch)
 

@@ -15,16 +15,16 @@ from pathlib import Path
 import trio
 
 from dfs.admin.members import membership
-from dfs.admin.papers import Papers, holder
+from dfs.admin.papers import NodeCredentials, subject_of
 from dfs.admin.sharedfile import replace_file
-from dfs.admin.users import certified, for_anywhere
+from dfs.admin.users import portable_credential_file, request_credential
 from dfs.client.connect import ClusterRef
 from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
 from dfs.rpc.credentials import OPERATOR
 from dfs.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"
-PATIENCE = 30.0  # seconds in which nodes learn of the new one
+PROPAGATION_TIMEOUT = 30.0  # seconds in which nodes learn of the new one
 _POLL = 0.5
 
 
@@ -49,7 +49,7 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
     new = secrets.token_bytes(16)
     async with membership(file, timeout) as (cluster, members):
         known = await members.newest()
-        made = await certified(cluster, "auth.operator", new, timeout)
+        made = await request_credential(cluster, "auth.operator", new, timeout)
         while True:
             try:
                 await members.propose(known.with_operators({*known.operators, new}), NOTE)
@@ -58,7 +58,7 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
                 known = await members.newest()
     written = []
     if output is not None:
-        replace_file(output, for_anywhere(known, made), secret=True)
+        replace_file(output, portable_credential_file(known, made), secret=True)
         written.append(output)
     if own is not None:
         before, _ = split_pem(own.read_bytes(), own)
@@ -73,14 +73,14 @@ def _own(file: Path) -> Path | None:
     credential = ClusterRef.load(file).credential
     if credential is None or credential.path is None:
         return None
-    his = holder(Papers(read_pem(credential.path), b"")).kind == OPERATOR
+    his = subject_of(NodeCredentials(read_pem(credential.path), b"")).kind == OPERATOR
     return credential.path if his else None
 
 
 async def _finish(file: Path, new: bytes, timeout: float) -> None:
     """Have all others void; raises `DfsError`."""
     failure: DfsError | None = None
-    with trio.move_on_after(PATIENCE):
+    with trio.move_on_after(PROPAGATION_TIMEOUT):
         while True:
             try:
                 async with membership(file, timeout) as (_, members):

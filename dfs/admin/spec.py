@@ -28,8 +28,8 @@ from typing import Any
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
 from dfs.cluster.address import is_address
-from dfs.cluster.domains import beside
-from dfs.cluster.map import Node, Params
+from dfs.cluster.domains import inherit_domains
+from dfs.cluster.map import ClusterNode, ReplicationParams
 from dfs.cluster.mapformat import validate_members
 from dfs.errors import ConfigError
 
@@ -47,7 +47,9 @@ _FIELDS = {
 SHOWN = 60  # characters of a value in a message
 
 
-def local_nodes(count: int, zones: int, base_port: int, address: str | None = None) -> list[Node]:
+def local_nodes(
+    count: int, zones: int, base_port: int, address: str | None = None
+) -> list[ClusterNode]:
     """`count` nodes on ports of this machine from `base_port` on, two each, in `zones` zones.
 
     They listen at `address`, or on loopback.
@@ -63,7 +65,7 @@ def local_nodes(count: int, zones: int, base_port: int, address: str | None = No
     if address and ":" in address:
         at = f"tcp://[{address.strip('[]')}]"
     return [
-        Node(
+        ClusterNode(
             number=i + 1,
             node_id=secrets.token_bytes(16),
             name=f"node{i + 1}",
@@ -77,7 +79,7 @@ def local_nodes(count: int, zones: int, base_port: int, address: str | None = No
     ]
 
 
-def read_spec(path: Path) -> tuple[list[Node], Params | None]:
+def read_spec(path: Path) -> tuple[list[ClusterNode], ReplicationParams | None]:
     """Nodes (with fresh node ids) and replication of a file; raises `ConfigError`.
 
     What a cluster cannot be made of is refused here, so that every command says the same.
@@ -95,35 +97,39 @@ def read_spec(path: Path) -> tuple[list[Node], Params | None]:
         params = _params(f"{path}: replication", spec["replication"])
     nodes = _with_domains([_node(path, i, fields) for i, fields in enumerate(spec["nodes"], 1)])
     try:
-        validate_members(sorted(nodes, key=lambda node: node.number), params or Params(1, 1, 1, 1))
+        validate_members(
+            sorted(nodes, key=lambda node: node.number), params or ReplicationParams(1, 1, 1, 1)
+        )
     except ConfigError as e:
         raise ConfigError(f"{path}: {e}") from e
     return nodes, params
 
 
-def _with_domains(nodes: list[Node]) -> list[Node]:
+def _with_domains(nodes: list[ClusterNode]) -> list[ClusterNode]:
     """Fill in the zones and racks that the file leaves out, so that no host is split."""
-    on_host: dict[str, list[Node]] = {}
+    on_host: dict[str, list[ClusterNode]] = {}
     for node in sorted(nodes, key=lambda node: (not node.zone, not node.rack)):
         on_host.setdefault(node.host, []).append(node)  # the most fully labelled ones first
     filled = []
     for node in nodes:
         others = on_host[node.host]
-        zone, rack = beside(others, node.host, node.zone, node.rack)
+        zone, rack = inherit_domains(others, node.host, node.zone, node.rack)
         zone = zone or (node.host if len(others) > 1 else node.name)
         filled.append(dataclasses.replace(node, zone=zone, rack=rack))
     return filled
 
 
-def _params(where: str, fields: Any) -> Params:
-    known = {field.name for field in dataclasses.fields(Params)}
+def _params(where: str, fields: Any) -> ReplicationParams:
+    known = {field.name for field in dataclasses.fields(ReplicationParams)}
     if not isinstance(fields, dict) or set(fields) - known:
         raise ConfigError(f"{where} takes n, w, r and pw, not {_short(fields)}")
     given = {name: value for name, value in fields.items() if value is not None}
-    return Params(**{name: _whole(f"{where}: {name}", value) for name, value in given.items()})
+    return ReplicationParams(
+        **{name: _whole(f"{where}: {name}", value) for name, value in given.items()}
+    )
 
 
-def _node(path: Path, position: int, fields: Any) -> Node:
+def _node(path: Path, position: int, fields: Any) -> ClusterNode:
     where = f"{path}, node {position}"
     if not isinstance(fields, dict) or not fields.get("name"):
         raise ConfigError(f"{where}: a node needs a name")
@@ -148,7 +154,7 @@ def _node(path: Path, position: int, fields: Any) -> Node:
     metadata, chunk = (
         _address(f"{where}: {field}", text(field, "")) for field in ("metadata_addr", "chunk_addr")
     )
-    return Node(
+    return ClusterNode(
         number=_whole(f"{where}: number", given.get("number", position)),
         node_id=secrets.token_bytes(16),
         name=name,

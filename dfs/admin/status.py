@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from dfs.admin.members import missing, transition_words
+from dfs.admin.members import change_blockers, describe_transition
 from dfs.admin.nodes import partitions_without_quorum, reach, statuses
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
@@ -38,7 +38,7 @@ async def collect(file: Path) -> dict[str, Any]:
             )
             report["errors"].append(_error("cluster", METADATA, text, 1))
         if node_map.transition is not None:
-            report["waits_for"] = await missing(cluster)
+            report["waits_for"] = await change_blockers(cluster)
         if not report["partitions_without_quorum"][METADATA]:
             await _name_volumes(cluster, report)
         return report
@@ -141,7 +141,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "available": not any(lost.values()),
         "cluster_id": cluster.cluster_id.hex(),
         "map_epoch": cluster.epoch,
-        "transition": transition_words(cluster),
+        "transition": describe_transition(cluster),
         "copies": min(map(cluster.copies, ROLES)),
         "copies_wanted": cluster.n,
         "nodes": nodes,

@@ -20,11 +20,11 @@ import trio
 from dfs import authority
 from dfs.admin import papers
 from dfs.admin.sharedfile import replace_file
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.cluster.address import is_local
-from dfs.cluster.map import CHUNK, ROLES, Node
+from dfs.cluster.map import CHUNK, ROLES, ClusterNode
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -34,7 +34,7 @@ from dfs.errors import (
     UnknownMethod,
     Unreachable,
 )
-from dfs.rpc.credentials import FILE, LENIENT, NODE, Peer
+from dfs.rpc.credentials import FILE, LENIENT, NODE, PeerIdentity
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ async def begin(file: Path) -> None:
                     (public,), _ = await cluster.rpc.call(address, "auth.key", timeout=TIMEOUT)
                 except AlreadyExists:
                     continue
-                certificates = made.certify(public, Peer(NODE, node.node_id.hex()).uri())
+                certificates = made.certify(public, PeerIdentity(NODE, node.node_id.hex()).uri())
                 await cluster.rpc.call(address, "auth.adopt", (certificates,), timeout=TIMEOUT)
             await _restarted(cluster, address, name, lenient=True)
             await _let_clients_reconnect(role)
@@ -169,12 +169,12 @@ async def _plain(cluster: Cluster) -> set[str]:
     return found
 
 
-def _daemons(cluster: Cluster) -> list[tuple[Node, str, str]]:
+def _daemons(cluster: Cluster) -> list[tuple[ClusterNode, str, str]]:
     nodes = cluster.get_map().nodes
     return [(node, role, a) for role in ROLES for node in nodes if (a := node.address(role))]
 
 
-async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Authority | None:
+async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> CertificateAuthority | None:
     """The one that an earlier attempt has left, or a new one; None if the cluster has one.
 
     `begun`: some daemons have credentials, of which others must be of the same authority.
@@ -200,7 +200,7 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Authority
             "all daemons listen on loopback, where the kernel identifies each client, so no "
             "credentials are needed: see docs/security.md"
         )
-    made = Authority.create(cluster.get_map().cluster_id)
+    made = CertificateAuthority.create(cluster.get_map().cluster_id)
     replace_file(path, made.pem, secret=True)
     return made
 

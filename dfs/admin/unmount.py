@@ -13,19 +13,28 @@ import subprocess
 import time
 from pathlib import Path
 
-from dfs.admin.holders import Copy, connection, copies, listed, named, pids, stopped, users
+from dfs.admin.holders import (
+    MountCopy,
+    copies,
+    describe_process,
+    fuse_devices,
+    is_stopped,
+    pids,
+    summarize,
+    users,
+)
 from dfs.admin.local import ClusterDir, stop
 from dfs.admin.mounts import forget, mount_point, servers_of
 from dfs.errors import ConfigError, DfsError, InUse
-from dfs.mountinfo import KIND, Mount, canonical, mounts_at
+from dfs.mountinfo import KIND, MountEntry, canonical, mounts_at
 from dfs.words import printable
 
 log = logging.getLogger(__name__)
 
 TIMEOUT = 60.0  # seconds that a mount may take to commit
-LAZY_PATIENCE = 2.0  # seconds in which a detached mount ends if nothing uses it
-LOOK = 0.5  # seconds after which it is asked why a mount does not end
-TELL = 3.0  # seconds after which the user learns what is waited for
+LAZY_TIMEOUT = 2.0  # seconds in which a detached mount ends if nothing uses it
+INSPECT_AFTER = 0.5  # seconds after which it is asked why a mount does not end
+REPORT_AFTER = 3.0  # seconds after which the user learns what is waited for
 SYNC_TIMEOUT = 10.0  # seconds to commit by way of another mount of the same file system
 
 
@@ -75,7 +84,7 @@ def _is_volume(where: str) -> bool:
     return any(mount.kind == KIND for mount in mounts_at(where)[-1:])
 
 
-def _ours(path: Path) -> Mount:
+def _ours(path: Path) -> MountEntry:
     """What is mounted there, which must be a volume."""
     mounted = mounts_at(path)
     if not mounted:
@@ -88,17 +97,17 @@ def _ours(path: Path) -> Mount:
     return mounted[-1]
 
 
-def _servers(mount: Mount) -> list[int]:
+def _servers(mount: MountEntry) -> list[int]:
     """The process that serves a mount; where the kernel does not tell, all that may be it.
 
     Those are more than one if another one was detached from the same place while in use.
     """
     ours = {pid: point for pid in pids() if (point := mount_point(pid)) is not None}
-    found = [pid for pid in ours if mount.device in connection(pid)]
+    found = [pid for pid in ours if mount.device in fuse_devices(pid)]
     return found or [pid for pid, point in ours.items() if point == mount.point]
 
 
-def _take_away(mount: Mount, servers: list[int], *, lazy: bool) -> None:
+def _take_away(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
     """Have the kernel unmount it; raises `DfsError` that says who uses it."""
     # Without -c it looks at the path first, which takes as long as a mount waits for a quorum; and
     # without -i it would call us (`dfs.cli.mount_helper`).
@@ -115,7 +124,7 @@ def _take_away(mount: Mount, servers: list[int], *, lazy: bool) -> None:
         env={**os.environ, "LC_ALL": "C"},  # its words are looked at
     )
     try:
-        _, said = process.communicate(timeout=TELL)
+        _, said = process.communicate(timeout=REPORT_AFTER)
     except subprocess.TimeoutExpired:
         _refuse_stopped(f"{mount.point} is not unmounted yet", servers)
         log.warning(f"{mount.point}: waiting for the kernel to flush cached writes")
@@ -131,14 +140,16 @@ def _take_away(mount: Mount, servers: list[int], *, lazy: bool) -> None:
     text = " ".join(said.decode(errors="replace").split())
     # The unmount programs report EBUSY only in words.  The path may contain the same word.
     if "busy" in text.replace(" ".join(mount.point.split()), ""):
-        found = listed(users(mount)) or f"run `fuser -vm {mount.point}` as root to see what uses it"
+        found = (
+            summarize(users(mount)) or f"run `fuser -vm {mount.point}` as root to see what uses it"
+        )
         raise InUse(
             f"{mount.point} is busy: {found}; stop using it, or detach it with `dfs umount --lazy`"
         )
     raise DfsError(text or f"{command[0]} {mount.point} failed with status {process.returncode}")
 
 
-def _ends(mount: Mount, servers: list[int], *, lazy: bool) -> bool:
+def _ends(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
     """Wait for the end of the process; False if it goes on for good reason, which is told."""
     began = time.monotonic()
     looked = told = False
@@ -146,20 +157,20 @@ def _ends(mount: Mount, servers: list[int], *, lazy: bool) -> bool:
     while servers and all(mount_point(pid) is not None for pid in servers):
         waited = time.monotonic() - began
         _refuse_stopped(f"{mount.point} is unmounted", servers)
-        if waited > LOOK and not looked:
+        if waited > INSPECT_AFTER and not looked:
             looked = True
             elsewhere = copies(mount)
             if elsewhere:
                 _leave(mount, servers, elsewhere)
                 return False
-        if lazy and waited > LAZY_PATIENCE:
-            who = listed(users(mount))
+        if lazy and waited > LAZY_TIMEOUT:
+            who = summarize(users(mount))
             log.warning(
                 f"{mount.point} is detached; process {_list(servers)} keeps committing writes and "
                 f"exits when the last file is closed{who and f': {who}'}"
             )
             return False
-        if waited > TELL and not told:
+        if waited > REPORT_AFTER and not told:
             told = True
             log.warning(
                 f"{mount.point} is unmounted; waiting up to {TIMEOUT:g} s for process "
@@ -175,20 +186,20 @@ def _ends(mount: Mount, servers: list[int], *, lazy: bool) -> bool:
 
 def _refuse_stopped(state: str, servers: list[int]) -> None:
     for pid in [*servers, *(pid for holder in servers for pid in servers_of(holder))]:
-        if stopped(pid):
+        if is_stopped(pid):
             raise DfsError(
-                f"{state}, but its process {named(pid)} is stopped and cannot commit its writes: "
+                f"{state}, but its process {describe_process(pid)} is stopped and cannot commit its writes: "
                 f"resume it with `kill -CONT {pid}`"
             )
 
 
-def _leave(mount: Mount, servers: list[int], elsewhere: list[Copy]) -> None:
+def _leave(mount: MountEntry, servers: list[int], elsewhere: list[MountCopy]) -> None:
     """Others have the file system mounted: commit through them, and say who they are."""
     told = (
         f"{mount.point} is unmounted; process {_list(servers)} keeps running, since the file "
         "system is"
     )
-    told += f" mounted elsewhere, too: {listed(list(map(str, elsewhere)))}"
+    told += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
         ["sync", elsewhere[0].path],  # noqa: S607
         stdin=subprocess.DEVNULL,

@@ -22,13 +22,13 @@ from dfs.client.opening import registry
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
 from dfs.errors import AlreadyExists, DfsError, InUse, NotFound, Unreachable
-from dfs.grants import PREFIX, Grants, check_name, merged
+from dfs.grants import PREFIX, Grants, check_name, merge_siblings
 from dfs.ids import CLUSTER_SPACE
 
 _ID = 8  # bytes
 
 
-class Users:
+class UserAdmin:
     """The users of a cluster; made by `users`."""
 
     def __init__(self, cluster: Cluster, timeout: float) -> None:
@@ -168,11 +168,13 @@ class Users:
 
     async def _file(self, name: str, credential: bytes) -> bytes:
         who = f"{name}/{credential.hex()}"
-        made = await certified(self._cluster, "auth.certify", who, self._timeout)
-        return for_anywhere(self._cluster.get_map(), made)
+        made = await request_credential(self._cluster, "auth.certify", who, self._timeout)
+        return portable_credential_file(self._cluster.get_map(), made)
 
 
-async def certified(cluster: Cluster, method: str, who: str | bytes, timeout: float) -> bytes:
+async def request_credential(
+    cluster: Cluster, method: str, who: str | bytes, timeout: float
+) -> bytes:
     """A new key and its certificates, PEM, from a metadata node; raises `DfsError`."""
     private, public = new_key()
     failure: DfsError = Unreachable("the cluster has no metadata node")
@@ -190,7 +192,7 @@ async def certified(cluster: Cluster, method: str, who: str | bytes, timeout: fl
     raise failure
 
 
-def for_anywhere(known: ClusterMap, credential: bytes) -> bytes:
+def portable_credential_file(known: ClusterMap, credential: bytes) -> bytes:
     """The content of a file that is all that its holder needs."""
     addresses = [node.metadata_addr for node in known.nodes if node.metadata_addr]
     seeds = [address for address in addresses if not is_local(address)] or addresses
@@ -199,11 +201,11 @@ def for_anywhere(known: ClusterMap, credential: bytes) -> bytes:
 
 
 @contextlib.asynccontextmanager
-async def users(file: Path, timeout: float) -> AsyncIterator[Users]:
+async def users(file: Path, timeout: float) -> AsyncIterator[UserAdmin]:
     """The users of a cluster file's cluster, for the length of the block."""
     async with reached(file) as cluster:
         await cluster.refresh_map()
-        yield Users(cluster, timeout)
+        yield UserAdmin(cluster, timeout)
 
 
 def _key(name: str) -> bytes:
@@ -221,7 +223,7 @@ def _known(values: tuple[bytes, ...]) -> Grants | None:
     found = [Grants.decode(value) for value in values]
     if len({grants.credential for grants in found}) > 1:
         values = tuple(replace(grants, credential=b"").encode() for grants in found)
-    return merged(values)
+    return merge_siblings(values)
 
 
 def _there(name: str, grants: Grants | None) -> Grants:

@@ -194,7 +194,7 @@ def _encode_sealed(
 # --------------------------------------------------------------------------------------- decoding
 
 
-class Header:
+class ChunkHeader:
     """A parsed chunk header: what is stored where, and how to verify it.
 
     Parsing checks the form only.  `verify_id` proves the digests, `block` and `plain` prove data
@@ -212,7 +212,7 @@ class Header:
         *,
         sealed: bool = False,
     ) -> None:
-        """Use `Header.parse`."""
+        """Use `ChunkHeader.parse`."""
         self.sealed = sealed
         self.sealer: Sealer | None = None  # without it sealed blocks are proven and stay sealed
         self.length = length
@@ -228,7 +228,7 @@ class Header:
         self.offsets = offsets
 
     @classmethod
-    def parse(cls, buf: Buffer) -> "Header":
+    def parse(cls, buf: Buffer) -> "ChunkHeader":
         """Parse the header at the start of `buf`; raises `Corrupt` when its form is wrong."""
         view = memoryview(buf)
         if len(view) < FIXED_SIZE:
@@ -362,14 +362,14 @@ class Header:
         return memoryview(plain)[skip : skip + length]
 
 
-def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> Header:
+def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> ChunkHeader:
     """Verify a whole encoded chunk, header and every block, against its id; raises `Corrupt`.
 
     `into`, of the same length, gets a copy of it: block by block, each verified where it was copied
     to, while the processor has it in its cache.
     """
     view = memoryview(encoded)
-    header = Header.parse(view)
+    header = ChunkHeader.parse(view)
     header.verify_id(chunk_id)
     size = header.size
     if into is None:
@@ -389,7 +389,7 @@ def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> 
 
 def decode(encoded: Buffer, chunk_id: bytes, sealer: "Sealer | None" = None) -> bytes:
     """The plain data of a whole encoded chunk, verified; for tools and tests (it copies)."""
-    length = Header.parse(encoded).length
+    length = ChunkHeader.parse(encoded).length
     return bytes(decode_range(encoded, chunk_id, 0, length, sealer))
 
 
@@ -401,7 +401,7 @@ def decode_range(
     `answer` holds the header and exactly the blocks that cover the range.  A range in raw blocks
     is a view of `answer`.  Raises `Corrupt`, or `InvalidArgument` when the range leaves the chunk.
     """
-    header = Header.parse(answer)
+    header = ChunkHeader.parse(answer)
     header.verify_id(chunk_id)
     header.check_range(offset, length)
     header.sealer = sealer

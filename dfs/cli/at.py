@@ -20,16 +20,16 @@ TIME_SYNTAX = (
 
 def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
     """What is kept of the volume that the line names already."""
-    from dfs.cli.completion import past_states
+    from dfs.cli.completion import restore_point_names
 
     # A line that ends in an option without its value is not parsed: its operands are as typed.
     for value in (*ctx.args, ctx.params.get("volume"), ctx.params.get("place")):
         if value:
-            return past_states(ctx, str(value).partition(":")[0], incomplete)
+            return restore_point_names(ctx, str(value).partition(":")[0], incomplete)
     return []
 
 
-def moment_option(
+def time_option(
     name: str, *, text: str = _HELP, syntax: str = TIME_SYNTAX, required: bool = False
 ) -> Callable[[F], F]:
     """Add an option that takes a time or the name of a snapshot, see `dfs.client.past.kept`."""
@@ -42,4 +42,4 @@ def moment_option(
     )
 
 
-at_option: Callable[[F], F] = moment_option("--at")
+at_option: Callable[[F], F] = time_option("--at")

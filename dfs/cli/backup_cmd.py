@@ -18,9 +18,9 @@ from dfs.words import human_size, local_time, printable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from dfs.client.backup.format import Head
-    from dfs.client.backup.receiving import Received
-    from dfs.client.backup.sending import Sent
+    from dfs.client.backup.format import StreamHead
+    from dfs.client.backup.receiving import ReceiveResult
+    from dfs.client.backup.sending import SendResult
     from dfs.client.chunks.client import ChunkClient
     from dfs.client.connect import Cluster
 
@@ -106,16 +106,16 @@ def send(
       dfs send photos -o /mnt/bucket/photos/
     """
     from dfs.cli.client import registry, session_name
-    from dfs.cli.outlet import outlet
-    from dfs.cli.progress import Meter
+    from dfs.cli.outlet import output_stream
+    from dfs.cli.progress import ProgressMeter
     from dfs.cli.streams import destination
-    from dfs.client.backup.sending import Sender
+    from dfs.client.backup.sending import StreamSender
     from dfs.client.backup.source import source
     from dfs.client.diagnosis import reached
 
     if snapshot and at:
         raise click.UsageError("--snapshot and --at cannot be used together")
-    into = outlet(os.fsencode(output))
+    into = output_stream(os.fsencode(output))
     beside = into is None or not into.is_stdout  # what we print is no part of the stream
     if not beside and sys.stdout is not None and sys.stdout.isatty():
         raise click.UsageError(
@@ -125,7 +125,7 @@ def send(
     wanted = f"snapshot:{snapshot}" if snapshot else at or ""
     base = f"snapshot:{since}" if since else ""
 
-    async def work() -> "tuple[Head, Sent]":
+    async def work() -> "tuple[StreamHead, SendResult]":
         async with (
             destination(output, part_size, into) as where,
             reached(cluster_file(cluster_path)) as cluster,
@@ -143,9 +143,11 @@ def send(
             for name in found.silent:
                 warn(f"a mount did not sync in time, so its last writes may be missing: {name}")
             chunks = _chunks(cluster, found.there.params)
-            with Meter("send") as meter, where.opened() as sink:
+            with ProgressMeter("send") as meter, where.opened() as sink:
                 meter.expect(head.size)
-                sender = Sender(found.there, chunks, sink, alive=found.renew, progress=meter.done)
+                sender = StreamSender(
+                    found.there, chunks, sink, alive=found.renew, progress=meter.done
+                )
                 return head, await sender.run(head)
 
     head, sent = run_async(work)
@@ -210,8 +212,8 @@ def receive(
         ssh backup dfs receive photos
     """
     from dfs.cli.client import registry, session_name
-    from dfs.cli.progress import Meter
-    from dfs.cli.streams import Input
+    from dfs.cli.progress import ProgressMeter
+    from dfs.cli.streams import BackupInput
     from dfs.client.backup import target
     from dfs.client.diagnosis import reached
     from dfs.client.registry import check_name
@@ -227,10 +229,10 @@ def receive(
         async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
             return await target.token(volumes, volume)
 
-    async def work() -> "tuple[Received, bool]":
-        with Input(None if source == "-" else Path(source)) as stream:
+    async def work() -> "tuple[ReceiveResult, bool]":
+        with BackupInput(None if source == "-" else Path(source)) as stream:
             async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
-                with Meter("receive") as meter:
+                with ProgressMeter("receive") as meter:
                     received = await target.receive(
                         *(volumes, volume, stream.reader(), partial(_chunks, cluster)),
                         by=session_name(cluster),
@@ -284,12 +286,12 @@ def receive(
 
 def _check(path: Path | None, as_json: bool) -> None:
     """Look at a stream without a cluster."""
-    from dfs.cli.progress import Meter
-    from dfs.cli.streams import Input
+    from dfs.cli.progress import ProgressMeter
+    from dfs.cli.streams import BackupInput
     from dfs.client.backup.checking import check
 
-    async def work() -> "tuple[Head, Sent]":
-        with Input(path) as stream, Meter("check") as meter:
+    async def work() -> "tuple[StreamHead, SendResult]":
+        with BackupInput(path) as stream, ProgressMeter("check") as meter:
             return await check(stream.reader(), expect=meter.expect, progress=meter.done)
 
     head, found = run_async(work)
@@ -302,7 +304,7 @@ def _check(path: Path | None, as_json: bool) -> None:
     click.echo(printable(f"whole: {text}{since}"))
 
 
-def _as_dict(head: "Head", found: "Sent") -> dict[str, Any]:
+def _as_dict(head: "StreamHead", found: "SendResult") -> dict[str, Any]:
     return {
         "volume": head.volume,
         "snapshot": head.snapshot,

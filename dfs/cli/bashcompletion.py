@@ -35,7 +35,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 _SPECIAL = re.compile(r"([^\w@%+=:,./~-])")
 
 
-class LineComplete(BashComplete):
+class BashLineComplete(BashComplete):
     """Click's completion for bash, with the typed line instead of bash's words."""
 
     source_template = SOURCE
@@ -59,4 +59,4 @@ class LineComplete(BashComplete):
         return f"{item.type},{escaped}"
 
 
-add_completion_class(LineComplete)
+add_completion_class(BashLineComplete)

@@ -17,7 +17,7 @@ from dfs.errors import DfsError, leaves
 from dfs.words import printable
 
 
-class Scenario(Protocol):
+class ScenarioModule(Protocol):
     """What a module `dfs.testing.scenario_*` offers."""
 
     NAME: str
@@ -109,7 +109,7 @@ def sim(
     ctx.exit(1 if found else 0)
 
 
-def _nightly(known: Mapping[str, Scenario], count: int, first: int, as_json: bool) -> int:
+def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_json: bool) -> int:
     """Seeds in turn for each scenario, until `count` in all; returns how many violations."""
     share = max(1, count // len(known))
     table = []
@@ -128,7 +128,7 @@ def _nightly(known: Mapping[str, Scenario], count: int, first: int, as_json: boo
     return sum(int(str(row["violations"])) for row in table)
 
 
-def _find_mutants(chosen: Scenario, seeds: range, as_json: bool) -> int:
+def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
     """Print the first seed at which a checker detects each mutant; return how many go undetected.
 
     A run that raises an exception says nothing about the checkers.  It is reported on standard
@@ -158,11 +158,11 @@ def _find_mutants(chosen: Scenario, seeds: range, as_json: bool) -> int:
     return sum(row["seed"] is None for row in table)
 
 
-def scenarios() -> dict[str, Scenario]:
+def scenarios() -> dict[str, ScenarioModule]:
     """All scenario modules by name."""
     import dfs.testing
 
-    found: dict[str, Scenario] = {}
+    found: dict[str, ScenarioModule] = {}
     for module in pkgutil.iter_modules(dfs.testing.__path__):
         if module.name.startswith("scenario_"):
             loaded: Any = importlib.import_module(f"dfs.testing.{module.name}")
@@ -283,7 +283,7 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
     """Name the files whose data no server has; returns the exit status of fsck(8)."""
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
-    from dfs.client.losses import Lost, lost_files
+    from dfs.client.losses import DamagedFile, lost_files
     from dfs.client.registry import CREATED
 
     failed = 0
@@ -294,8 +294,8 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
         for line in explain(error) or [str(error)]:
             click.echo(f"dfs: {what}{line}", err=True)
 
-    async def look() -> list[Lost]:
-        found: list[Lost] = []
+    async def look() -> list[DamagedFile]:
+        found: list[DamagedFile] = []
         async with reached(file) as cluster:
             async with registry(cluster, mode="ro") as volumes:
                 known = [x.name for x in await volumes.list() if x.state == CREATED]
@@ -307,7 +307,7 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
                     fail(e, f"volume {name}: ")
         return found
 
-    found: list[Lost] = []
+    found: list[DamagedFile] = []
     try:
         found = run_async(look)
     except (DfsError, OSError) as e:

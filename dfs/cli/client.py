@@ -11,17 +11,17 @@ from typing import cast
 
 import click
 
-from dfs.cli.context import interruptible, patience, warn
-from dfs.cli.place import Place
+from dfs.cli.context import interruptible, quorum_timeout, warn
+from dfs.cli.place import VolumeLocation
 from dfs.client import opening
-from dfs.client.chunks.dedup import DedupChunks
+from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.users import named
+from dfs.client.session.users import make_session_name
 from dfs.errors import DiskFull, FsError, caused_by
 from dfs.words import local_time
 
@@ -33,7 +33,7 @@ _REPR = re.compile(
 
 def session_name(cluster: Cluster) -> str:
     """What the homes of a volume know this command by."""
-    return named(_command(), cluster.clock.time_ns())
+    return make_session_name(_command(), cluster.clock.time_ns())
 
 
 def _command() -> str:
@@ -44,7 +44,7 @@ def _command() -> str:
 @contextlib.asynccontextmanager
 async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Registry]:
     """The registry of volumes, opened within `patience()`."""
-    async with opening.registry(cluster, mode=mode, timeout=patience()) as opened:
+    async with opening.registry(cluster, mode=mode, timeout=quorum_timeout()) as opened:
         with interruptible():
             yield opened
 
@@ -52,7 +52,7 @@ async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Regis
 @contextlib.asynccontextmanager
 async def volume(
     file: Path, name: str, *, mode: str = "rw", adds: bool = False, at: str | None = None
-) -> AsyncIterator[tuple[FileSystem, DedupChunks]]:
+) -> AsyncIterator[tuple[FileSystem, DedupChunkClient]]:
     """The file system of a volume, mode "rw" or "ro", and the chunk client it uses.
 
     Dirty data is committed at the end of the block.  `adds`: the block adds to the volume, which a
@@ -61,16 +61,16 @@ async def volume(
     async with opening.open_volume(
         *(file, name),
         mode=mode,
-        timeout=patience(),
+        timeout=quorum_timeout(),
         at=at,
         user=_command(),
         watch=adds,
-        chunks=DedupChunks,
+        chunks=DedupChunkClient,
     ) as opened:
         with interruptible():
             if "DFS_KEY_COMMAND" in os.environ:
                 await _warn_of_literal_key(opened.fs, name)
-            yield opened.fs, cast("DedupChunks", opened.chunks)
+            yield opened.fs, cast("DedupChunkClient", opened.chunks)
 
 
 async def _warn_of_literal_key(fs: FileSystem, name: str) -> None:
@@ -85,7 +85,7 @@ async def _warn_of_literal_key(fs: FileSystem, name: str) -> None:
         )
 
 
-async def found(fs: FileSystem, place: Place, *, follow: bool = True) -> Attr:
+async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
     """What is at a place; raises ENOTDIR if its path ends in a slash and it is no directory."""
     attr = await _resolve(fs, place, follow=follow or place.directory)
     if place.directory and not attr.is_dir:
@@ -93,7 +93,7 @@ async def found(fs: FileSystem, place: Place, *, follow: bool = True) -> Attr:
     return attr
 
 
-async def _resolve(fs: FileSystem, place: Place, *, follow: bool) -> Attr:
+async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> Attr:
     try:
         return await resolve(fs, place.path, follow=follow)
     except FsError as e:
@@ -125,7 +125,7 @@ def time_of(fs: FileSystem) -> int:
     return fs.session.time if isinstance(fs.session, FixedSession) else 0
 
 
-async def entry(fs: FileSystem, place: Place) -> Attr:
+async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
     """What has a name, to move or remove it: of a link, the link; raises ENOTDIR as `found`."""
     attr = await _resolve(fs, place, follow=False)
     if place.directory and not attr.is_dir:
@@ -133,7 +133,9 @@ async def entry(fs: FileSystem, place: Place) -> Attr:
     return attr
 
 
-async def arriving(fs: FileSystem, moved: Attr, name: bytes, target: Place) -> Place:
+async def final_target(
+    fs: FileSystem, moved: Attr, name: bytes, target: VolumeLocation
+) -> VolumeLocation:
     """Where something called `name` comes to be: at `target`, or in it if that is a directory.
 
     Raises ENOTDIR if `target` ends in a slash and neither is a directory.
@@ -150,7 +152,7 @@ async def arriving(fs: FileSystem, moved: Attr, name: bytes, target: Place) -> P
 
 
 @contextlib.contextmanager
-def naming(what: object) -> Iterator[None]:
+def prefix_errors(what: object) -> Iterator[None]:
     """Put the name of what is worked on in front of errors of the file system."""
     try:
         yield

@@ -8,11 +8,11 @@ import click
 from click.core import ParameterSource
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, quorum_timeout
 from dfs.cli.context import run as run_async
 from dfs.cli.member_cmd import node
 from dfs.cli.recover_cmd import recover
-from dfs.cli.times import duration, spell
+from dfs.cli.times import duration, format_duration
 from dfs.errors import ConfigError
 from dfs.words import count
 
@@ -177,7 +177,7 @@ def init(
 
 
 def _found(machines: str) -> None:
-    from dfs.admin.founding import found, members
+    from dfs.admin.founding import found_cluster, members
 
     context = click.get_current_context()
     given = [
@@ -188,7 +188,7 @@ def _found(machines: str) -> None:
     ]
     if given:
         raise click.UsageError(f"{given[0]} and --machines cannot be used together")
-    lines = run_async(found, members([part.strip() for part in machines.split(",")]))
+    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]))
     if lines:
         click.echo(
             "Within an hour, run the matching command as root on each of the other machines:"
@@ -243,7 +243,7 @@ def rotate(cluster_path: str | None, output: Path | None) -> None:
     """
     from dfs.admin.rotation import rotate as replace
 
-    for path in run_async(replace, cluster_file(cluster_path), output, patience()):
+    for path in run_async(replace, cluster_file(cluster_path), output, quorum_timeout()):
         click.echo(
             f"{path}: new operator credential; it grants full access, and all earlier ones are "
             "revoked"
@@ -252,7 +252,9 @@ def rotate(cluster_path: str | None, output: Path | None) -> None:
 
 def _valid(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
     if not 0 < value <= LONGEST:
-        raise click.BadParameter(f"an invitation can be valid for at most {spell(LONGEST)}")
+        raise click.BadParameter(
+            f"an invitation can be valid for at most {format_duration(LONGEST)}"
+        )
     return value
 
 
@@ -321,10 +323,10 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
     directory, then stops all nodes in it.
     """
     from dfs.admin.local import ClusterDir
-    from dfs.admin.processes import LOCK_PATIENCE, stop_nodes
+    from dfs.admin.processes import LOCK_TIMEOUT, stop_nodes
 
     path = _directory(directory, cluster_path)
-    with ClusterDir(path).locked(LOCK_PATIENCE):
+    with ClusterDir(path).locked(LOCK_TIMEOUT):
         stop_nodes(path, nodes)
 
 
@@ -442,7 +444,7 @@ def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: floa
             apply_staged,
             file,
             epoch,
-            timeout=patience(),
+            timeout=quorum_timeout(),
             wait=wait,
             start_timeout=start_timeout,
         )
@@ -456,7 +458,7 @@ def wait_(cluster_path: str | None, timeout: float) -> None:
     """Wait until the current membership change is complete."""
     from dfs.admin.changes import wait_for_change
 
-    run_async(wait_for_change, cluster_file(cluster_path), timeout, patience())
+    run_async(wait_for_change, cluster_file(cluster_path), timeout, quorum_timeout())
 
 
 @cluster.command("map")
@@ -486,7 +488,7 @@ def map_(
     from dfs.cli.members import show_map
 
     if update:
-        run_async(update_files, cluster_file(cluster_path), patience())
+        run_async(update_files, cluster_file(cluster_path), quorum_timeout())
         return
     run_async(
         partial(show_map, cluster_file(cluster_path), output, history=history, as_json=as_json)
@@ -516,11 +518,11 @@ def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> No
     from dfs.admin.members import settings
 
     changes = {} if out_after is None else {"out_after": out_after}
-    found = run_async(partial(settings, cluster_file(cluster_path), patience(), **changes))
+    found = run_async(partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes))
     if as_json:
         echo_json({"out_after": found.out_after})
     else:
-        when = f"after {spell(found.out_after)}" if found.out_after else "never"
+        when = f"after {format_duration(found.out_after)}" if found.out_after else "never"
         click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")
 
 

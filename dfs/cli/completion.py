@@ -1,6 +1,6 @@
 """Completion of what a cluster knows, volumes, paths in them and nodes, and of local files.
 
-Whoever presses Tab wants an answer at once or none: all that goes wrong, or takes over `PATIENCE`,
+Whoever presses Tab wants an answer at once or none: all that goes wrong, or takes over `COMPLETION_TIMEOUT`,
 is no suggestion.
 """
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     Items = list[CompletionItem]
 
-PATIENCE = 2.0  # seconds
+COMPLETION_TIMEOUT = 2.0  # seconds
 
 
 def volume_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
@@ -67,7 +67,7 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
     async def ask(file: Path) -> list[str]:
         from dfs.admin.users import users
 
-        async with users(file, PATIENCE) as known:
+        async with users(file, COMPLETION_TIMEOUT) as known:
             return list(await known.list())
 
     return _items(name for name in _asked(ctx, ask) if name.startswith(incomplete))
@@ -81,15 +81,15 @@ def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "I
     return _items(f"{volume}:{word}" for word in ("ro", "rw") if word.startswith(mode))
 
 
-def places(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
+def locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """`VOLUME:/path`; with `--at` as it was then, but for what is to come."""
     at = None if param.name == "target" else ctx.params.get("at")
     return _items(_places(ctx, incomplete, at))
 
 
-def volumes_and_places(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
+def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Volumes, and places once there is a colon."""
-    return (places if ":" in incomplete else volume_names)(ctx, param, incomplete)
+    return (locations if ":" in incomplete else volume_names)(ctx, param, incomplete)
 
 
 def files(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
@@ -109,7 +109,7 @@ def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) 
 
 def sources_to_get(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Places, and after the first the local target, too."""
-    return _mixed(ctx, param, incomplete) if _begun(ctx) else places(ctx, param, incomplete)
+    return _mixed(ctx, param, incomplete) if _begun(ctx) else locations(ctx, param, incomplete)
 
 
 def _begun(ctx: click.Context) -> bool:
@@ -169,14 +169,14 @@ def _volumes(ctx: click.Context, incomplete: str) -> list[str]:
         async with reached(file) as cluster:
             return [
                 v.name
-                for v in await list_volumes(cluster, timeout=PATIENCE)
+                for v in await list_volumes(cluster, timeout=COMPLETION_TIMEOUT)
                 if v.name.startswith(incomplete) and v.state == "created"
             ]
 
     return _asked(ctx, ask)
 
 
-def past_states(ctx: click.Context, volume: str, incomplete: str) -> "Items":
+def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "Items":
     """Snapshots and times of the kept states of a volume, the newest first."""
     if not volume:
         return []
@@ -186,11 +186,11 @@ def past_states(ctx: click.Context, volume: str, incomplete: str) -> "Items":
 
         from dfs.cli.client import registry
         from dfs.client.diagnosis import reached
-        from dfs.client.past.kept import kept
+        from dfs.client.past.kept import read_restore_points
         from dfs.words import local_time
 
         async with reached(file) as cluster, registry(cluster, mode="ro") as found:
-            past = await found.read(partial(kept, info=await found.find(volume)))
+            past = await found.read(partial(read_restore_points, info=await found.find(volume)))
         times = [local_time(state.time).replace(" ", "T") for state in past.history]
         return [*(state.name for state in past.snapshots), *times]
 
@@ -202,7 +202,7 @@ def _asked(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> l
     import trio
 
     async def work(file: Path) -> list[str]:
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(COMPLETION_TIMEOUT):
             return await ask(file)
         return []
 

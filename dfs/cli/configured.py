@@ -13,8 +13,16 @@ import click
 from click.core import ParameterSource
 
 from dfs.cli.context import cluster_file
-from dfs.cli.place import PLACE, is_place
-from dfs.configfile import MOUNT, VOLUME, ConfigFile, find, full_path, nearest, short
+from dfs.cli.place import LOCATION, is_location
+from dfs.configfile import (
+    MOUNT,
+    VOLUME,
+    ConfigFile,
+    check_absolute_path,
+    find,
+    format_value,
+    suggestion,
+)
 from dfs.errors import ConfigError
 
 # Options that are variables elsewhere, as `dfs.client.encryption` knows them.
@@ -45,8 +53,8 @@ class ConfiguredCommand(click.Command):
             ctx.params["survive"] = False
         if file is not None:
             volume = ctx.params["volume"]
-            if is_place(volume):
-                volume = PLACE.convert(volume, None, None)[0]
+            if is_location(volume):
+                volume = LOCATION.convert(volume, None, None)[0]
             _fill(ctx, file, volume)
         return super().invoke(ctx)
 
@@ -124,11 +132,11 @@ def _read(
         option = known.get(key)
         try:
             if key in ENVIRONMENT:
-                _judge_text(value, full_path if key == "key-file" else str)
+                _judge_text(value, check_absolute_path if key == "key-file" else str)
                 yield ENVIRONMENT[key], value, ""
             elif option is None:
                 names = known.keys() | ENVIRONMENT.keys()
-                yield key, None, f"{where}: there is no such option{nearest(key, names)}"
+                yield key, None, f"{where}: there is no such option{suggestion(key, names)}"
             else:
                 yield option.name or key, _convert(ctx, option, value), ""
         except ConfigError as e:
@@ -139,7 +147,7 @@ def _convert(ctx: click.Context, option: click.Option, value: Any) -> Any:
     """The value as the command line would give it; raises `ConfigError`."""
     if option.is_flag:
         if not isinstance(value, bool):
-            raise ConfigError(f"must be true or false, not {short(value)}")
+            raise ConfigError(f"must be true or false, not {format_value(value)}")
         return value
     if option.multiple:
         value = value if isinstance(value, list) else [value]
@@ -153,5 +161,5 @@ def _convert(ctx: click.Context, option: click.Option, value: Any) -> Any:
 
 def _judge_text(value: Any, judge: Callable[[str], object]) -> None:
     if isinstance(value, bool) or not isinstance(value, str | int):
-        raise ConfigError(f"must be text or a number, not {short(value)}")
+        raise ConfigError(f"must be text or a number, not {format_value(value)}")
     judge(str(value))

@@ -23,7 +23,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 MACHINE = Path("/etc/dfs/cluster.json")  # where `dfs.admin.machine` has it
 DEFAULTS = (Path(".demo/cluster.json"), Path("cluster.json"), MACHINE)
-PATIENCE = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
+DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
 STANDARD_OUTPUT = "standard output"  # what errors of writing there name
 _LINE_BREAK = re.compile(r"\s*\n\s*")
 
@@ -87,11 +87,11 @@ def cluster_file(choice: str | None) -> Path:
     )
 
 
-def patience() -> float:
+def quorum_timeout() -> float:
     """Seconds to wait for a quorum: `dfs --timeout`."""
     ctx = click.get_current_context(silent=True)
     chosen = ctx.find_root().params.get("timeout") if ctx is not None else None
-    return float(chosen) if chosen else PATIENCE
+    return float(chosen) if chosen else DEFAULT_TIMEOUT
 
 
 def run(fn: Callable[..., Awaitable[T]], *args: Any) -> T:

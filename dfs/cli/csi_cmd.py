@@ -53,7 +53,7 @@ def csi(
     """
     try:
         from dfs.csi.driver import run
-        from dfs.csi.node import Place
+        from dfs.csi.node import NodeLocation
     except ModuleNotFoundError as e:
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
@@ -62,6 +62,6 @@ def csi(
     from dfs.mountservice.client import SOCKET
 
     start_logging(os.environ.get("DFS_LOG", "info"))
-    place = Place(node_id or os.uname().nodename, zone)
+    place = NodeLocation(node_id or os.uname().nodename, zone)
     with contextlib.suppress(Interrupted):  # that is how it is to end
         run_async(run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place)

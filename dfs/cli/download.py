@@ -9,13 +9,13 @@ from typing import Any
 
 import trio
 
-from dfs.cli.client import found, naming
+from dfs.cli.client import prefix_errors, stat_location
 from dfs.cli.context import warn
-from dfs.cli.outlet import PIECE, Outlet
-from dfs.cli.place import Place
-from dfs.cli.preserve import SET_ID, keep_here
-from dfs.cli.problems import Problems
-from dfs.cli.progress import Meter
+from dfs.cli.outlet import PIECE, OutputStream
+from dfs.cli.place import VolumeLocation
+from dfs.cli.preserve import SET_ID, apply_locally
+from dfs.cli.problems import ErrorReporter
+from dfs.cli.progress import ProgressMeter
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve, walk
 from dfs.client.posix.attributes import Attr
@@ -27,13 +27,13 @@ SMALL = 1 << 20  # bytes up to which a local write needs no thread
 REPLACED = 10  # times that a file may be replaced while we fetch it
 
 
-class Download:
+class GetTransfer:
     """One `dfs get`; afterwards `files` and `size` tell what it did."""
 
     def __init__(
         self,
         fs: FileSystem,
-        problems: Problems,
+        problems: ErrorReporter,
         *,
         recursive: bool,
         force: bool,
@@ -49,7 +49,7 @@ class Download:
         self._recursive = recursive
         self._force = force
         self._preserve = preserve
-        self._meter = Meter("get")
+        self._meter = ProgressMeter("get")
         self._directories: list[tuple[bytes, Attr, int]] = []  # with their final modes
 
     @property
@@ -62,17 +62,17 @@ class Download:
         """Their bytes."""
         return self._meter.bytes
 
-    async def run_to_stream(self, source: Place, outlet: Outlet) -> None:
+    async def run_to_stream(self, source: VolumeLocation, outlet: OutputStream) -> None:
         """Write one file into what is no file."""
-        with self._meter, naming(source):
-            attr = await found(self._fs, source)
+        with self._meter, prefix_errors(source):
+            attr = await stat_location(self._fs, source)
             if attr.is_dir:
                 raise InvalidArgument(f"{source} is a directory: it cannot be written to {outlet}")
             self._meter.expect(attr.size)
             await outlet.write_file(self._fs, attr.ino, self._meter.done)
             self._meter.files += 1
 
-    async def run(self, sources: list[Place], target: bytes) -> None:
+    async def run(self, sources: list[VolumeLocation], target: bytes) -> None:
         """Copy the sources to or into the target; raises what keeps all of them from it."""
         with self._meter:
             into = os.path.isdir(target)
@@ -88,8 +88,8 @@ class Download:
             finally:
                 self._finish_directories()
 
-    async def _copy_all(self, sources: list[Place], target: bytes, *, into: bool) -> None:
-        send, receive = trio.open_memory_channel[tuple[Attr, Place, bytes]](WORKERS)
+    async def _copy_all(self, sources: list[VolumeLocation], target: bytes, *, into: bool) -> None:
+        send, receive = trio.open_memory_channel[tuple[Attr, VolumeLocation, bytes]](WORKERS)
         async with trio.open_nursery() as nursery:
             for _ in range(WORKERS):
                 nursery.start_soon(self._work, receive.clone())
@@ -106,17 +106,17 @@ class Download:
             with self._problems.reporting():
                 if stat.S_IMODE(os.stat(local).st_mode) != mode:
                     os.chmod(local, mode)
-                keep_here(local, attr, preserve=self._preserve)
+                apply_locally(local, attr, preserve=self._preserve)
 
     async def _plan(
         self,
-        source: Place,
+        source: VolumeLocation,
         to: bytes,
-        send: "trio.MemorySendChannel[tuple[Attr, Place, bytes]]",
+        send: "trio.MemorySendChannel[tuple[Attr, VolumeLocation, bytes]]",
     ) -> None:
         """Make directories at once, in order, and hand out files to the workers."""
-        with naming(source):
-            attr = await found(self._fs, source)
+        with prefix_errors(source):
+            attr = await stat_location(self._fs, source)
             if attr.is_dir and not self._recursive:
                 raise InvalidArgument(f"{source} is a directory: use -r")
         if not (attr.is_dir or attr.is_file):
@@ -143,15 +143,17 @@ class Download:
                 else:
                     warn(f"{place} is a device or pipe, skipped")
 
-    async def _work(self, receive: "trio.MemoryReceiveChannel[tuple[Attr, Place, bytes]]") -> None:
+    async def _work(
+        self, receive: "trio.MemoryReceiveChannel[tuple[Attr, VolumeLocation, bytes]]"
+    ) -> None:
         async with receive:
             async for attr, place, local in receive:
-                with self._problems.reporting(), naming(place):
+                with self._problems.reporting(), prefix_errors(place):
                     await self._fetch_newest(attr, place, local)
                     self._meter.files += 1
                     self._problems.note_progress()
 
-    async def _fetch_newest(self, attr: Attr, place: Place, local: bytes) -> None:
+    async def _fetch_newest(self, attr: Attr, place: VolumeLocation, local: bytes) -> None:
         """Fetch what the name stands for, if another file took the place of the one we found."""
         for _ in range(REPLACED):
             try:
@@ -190,7 +192,7 @@ class Download:
                 with open(os.open(part, flags, 0o600), "wb", buffering=0) as out:
                     await self._copy(attr.ino, out)
                     os.fchmod(out.fileno(), attr.mode & ~SET_ID)
-            keep_here(part, attr, preserve=self._preserve)
+            apply_locally(part, attr, preserve=self._preserve)
             os.rename(part, local)
         except BaseException:
             if os.path.lexists(part):

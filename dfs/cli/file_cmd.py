@@ -12,14 +12,14 @@ import click
 from dfs.cli.at import at_option
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
-from dfs.cli.place import PLACE, Place
+from dfs.cli.place import LOCATION, VolumeLocation
 from dfs.cli.times import local_time
 from dfs.words import human_size, printable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from dfs.cli.problems import Problems
+    from dfs.cli.problems import ErrorReporter
     from dfs.client.filesystem import FileSystem
     from dfs.client.posix.attributes import Attr
 
@@ -50,27 +50,27 @@ def _on_volume(
 
 def _on_each(
     cluster_path: str | None,
-    places: "Iterable[Place]",
-    fn: "Callable[[FileSystem, Place, Problems], Awaitable[None]]",
+    places: "Iterable[VolumeLocation]",
+    fn: "Callable[[FileSystem, VolumeLocation, ErrorReporter], Awaitable[None]]",
     *,
     mode: str = "ro",
     adds: bool = False,
     at: str | None = None,
-) -> "Problems":
+) -> "ErrorReporter":
     """Run `fn(file system, place, problems)` on one place after the other.
 
     What is wrong with one is told, and keeps no other from its turn.
     """
-    from dfs.cli.client import naming, volume
-    from dfs.cli.problems import Problems
+    from dfs.cli.client import prefix_errors, volume
+    from dfs.cli.problems import ErrorReporter
 
     file = cluster_file(cluster_path)
-    problems = Problems()
+    problems = ErrorReporter()
 
-    async def work(name: str, places: list[Place]) -> None:
+    async def work(name: str, places: list[VolumeLocation]) -> None:
         async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
             for place in places:
-                with problems.reporting(), naming(place):
+                with problems.reporting(), prefix_errors(place):
                     await fn(fs, place, problems)
 
     for name, group in groupby(places, attrgetter("volume")):
@@ -95,7 +95,7 @@ def _on_each(
 @click.option(
     "-h", "--human-readable", is_flag=True, help="With -l: print sizes with units, such as 1.5 MiB."
 )
-@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
 def ls(
     cluster_path: str | None,
     as_json: bool,
@@ -103,7 +103,7 @@ def ls(
     long: bool,
     directory: bool,
     human_readable: bool,
-    place: Place,
+    place: VolumeLocation,
 ) -> None:
     """List a directory of a volume, or show one file.
 
@@ -114,18 +114,20 @@ def ls(
     """
     import errno
 
-    from dfs.cli.client import entry, found, naming
+    from dfs.cli.client import lstat_location, prefix_errors, stat_location
     from dfs.client.paths import list_directory
     from dfs.errors import FsError
 
     async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
-        with naming(place):
+        with prefix_errors(place):
             try:
-                attr = await found(fs, place, follow=not directory)
+                attr = await stat_location(fs, place, follow=not directory)
             except FsError as e:
                 if e.errno not in (errno.ENOENT, errno.ELOOP):
                     raise
-                attr = await entry(fs, place)  # a link that leads nowhere is there all the same
+                attr = await lstat_location(
+                    fs, place
+                )  # a link that leads nowhere is there all the same
             if directory or not attr.is_dir:
                 return [(place.name or b"/", attr)]
             return sorted([entry async for entry in list_directory(fs, attr.ino)])
@@ -152,21 +154,21 @@ def ls(
 @click.command()
 @cluster_option
 @at_option
-@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
-def cat(cluster_path: str | None, at: str | None, places: tuple[Place, ...]) -> None:
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, ...]) -> None:
     """Write files of a volume to standard output, in the order given.
 
     \b
     Example:
       dfs cat photos:/docs/notes.txt
     """
-    from dfs.cli.client import found
+    from dfs.cli.client import stat_location
     from dfs.cli.outlet import standard_output
 
     out = standard_output()
 
-    async def work(fs: "FileSystem", place: Place, _: "Problems") -> None:
-        await out.write_file(fs, (await found(fs, place)).ino)
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
+        await out.write_file(fs, (await stat_location(fs, place)).ino)
 
     _on_each(cluster_path, places, work, at=at).finish()
 
@@ -175,8 +177,8 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[Place, ...]) -> 
 @cluster_option
 @json_option
 @at_option
-@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
-def stat(cluster_path: str | None, as_json: bool, at: str | None, place: Place) -> None:
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeLocation) -> None:
     """Show the mode, owner, size and timestamps of a file in a volume.
 
     A symbolic link is shown itself, with its target.
@@ -185,11 +187,11 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: Place) 
     Example:
       dfs stat photos:/docs/report.pdf
     """
-    from dfs.cli.client import found, naming
+    from dfs.cli.client import prefix_errors, stat_location
 
     async def work(fs: "FileSystem") -> "tuple[Attr, bytes]":
-        with naming(place):
-            attr = await found(fs, place, follow=False)
+        with prefix_errors(place):
+            attr = await stat_location(fs, place, follow=False)
             return attr, await fs.readlink(attr.ino) if attr.is_symlink else b""
 
     attr, target = _on_volume(cluster_path, place.volume, work, at=at)
@@ -216,8 +218,8 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: Place) 
     is_flag=True,
     help="Create missing parent directories, and accept a directory that exists.",
 )
-@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
-def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) -> None:
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation, ...]) -> None:
     """Create directories in a volume.
 
     \b
@@ -228,7 +230,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) ->
     from dfs.client.paths import make_directories, resolve_parent
     from dfs.errors import AlreadyExists
 
-    async def work(fs: "FileSystem", place: Place, _: "Problems") -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         if parents:
             await make_directories(fs, place.path, caller=caller())
             return
@@ -242,9 +244,9 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[Place, ...]) ->
 
 @click.command()
 @cluster_option
-@click.argument("source", type=PLACE)
-@click.argument("target", type=PLACE)
-def mv(cluster_path: str | None, source: Place, target: Place) -> None:
+@click.argument("source", type=LOCATION)
+@click.argument("target", type=LOCATION)
+def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation) -> None:
     """Rename SOURCE to TARGET, or move it into the directory TARGET.
 
     Both paths must be in the same volume.
@@ -253,7 +255,7 @@ def mv(cluster_path: str | None, source: Place, target: Place) -> None:
     Example:
       dfs mv photos:/report.pdf photos:/docs/
     """
-    from dfs.cli.client import arriving, entry, naming
+    from dfs.cli.client import final_target, lstat_location, prefix_errors
     from dfs.client.paths import resolve_parent
     from dfs.errors import InvalidArgument
 
@@ -266,11 +268,11 @@ def mv(cluster_path: str | None, source: Place, target: Place) -> None:
         raise InvalidArgument(f"{source} is the root of the volume, which cannot be moved")
 
     async def work(fs: "FileSystem") -> None:
-        with naming(source):
-            moved = await entry(fs, source)
+        with prefix_errors(source):
+            moved = await lstat_location(fs, source)
             parent, name = await resolve_parent(fs, source.path)
-        with naming(target):
-            into = await arriving(fs, moved, name, target)
+        with prefix_errors(target):
+            into = await final_target(fs, moved, name, target)
             new_parent, new_name = await resolve_parent(fs, into.path)
             await fs.rename(parent, name, new_parent, new_name)
 
@@ -281,8 +283,10 @@ def mv(cluster_path: str | None, source: Place, target: Place) -> None:
 @cluster_option
 @click.option("-r", "--recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("-f", "--force", is_flag=True, help="Ignore paths that do not exist.")
-@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
-def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Place, ...]) -> None:
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def rm(
+    cluster_path: str | None, recursive: bool, force: bool, places: tuple[VolumeLocation, ...]
+) -> None:
     """Remove files or directories from a volume.
 
     Snapshots and restore points keep the removed files. `dfs restore` brings them back, and
@@ -294,19 +298,19 @@ def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Pla
     """
     import errno
 
-    from dfs.cli.client import entry
+    from dfs.cli.client import lstat_location
     from dfs.client.paths import resolve_parent
     from dfs.client.treeremoval import remove_tree
     from dfs.errors import FsError, InvalidArgument
 
-    async def work(fs: "FileSystem", place: Place, problems: "Problems") -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         if place.path == b"/":
             raise InvalidArgument(
                 f"{place} is the root of the volume: name the entries in it, or use `dfs volume "
                 f"delete {place.volume}`"
             )
         try:
-            attr = await entry(fs, place)
+            attr = await lstat_location(fs, place)
             if recursive:
                 await remove_tree(fs, place.path, problems.below(place))
             elif attr.is_dir:
@@ -330,13 +334,13 @@ def rm(cluster_path: str | None, recursive: bool, force: bool, places: tuple[Pla
     is_flag=True,
     help="Accepted for compatibility with du(1). Sizes always have units.",
 )
-@click.argument("places", type=PLACE, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def du(
     cluster_path: str | None,
     as_json: bool,
     at: str | None,
     human_readable: bool,
-    places: tuple[Place, ...],
+    places: tuple[VolumeLocation, ...],
 ) -> None:
     """Show the total size of the files under each path.
 
@@ -346,13 +350,13 @@ def du(
     Example:
       dfs du photos:/docs
     """
-    from dfs.cli.client import found
+    from dfs.cli.client import stat_location
     from dfs.client.paths import disk_usage
 
     sums = []
 
-    async def work(fs: "FileSystem", place: Place, problems: "Problems") -> None:
-        attr = await found(fs, place, follow=False)
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
+        attr = await stat_location(fs, place, follow=False)
         size, files, directories = await disk_usage(fs, place.path, attr, problems.below(place))
         sums.append({"path": place.text, "bytes": size, "files": files, "directories": directories})
         if not as_json:

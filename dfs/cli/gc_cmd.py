@@ -6,9 +6,16 @@ from typing import Any
 
 import click
 
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    warn,
+)
 from dfs.cli.context import run as run_async
-from dfs.cli.place import PLACE, Place, is_place
+from dfs.cli.place import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument, NotFound
 from dfs.words import count, human_size, local_time
 
@@ -153,7 +160,9 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
     from dfs.admin.members import settings
 
     changes = {} if rate is None else {"gc_rate": rate}
-    found = run_async(partial(settings, cluster_file(cluster_path), patience(), **changes)).gc_rate
+    found = run_async(
+        partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes)
+    ).gc_rate
     if as_json:
         echo_json({"rate": found or None})
     else:
@@ -183,8 +192,8 @@ def why(cluster_path: str | None, as_json: bool, what: str) -> None:
       dfs gc why photos:/docs/report.pdf
     """
     file = cluster_file(cluster_path)
-    if is_place(what):
-        found = run_async(_why_of, file, PLACE.convert(what, None, None))
+    if is_location(what):
+        found = run_async(_why_of, file, LOCATION.convert(what, None, None))
     else:
         found = run_async(_why, file, [_prefix(what)])
     if as_json:
@@ -243,7 +252,7 @@ async def _steer_all(file: Path, action: str) -> list[str]:
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await collection.steer(cluster, action)
+        return await collection.pause_or_resume(cluster, action)
 
 
 async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
@@ -254,13 +263,13 @@ async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
         return await collection.explain(cluster, prefixes)
 
 
-async def _why_of(file: Path, place: Place) -> list[dict[str, Any]]:
-    from dfs.cli.client import found, naming, volume
+async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
+    from dfs.cli.client import prefix_errors, stat_location, volume
     from dfs.client.data.contents import chunks_of
 
     async with volume(file, place.volume, mode="ro") as (fs, _):
-        with naming(place):
-            attr = await found(fs, place)
+        with prefix_errors(place):
+            attr = await stat_location(fs, place)
         if attr.is_dir:
             raise InvalidArgument(f"{place} is a directory: name a file in it")
         chunks = await fs.session.read(lambda txn: chunks_of(txn, attr.ino))

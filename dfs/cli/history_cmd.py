@@ -7,11 +7,11 @@ import click
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
-from dfs.cli.place import PLACE, Place
+from dfs.cli.place import LOCATION, VolumeLocation
 from dfs.words import count, local_time, printable
 
 if TYPE_CHECKING:
-    from dfs.client.past.purge import Purged
+    from dfs.client.past.purge import PurgeResult
     from dfs.client.states import State
 
 
@@ -35,13 +35,13 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     Each line shows a time that --at accepts, and the clients that wrote to the volume since the
     previous restore point.
     """
-    from dfs.cli.past_cmd import past_of
+    from dfs.cli.past_cmd import open_history
     from dfs.client.diagnosis import reached
-    from dfs.client.session.users import brief
+    from dfs.client.session.users import summarize_sessions
 
     async def work() -> "list[State]":
         async with reached(cluster_file(cluster_path)) as cluster:
-            past, _ = await past_of(cluster, volume)
+            past, _ = await open_history(cluster, volume)
             return past.history
 
     found = run_async(work)
@@ -50,14 +50,16 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     elif not found:
         click.echo(f"volume {volume} has no restore points yet", err=True)
     for state in () if as_json else found:
-        click.echo(f"{local_time(state.time)}  {printable(brief(state.made_by))}".rstrip())
+        click.echo(
+            f"{local_time(state.time)}  {printable(summarize_sessions(state.made_by))}".rstrip()
+        )
 
 
 @history.command()
 @cluster_option
 @json_option
-@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
-def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
     """Expire all restore points that contain a deleted file.
 
     Delete the file or directory first. The next GC cycles delete its data, unless another file
@@ -81,7 +83,7 @@ def purge(cluster_path: str | None, as_json: bool, place: Place) -> None:
     if not place.name:
         raise click.UsageError(f"{place} is the root of the volume, which cannot be purged")
 
-    async def work() -> "Purged":
+    async def work() -> "PurgeResult":
         async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
             info = await volumes.find(place.volume)
             try:

@@ -17,7 +17,7 @@ from dfs.cli.context import (
     cluster_option,
     echo_json,
     json_option,
-    patience,
+    quorum_timeout,
     standard_stream,
     writing_stdout,
 )
@@ -338,7 +338,7 @@ def _run(cluster_path: str | None, work: Callable[["KV"], Any]) -> Any:
 
     async def main() -> Any:
         async with reached(cluster_file(cluster_path)) as cluster:
-            return await work(KV(cluster, timeout=patience()))
+            return await work(KV(cluster, timeout=quorum_timeout()))
 
     return run_async(main)
 

@@ -8,7 +8,7 @@ import click
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.client.diagnosis import reached
-from dfs.cluster.map import ClusterMap, Node
+from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
 from dfs.rpc.asking import all_answers
 from dfs.words import count, human_size
@@ -47,7 +47,7 @@ def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
             _print(node, state)
 
 
-def _chosen(cluster: ClusterMap, name: str) -> list[Node]:
+def _chosen(cluster: ClusterMap, name: str) -> list[ClusterNode]:
     nodes = [node for node in cluster.nodes if node.metadata_addr]
     if not name:
         return nodes

@@ -7,14 +7,14 @@ Ctrl-C is that, too, while modules are still being loaded: nothing of weight is 
 import os
 import sys
 
-from dfs.cycles import spare_start_and_end
-from dfs.interrupt import Quietly
+from dfs.cycles import tune_for_startup
+from dfs.interrupt import QuietInterrupt
 
 
 def main(argv: list[str] | None = None) -> None:
     """Run the command line and end the process."""
-    with Quietly("dfs: interrupted"):
-        spare_start_and_end()
+    with QuietInterrupt("dfs: interrupted"):
+        tune_for_startup()
         _fill_standard_descriptors()
         from dfs.cli.ending import run
 

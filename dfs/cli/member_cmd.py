@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, patience
+from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
 from dfs.cli.context import run as run_async
 from dfs.errors import ConfigError
 
@@ -300,7 +300,7 @@ def reset(cluster_path: str | None) -> None:
     from dfs.admin.members import membership
 
     async def work() -> int:
-        async with membership(cluster_file(cluster_path), patience()) as (_, members):
+        async with membership(cluster_file(cluster_path), quorum_timeout()) as (_, members):
             return await members.reset()
 
     click.echo("discarded the staged changes" if run_async(work) else "nothing was staged")

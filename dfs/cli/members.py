@@ -8,13 +8,13 @@ from typing import Any
 import click
 import trio
 
+from dfs.admin.members import describe_transition, membership, usage
 from dfs.admin.members import history as ask_history
-from dfs.admin.members import membership, transition_words, usage
 from dfs.admin.sharedfile import replace_file
-from dfs.cli.context import echo_json, patience
-from dfs.cluster.change import Edit, Plan, describe
+from dfs.cli.context import echo_json, quorum_timeout
+from dfs.cluster.change import ChangePlan, Edit, describe
 from dfs.cluster.forks import GUIDE
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, NoQuorum
 from dfs.hashing import PARTITIONS
 from dfs.words import human_size
@@ -22,7 +22,7 @@ from dfs.words import human_size
 
 async def stage(file: Path, make: Any) -> None:
     """Stage what `make(newest map, staged edits)` returns, and say what is next."""
-    async with membership(file, patience()) as (cluster, members):
+    async with membership(file, quorum_timeout()) as (cluster, members):
         try:
             before = await members.staged()
         except NoQuorum as e:
@@ -41,7 +41,7 @@ async def stage(file: Path, make: Any) -> None:
 
 async def show_staged(file: Path) -> None:
     """List the staged edits."""
-    async with membership(file, patience()) as (_, members):
+    async with membership(file, quorum_timeout()) as (_, members):
         staged = await members.staged()
         _tell_staged(staged.edits, (await members.newest()).epoch + 1)
 
@@ -56,7 +56,7 @@ def _tell_staged(edits: Sequence[Edit], epoch: int) -> None:
 
 async def show_change(file: Path, *, as_json: bool) -> None:
     """Print what the staged edits would do."""
-    async with membership(file, patience()) as (cluster, members):
+    async with membership(file, quorum_timeout()) as (cluster, members):
         staged = await members.staged()
         if not staged.edits:
             raise ConfigError(
@@ -78,7 +78,7 @@ async def show_change(file: Path, *, as_json: bool) -> None:
     click.echo(f"\napply: dfs cluster apply --epoch {epoch}")
 
 
-def _print_role(found: Plan, role: str) -> None:
+def _print_role(found: ChangePlan, role: str) -> None:
     from rich.console import Console
     from rich.table import Table
 
@@ -117,7 +117,7 @@ def _print_role(found: Plan, role: str) -> None:
         click.echo("  every partition's copies are in different zones and on different hosts")
 
 
-def _as_json(found: Plan, edits: Sequence[Edit]) -> dict[str, Any]:
+def _as_json(found: ChangePlan, edits: Sequence[Edit]) -> dict[str, Any]:
     return {
         "epoch": found.map.epoch,
         "changes": [describe(edit) for edit in edits],
@@ -150,7 +150,7 @@ def _as_json(found: Plan, edits: Sequence[Edit]) -> dict[str, Any]:
 
 async def show_map(file: Path, output: Path | None, *, history: bool, as_json: bool) -> None:
     """Print the map, or its history; or write it to a file."""
-    async with membership(file, patience()) as (cluster, members):
+    async with membership(file, quorum_timeout()) as (cluster, members):
         newest = await members.newest()
         if output is not None:
             write = output.write_bytes if _is_special(output) else partial(replace_file, output)
@@ -188,7 +188,7 @@ def _print_map(found: ClusterMap, *, as_json: bool) -> None:
                 "digest": found.digest,
                 "cluster_id": found.cluster_id,
                 "voters": [found.node(n).name for n in found.voters],
-                "transition": transition_words(found),
+                "transition": describe_transition(found),
                 "nodes": [_node_as_json(found, node) for node in found.nodes],
                 "banned": [number for number, _ in found.removed],
             }
@@ -197,7 +197,7 @@ def _print_map(found: ClusterMap, *, as_json: bool) -> None:
     click.echo(f"epoch {found.epoch}, digest {found.digest.hex()[:16]}")
     click.echo(f"voters: {', '.join(found.node(n).name for n in found.voters)}")
     if found.transition is not None:
-        click.echo(f"under way: {transition_words(found)}")
+        click.echo(f"under way: {describe_transition(found)}")
     for node in found.nodes:
         shares = ", ".join(
             f"{sum(node.number in row for row in found.tables[i])} {role} partitions"
@@ -212,7 +212,7 @@ def _print_map(found: ClusterMap, *, as_json: bool) -> None:
         )
 
 
-def _node_as_json(found: ClusterMap, node: Node) -> dict[str, Any]:
+def _node_as_json(found: ClusterMap, node: ClusterNode) -> dict[str, Any]:
     return {
         "number": node.number,
         "name": node.name,

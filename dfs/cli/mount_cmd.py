@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.cli.at import at_option
-from dfs.cli.completion import directories, volumes_and_places
+from dfs.cli.completion import directories, volumes_and_locations
 from dfs.cli.configured import ConfiguredCommand, implies_encryption
-from dfs.cli.context import cluster_file, cluster_option, patience
+from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
 from dfs.cli.context import run as run_async
-from dfs.cli.place import PLACE, is_place
+from dfs.cli.place import LOCATION, is_location
 from dfs.errors import ConfigError
 from dfs.idmap import ANONYMOUS, LAST, IdMap, parse_anonymous
 from dfs.words import local_time, printable
@@ -133,7 +133,7 @@ def _switch(
     help="Write the process ID to this file. [default: run/mount-VOLUME.pid next to the "
     "cluster file]",
 )
-@click.argument("volume", metavar="VOLUME[:/PATH]", shell_complete=volumes_and_places)
+@click.argument("volume", metavar="VOLUME[:/PATH]", shell_complete=volumes_and_locations)
 # click.Path looks at it, which may take long
 @click.argument("mountpoint", type=Path, shell_complete=directories)
 def mount(
@@ -182,14 +182,14 @@ def mount(
     from dfs.admin.mounts import (
         check_mount_point,
         forget_dead,
-        place_of,
-        place_of_sessions,
-        renew,
+        runtime_dir_of,
+        sessions_dir,
         start_mount,
+        upgrade_mount,
     )
 
     if upgrade:
-        renew(mountpoint)
+        upgrade_mount(mountpoint)
         click.echo(f"a new process serves {click.format_filename(mountpoint)}")
         return
 
@@ -206,8 +206,8 @@ def mount(
         raise click.UsageError("--anon needs --root-squash")
     file = cluster_file(cluster_path)
     named, folder = volume, b"/"
-    if is_place(volume):
-        volume, folder, _ = PLACE.convert(volume, None, None)
+    if is_location(volume):
+        volume, folder, _ = LOCATION.convert(volume, None, None)
     flags = {
         "--read-only": read_only and at is None,
         "--exclusive": exclusive,
@@ -236,13 +236,13 @@ def mount(
         options += ["--at", reference(found)]
     if foreground:
         arguments = ["--cluster", str(file), "--volume", volume, "--foreground", *options]
-        arguments += ["--sessions", str(place_of_sessions())]
+        arguments += ["--sessions", str(sessions_dir())]
         os.execve(  # noqa: S606 - our own interpreter and module
             sys.executable,
             [sys.executable, "-P", *LAUNCH, "-m", "fuse", *arguments, str(where)],
             environment("fuse"),
         )
-    forget_dead(place_of(file))
+    forget_dead(runtime_dir_of(file))
     start_mount(file, volume, where, options, pid_file and pid_file.absolute())
     then = f" as of {local_time(found.time)}" if found is not None else ""
     click.echo(f"{printable(named)}{then} is mounted on {click.format_filename(mountpoint)}")
@@ -257,7 +257,7 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
     from dfs.client.opening import find_volume
 
     async with reached(file) as cluster:
-        return (await find_volume(cluster, volume, at=at, timeout=patience()))[1]
+        return (await find_volume(cluster, volume, at=at, timeout=quorum_timeout()))[1]
 
 
 @click.command()
@@ -275,7 +275,7 @@ def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
     With --lazy, the command does not wait for open files. The mount process keeps committing
     writes to them until the last one is closed.
     """
-    from dfs.admin.mounts import forget_dead, place_of
+    from dfs.admin.mounts import forget_dead, runtime_dir_of
     from dfs.admin.unmount import unmount
 
     unmount(mountpoint, lazy=lazy)
@@ -283,4 +283,4 @@ def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
         file = cluster_file(cluster_path)
     except ConfigError:
         return  # unmounting works without knowing the cluster; only its pid file stays behind
-    forget_dead(place_of(file))
+    forget_dead(runtime_dir_of(file))

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import click
 
-from dfs.admin.fstab import FORMS, OTHERS
+from dfs.admin.fstab import ALIASES, IGNORED
 from dfs.cli.ending import run
 from dfs.cli.mount_cmd import mount
-from dfs.interrupt import Quietly
+from dfs.interrupt import QuietInterrupt
 from dfs.words import printable
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
@@ -31,14 +31,14 @@ class _Wrong(Exception):
 
 def mount_main(argv: list[str] | None = None) -> None:
     """`mount.dfs SPEC DIRECTORY [-sfnvrw] [-o OPTIONS]`."""
-    with Quietly("mount.dfs: interrupted"):
+    with QuietInterrupt("mount.dfs: interrupted"):
         status = _mount(sys.argv[1:] if argv is None else argv)
     sys.exit(status)
 
 
 def umount_main(argv: list[str] | None = None) -> None:
     """`umount.fuse.dfs DIRECTORY [-flnrv]`."""
-    with Quietly("umount.dfs: interrupted"):
+    with QuietInterrupt("umount.dfs: interrupted"):
         status = _umount(sys.argv[1:] if argv is None else argv)
     sys.exit(status)
 
@@ -124,12 +124,12 @@ def _arguments(options: list[str], *, sloppy: bool) -> list[str]:
     found = []
     for option in options:
         name, equals, value = option.partition("=")
-        name = FORMS.get(name, name).replace("_", "-")
+        name = ALIASES.get(name, name).replace("_", "-")
         if name in known and name != "foreground":
             if bool(equals) == known[name].is_flag:
                 raise _Wrong(f"option {name} {'takes no value' if equals else 'needs a value'}")
             found.append(f"--{name}{equals}{value}")
-        elif not (sloppy or OTHERS.fullmatch(option)):
+        elif not (sloppy or IGNORED.fullmatch(option)):
             names = ", ".join(
                 sorted({option.opts[0][2:] for option in known.values()} - {"foreground"})
             )

@@ -60,11 +60,11 @@ def mount_service(
       dfs mount-service --socket /run/dfs/mounts.sock --socket /run/docker/plugins/dfs.sock
     """
     from dfs.logs import start_logging
-    from dfs.mountservice.service import end_all, run
+    from dfs.mountservice.service import run, unmount_all_mounts
 
     start_logging("info")
     if unmount_all:
-        end_all(state.absolute(), secrets.absolute())
+        unmount_all_mounts(state.absolute(), secrets.absolute())
         return
     try:
         cluster = cluster_file(cluster_path).absolute()

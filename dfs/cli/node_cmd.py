@@ -104,7 +104,7 @@ def format_(
     import trio
 
     from dfs.admin.local import ClusterDir, format_data, format_node
-    from dfs.admin.newcomers import Newcomer, find_map
+    from dfs.admin.newcomers import JoiningNode, find_map
     from dfs.admin.nodes import endpoint, served_before
     from dfs.admin.papers import issue, store, store_role
     from dfs.authority import read
@@ -118,7 +118,7 @@ def format_(
     elif role is None:
         raise click.UsageError("--join applies to one daemon: select it with --role")
     else:
-        who = Newcomer(name, ROLE_OF[role], join, zone, host)
+        who = JoiningNode(name, ROLE_OF[role], join, zone, host)
         cluster = run(find_map, cluster_map, data, who)
     member = next((n for n in cluster.nodes if n.name == name), None)
     if member is None:
@@ -261,7 +261,7 @@ def workers(
         ctx.exit(0 if listing.show(file, name, as_json=as_json) else 1)
     if name is None or len(wanted) > 1:
         raise click.UsageError("give a NODE and exactly one of --run, --pause and --resume")
-    listing.steer(file, name, *wanted[0])
+    listing.control(file, name, *wanted[0])
 
 
 @node.command()

@@ -18,7 +18,7 @@ PIECE = 4 << 20  # bytes asked for at once
 Write = Callable[[memoryview], int]  # takes some of the bytes; says how many
 
 
-class Outlet:
+class OutputStream:
     """Takes the bytes of files, one after the other; whoever reads them may take his time."""
 
     def __init__(self, name: bytes | str, opened: Callable[[], Write]) -> None:
@@ -70,7 +70,7 @@ class Outlet:
             raise OSError(e.errno, e.strerror, self._name) from e
 
 
-def standard_output() -> Outlet:
+def standard_output() -> OutputStream:
     """What `-` as a target means; raises `ConfigError` when it is closed."""
     stream = standard_stream("stdout")
     stream.flush()
@@ -79,10 +79,10 @@ def standard_output() -> Outlet:
         write = partial(os.write, stream.fileno())
     except io.UnsupportedOperation:  # of a test
         write = stream.write
-    return Outlet(STANDARD_OUTPUT, lambda: write)
+    return OutputStream(STANDARD_OUTPUT, lambda: write)
 
 
-def outlet(path: bytes) -> Outlet | None:
+def output_stream(path: bytes) -> OutputStream | None:
     """What a target stands for if it is no file and no directory, or the name of a descriptor.
 
     To be asked before descriptors of our own are opened.
@@ -93,14 +93,14 @@ def outlet(path: bytes) -> Outlet | None:
     if number is not None:
         # opened anew, a file would be written from its beginning
         write = partial(os.write, os.dup(number))
-        return Outlet(path, lambda: write)
+        return OutputStream(path, lambda: write)
     try:
         mode = os.stat(path).st_mode
     except OSError:  # whoever makes a file there will see what it is
         return None
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
         return None
-    return Outlet(path, lambda: partial(os.write, os.open(path, os.O_WRONLY | os.O_CLOEXEC)))
+    return OutputStream(path, lambda: partial(os.write, os.open(path, os.O_WRONLY | os.O_CLOEXEC)))
 
 
 def _descriptor(path: bytes) -> int | None:

@@ -6,44 +6,51 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dfs.cli.at import moment_option
+from dfs.cli.at import time_option
 from dfs.cli.completion import volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    warn,
+)
 from dfs.cli.context import run as run_async
 from dfs.cli.file_cmd import KINDS
 from dfs.cli.oldcopies import warn_of_old_copies
-from dfs.cli.place import PLACE, Place
+from dfs.cli.place import LOCATION, VolumeLocation
 from dfs.words import count, human_size, local_time, printable
 
 if TYPE_CHECKING:
     from dfs.client.connect import Cluster
-    from dfs.client.past.changes import Change
-    from dfs.client.past.kept import Kept
+    from dfs.client.past.changes import PathChange
+    from dfs.client.past.kept import RestorePoints
     from dfs.client.past.places import Names
-    from dfs.client.past.versions import History, Version
+    from dfs.client.past.versions import PathHistory, PathVersion
     from dfs.client.session.fixed import FixedSession
     from dfs.client.states import State
     from dfs.volume.items import Inode
 
 
-async def past_of(cluster: "Cluster", volume: str) -> "tuple[Kept, FixedSession]":
+async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
     """What is kept of a volume, and a session that looks at any of it."""
     from dfs.cli.client import registry
-    from dfs.client.past.kept import kept
+    from dfs.client.past.kept import read_restore_points
     from dfs.client.session.fixed import FixedSession
 
     async with registry(cluster, mode="ro") as volumes:
         info = await volumes.find(volume)
-        past = await volumes.read(partial(kept, info=info))
-    session = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=patience())
+        past = await volumes.read(partial(read_restore_points, info=info))
+    session = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=quorum_timeout())
     return past, session
 
 
 @click.command()
 @cluster_option
 @json_option
-@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
-def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
     """List the versions of a file or directory, newest first.
 
     The command prints one line for each restore point or snapshot in which the file changed. A
@@ -56,16 +63,16 @@ def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
       dfs log photos:/docs/report.pdf
     """
     from dfs.client.diagnosis import reached
-    from dfs.client.past.kept import present
+    from dfs.client.past.kept import current_state
     from dfs.client.past.places import names_of
     from dfs.client.past.versions import history_of
-    from dfs.client.session.users import brief
+    from dfs.client.session.users import summarize_sessions
     from dfs.errors import NotFound
 
-    async def work() -> "tuple[History, State]":
+    async def work() -> "tuple[PathHistory, State]":
         async with reached(cluster_file(cluster_path)) as cluster:
-            past, session = await past_of(cluster, place.volume)
-            now = await present(cluster, session.volume, deadline=patience())
+            past, session = await open_history(cluster, place.volume)
+            now = await current_state(cluster, session.volume, deadline=quorum_timeout())
             states = [*past.by_time(), now]
             names = await names_of(session, place.path, reversed(states))
             found = await history_of(session, names, states)
@@ -80,7 +87,7 @@ def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
     else:
         for version in found.versions:
             when = "now" if version.state is now else local_time(version.state.time)
-            by = printable(brief(version.writers))
+            by = printable(summarize_sessions(version.writers))
             what = _what(place.volume, version)
             click.echo(f"{when:19}  {_size(version.inode):>10}  {what}{f', by {by}' if by else ''}")
     if found.lost:
@@ -96,7 +103,7 @@ def log(cluster_path: str | None, as_json: bool, place: Place) -> None:
         )
 
 
-def _what(volume: str, version: "Version") -> str:
+def _what(volume: str, version: "PathVersion") -> str:
     from dfs.client.past.versions import OLDEST
 
     if version.inode is not None and OLDEST in version.what:
@@ -117,11 +124,11 @@ def _size(inode: "Inode | None") -> str:
     )
 
 
-def _place(volume: str, names: "Names") -> Place:
-    return Place(volume, b"/" + b"/".join(names), directory=False)
+def _place(volume: str, names: "Names") -> VolumeLocation:
+    return VolumeLocation(volume, b"/" + b"/".join(names), directory=False)
 
 
-def _version_as_dict(volume: str, version: "Version", *, kept: bool) -> dict[str, Any]:
+def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> dict[str, Any]:
     other = version.other and _place(volume, version.other).text
     return {
         "time_ns": version.state.time,
@@ -151,8 +158,8 @@ def _inode_as_dict(inode: "Inode | None") -> dict[str, Any]:
 @click.command()
 @cluster_option
 @json_option
-@moment_option("--from", text="The earlier point in time.", required=True)
-@moment_option(
+@time_option("--from", text="The earlier point in time.", required=True)
+@time_option(
     "--to", text="The later point in time.", syntax="Same syntax as --from. [default: now]"
 )
 @click.argument("volume", shell_complete=volume_names)
@@ -170,15 +177,15 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
     """
     from dfs.client.diagnosis import reached
     from dfs.client.past.changes import changes_between
-    from dfs.client.past.kept import present
+    from dfs.client.past.kept import current_state
 
-    async def work() -> "list[Change]":
+    async def work() -> "list[PathChange]":
         async with reached(cluster_file(cluster_path)) as cluster:
-            past, session = await past_of(cluster, volume)
+            past, session = await open_history(cluster, volume)
             now = cluster.clock.time_ns()
             old = past.find(moments["from"] or "", now)
             if moments["to"] in (None, "now"):  # not the newest that is kept
-                new = await present(cluster, session.volume, deadline=patience())
+                new = await current_state(cluster, session.volume, deadline=quorum_timeout())
             else:
                 new = past.find(moments["to"] or "", now)
             return await changes_between(session, old.root, new.root)
@@ -196,7 +203,7 @@ def _path(names: "Names") -> str:
     return "/" + os.fsdecode(b"/".join(names))
 
 
-def _change_as_dict(change: "Change") -> dict[str, Any]:
+def _change_as_dict(change: "PathChange") -> dict[str, Any]:
     return {
         "what": change.what,
         "path": _path(change.path),
@@ -208,11 +215,11 @@ def _change_as_dict(change: "Change") -> dict[str, Any]:
 @click.command()
 @cluster_option
 @json_option
-@moment_option("--at", text="Restore the version that existed at TIME.", required=True)
+@time_option("--at", text="Restore the version that existed at TIME.", required=True)
 @click.option(
     "--to",
     "target",
-    type=PLACE,
+    type=LOCATION,
     help="Restore to this path, or into this directory. [default: the original path]",
 )
 @click.option(
@@ -221,14 +228,14 @@ def _change_as_dict(change: "Change") -> dict[str, Any]:
     is_flag=True,
     help="Replace an existing file, or an existing directory with all its contents.",
 )
-@click.argument("place", type=PLACE, metavar="VOLUME:/PATH")
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
 def restore(
     cluster_path: str | None,
     as_json: bool,
     at: str,
-    target: Place | None,
+    target: VolumeLocation | None,
     force: bool,
-    place: Place,
+    place: VolumeLocation,
 ) -> None:
     """Restore a file or directory from a snapshot or a point in time.
 
@@ -244,10 +251,10 @@ def restore(
       dfs restore photos:/docs --at "yesterday 14:00"
       dfs restore photos:/docs/report.pdf --at release --to photos:/docs/old.pdf
     """
-    from dfs.cli.client import arriving, found, naming, time_of, volume
-    from dfs.cli.problems import Problems
+    from dfs.cli.client import final_target, prefix_errors, stat_location, time_of, volume
+    from dfs.cli.problems import ErrorReporter
     from dfs.client.data.redundancy import read_copies
-    from dfs.client.past.restore import Restore, Restored
+    from dfs.client.past.restore import Restore, RestoreProgress
     from dfs.client.paths import real_path
     from dfs.errors import AlreadyExists, FsError
 
@@ -257,7 +264,7 @@ def restore(
             "rollback` to restore the volume in place"
         )
     file = cluster_file(cluster_path)
-    done, problems, seen = Restored(), Problems(), 0
+    done, problems, seen = RestoreProgress(), ErrorReporter(), 0
 
     def unreadable(path: bytes, error: FsError) -> None:
         nonlocal seen
@@ -266,10 +273,10 @@ def restore(
         seen = done.files
         problems.below(place)(place.path.rstrip(b"/") + path, error)
 
-    async def work() -> tuple[Place, int]:
+    async def work() -> tuple[VolumeLocation, int]:
         async with volume(file, place.volume, at=at) as (past, _):
-            with naming(place):
-                source = await found(past, place, follow=False)
+            with prefix_errors(place):
+                source = await stat_location(past, place, follow=False)
                 above = place.path.rpartition(b"/")[0]
                 into = target or place._replace(path=await real_path(past, above))
             async with volume(file, into.volume, adds=True) as (fs, chunks):
@@ -278,10 +285,10 @@ def restore(
                 if target is None:
                     into = into / place.name
                 elif place.name:
-                    with naming(target):
-                        into = await arriving(fs, source, place.name, target)
+                    with prefix_errors(target):
+                        into = await final_target(fs, source, place.name, target)
                 try:
-                    with naming(into):
+                    with prefix_errors(into):
                         if target is None:
                             await job.restore_parents(into.path)
                         await job.run(source, into.path, force=force)

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 
-class Place(NamedTuple):
+class VolumeLocation(NamedTuple):
     """A path in a volume."""
 
     volume: str
@@ -27,9 +27,9 @@ class Place(NamedTuple):
         """As people write it, for programs."""
         return f"{self.volume}:{os.fsdecode(self.path)}"
 
-    def __truediv__(self, name: bytes) -> "Place":
+    def __truediv__(self, name: bytes) -> "VolumeLocation":
         """The entry `name` of this directory."""
-        return Place(self.volume, self.path.rstrip(b"/") + b"/" + name, directory=False)
+        return VolumeLocation(self.volume, self.path.rstrip(b"/") + b"/" + name, directory=False)
 
     @property
     def name(self) -> bytes:
@@ -37,36 +37,36 @@ class Place(NamedTuple):
         return self.path.rpartition(b"/")[2]
 
 
-class PlaceType(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8.1
+class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8.1
     """Parses `VOLUME:/path`; `VOLUME:` is its root, and the slash may be left out."""
 
     name = "VOLUME:/PATH"
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Place:
-        """A `Place`; a usage error if there is no volume."""
-        if isinstance(value, Place):
+    ) -> VolumeLocation:
+        """A `VolumeLocation`; a usage error if there is no volume."""
+        if isinstance(value, VolumeLocation):
             return value
         volume, colon, path = str(value).partition(":")
         if not colon or not volume or "/" in volume:
             self.fail(f"{value!r} is not a path in a volume, such as photos:/summer", param, ctx)
         parts = [part for part in os.fsencode(path).split(b"/") if part and part != b"."]
-        return Place(volume, b"/" + b"/".join(parts), not parts or path.endswith("/"))
+        return VolumeLocation(volume, b"/" + b"/".join(parts), not parts or path.endswith("/"))
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
         """Volumes, and paths in them."""
-        from dfs.cli.completion import places
+        from dfs.cli.completion import locations
 
-        return places(ctx, param, incomplete)
-
-
-PLACE = PlaceType()
+        return locations(ctx, param, incomplete)
 
 
-def is_place(text: str) -> bool:
+LOCATION = VolumeLocationType()
+
+
+def is_location(text: str) -> bool:
     """Whether an argument is meant as a place in a volume and not as a local path."""
     volume, colon, _ = text.partition(":")
     return bool(colon and volume) and "/" not in volume

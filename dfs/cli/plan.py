@@ -5,7 +5,7 @@ from typing import Any
 import click
 
 from dfs.cli.context import echo_json
-from dfs.cluster.map import CHUNK, METADATA, ROLES, Node, Params
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
 from dfs.cluster.placement import Balance, balance
 from dfs.cluster.tables import candidates as as_candidates
 from dfs.cluster.tables import place
@@ -14,14 +14,14 @@ from dfs.hashing import PARTITIONS
 UNEVEN = 0.1  # a share that differs more from its ideal is worth a warning
 
 
-def show_plan(nodes: list[Node], params: Params | None, *, as_json: bool) -> None:
+def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_json: bool) -> None:
     """Print the plan of both roles: what `dfs cluster init` would make of these nodes.
 
     Raises `ConfigError` if it could make no map.
     """
     nodes = sorted(nodes, key=lambda node: node.number)
     counts = [sum(node.weight(role) > 0 for node in nodes) for role in ROLES]
-    params = params or Params.for_nodes(max(1, min(counts)))
+    params = params or ReplicationParams.for_nodes(max(1, min(counts)))
     tables, _ = place(nodes, params, ((), ()))
     plans = {}
     for role, rows in zip(ROLES, tables, strict=True):
@@ -43,7 +43,7 @@ def show_plan(nodes: list[Node], params: Params | None, *, as_json: bool) -> Non
             click.echo(f"  {line}")
 
 
-def words(members: list[Node], found: Balance, params: Params) -> list[str]:
+def words(members: list[ClusterNode], found: Balance, params: ReplicationParams) -> list[str]:
     """The spread of copies over failure domains, and what is wrong with it, in sentences."""
     lines = []
     for one, many, shared, count in (
@@ -75,7 +75,7 @@ def words(members: list[Node], found: Balance, params: Params) -> list[str]:
     return lines
 
 
-def _table(role: str, members: list[Node], found: Balance) -> None:
+def _table(role: str, members: list[ClusterNode], found: Balance) -> None:
     from rich.console import Console
     from rich.table import Table
 
@@ -98,7 +98,9 @@ def _table(role: str, members: list[Node], found: Balance) -> None:
     Console().print(table)
 
 
-def _as_json(plan: tuple[list[Node], Balance], role: str, params: Params) -> dict[str, Any]:
+def _as_json(
+    plan: tuple[list[ClusterNode], Balance], role: str, params: ReplicationParams
+) -> dict[str, Any]:
     members, found = plan
     return {
         "copies": params.n,

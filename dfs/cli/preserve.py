@@ -11,7 +11,7 @@ from dfs.client.posix.namespace import Caller
 SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
-class Kept(NamedTuple):
+class CopyAttributes(NamedTuple):
     """How a copy in a volume is to be."""
 
     mode: int = 0o644
@@ -25,7 +25,7 @@ def caller() -> Caller:
     return Caller(os.geteuid(), os.getegid())
 
 
-def kept_of(found: os.stat_result, *, preserve: bool) -> Kept:
+def copy_attributes(found: os.stat_result, *, preserve: bool) -> CopyAttributes:
     """What the copy of a local file keeps.
 
     As `cp -p` does, only root gives files away, others to groups that they are in; set-user-ID and
@@ -34,17 +34,17 @@ def kept_of(found: os.stat_result, *, preserve: bool) -> Kept:
     us = caller()
     mode = stat.S_IMODE(found.st_mode)
     if not preserve:
-        return Kept(mode & ~SET_ID, us, found.st_mtime_ns)
+        return CopyAttributes(mode & ~SET_ID, us, found.st_mtime_ns)
     owner = Caller(found.st_uid, found.st_gid)
     if us.uid != 0:
         known = found.st_gid in (us.gid, *os.getgroups())
         owner = Caller(us.uid, found.st_gid if known else us.gid)
     if owner != (found.st_uid, found.st_gid):
         mode &= ~SET_ID
-    return Kept(mode, owner, found.st_mtime_ns, exactly=True)
+    return CopyAttributes(mode, owner, found.st_mtime_ns, exactly=True)
 
 
-async def keep_in_volume(fs: FileSystem, ino: int, kept: Kept) -> None:
+async def apply_in_volume(fs: FileSystem, ino: int, kept: CopyAttributes) -> None:
     """Set what making a file did not, once its content is there."""
     if kept.exactly:
         uid, gid = kept.owner
@@ -53,7 +53,7 @@ async def keep_in_volume(fs: FileSystem, ino: int, kept: Kept) -> None:
         await fs.setattr(ino, mtime=kept.mtime)
 
 
-def keep_here(path: bytes, attr: Attr, *, preserve: bool) -> None:
+def apply_locally(path: bytes, attr: Attr, *, preserve: bool) -> None:
     """Give a local copy what it keeps of a file in a volume."""
     if preserve:
         given = _give(path, attr)

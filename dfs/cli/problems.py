@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 import click
 import trio
 
-from dfs.cli.client import naming
-from dfs.cli.context import STANDARD_OUTPUT, explain, patience, warn
-from dfs.cli.place import Place
+from dfs.cli.client import prefix_errors
+from dfs.cli.context import STANDARD_OUTPUT, explain, quorum_timeout, warn
+from dfs.cli.place import VolumeLocation
 from dfs.client.diagnosis import VolumeSilent
 from dfs.errors import (
     AlreadyExists,
@@ -22,7 +22,7 @@ from dfs.errors import (
 )
 
 
-class Problems:
+class ErrorReporter:
     """What went wrong so far; a command that met any ends with status 1."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Problems:
         now = trio.current_time()
         if self._silent_since is None:
             self._silent_since = now
-        elif now - self._silent_since > patience():
+        elif now - self._silent_since > quorum_timeout():
             waited = now - self._silent_since
             raise FsError(
                 f"gave up after {waited:.0f} s without progress; last error: {error}"
@@ -66,11 +66,11 @@ class Problems:
         for line in explain(error) or [repr(error)]:
             warn(line)
 
-    def below(self, place: Place) -> Callable[[bytes, FsError], None]:
+    def below(self, place: VolumeLocation) -> Callable[[bytes, FsError], None]:
         """For walks that start at a place: tells of a path and what is wrong with it."""
 
         def tell(path: bytes, error: FsError) -> None:
-            with self.reporting(), naming(place._replace(path=path)):
+            with self.reporting(), prefix_errors(place._replace(path=path)):
                 raise error
 
         return tell

@@ -9,10 +9,10 @@ import trio
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-PATIENCE = 1.0  # seconds before a bar appears
+BAR_DELAY = 1.0  # seconds before a bar appears
 
 
-class Meter:
+class ProgressMeter:
     """Counts files and bytes; shows them on stderr if it is a terminal.  A context manager."""
 
     def __init__(self, verb: str) -> None:
@@ -25,7 +25,7 @@ class Meter:
         self.files = 0
         self.bytes = 0
 
-    def __enter__(self) -> "Meter":
+    def __enter__(self) -> "ProgressMeter":
         """Start the clock; must be in a trio run."""
         self._since = trio.current_time()
         return self
@@ -48,7 +48,7 @@ class Meter:
         """So many bytes more are done."""
         self.bytes += size
         if self._bar is None:
-            if trio.current_time() - self._since < PATIENCE or not sys.stderr.isatty():
+            if trio.current_time() - self._since < BAR_DELAY or not sys.stderr.isatty():
                 return
             self._show()
         if self._bar is not None and self._task is not None:

@@ -82,7 +82,7 @@ def recover(
         return
     if plan.after != plan.before and not yes and not _confirmed():
         raise ConfigError("nothing was changed; pass --yes to recover without confirmation")
-    run_async(recovery.order, plan, RESTART_TIMEOUT)
+    run_async(recovery.request_recovery, plan, RESTART_TIMEOUT)
     if directory is not None:
         directory.adopt(plan.after)
     click.echo(f"recovered, map epoch {plan.after.epoch}. Next:")

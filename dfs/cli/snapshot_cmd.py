@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.cli.at import moment_option
+from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
@@ -56,7 +56,7 @@ def snapshot() -> None:
     is_flag=True,
     help="First make all mounts commit their pending writes. Waits at most 10 s.",
 )
-@moment_option(
+@time_option(
     "--at", text="Create the snapshot from the restore point at TIME, so that it does not expire."
 )
 @click.argument("volume", shell_complete=volume_names)
@@ -80,7 +80,7 @@ def create(
       dfs snapshot create --at "yesterday 14:00" photos good
     """
     from dfs.cli.client import session_name
-    from dfs.client.past.kept import kept
+    from dfs.client.past.kept import read_restore_points
     from dfs.client.snapshots import create_snapshot, flush_volume
 
     if sync and at is not None:
@@ -90,7 +90,7 @@ def create(
         state: State | None = None
         silent: tuple[str, ...] = ()
         if at is not None:
-            past = await volumes.read(partial(kept, info=await volumes.find(volume)))
+            past = await volumes.read(partial(read_restore_points, info=await volumes.find(volume)))
             state = past.find(at, volumes.cluster.clock.time_ns())
         elif sync:
             silent = await flush_volume(volumes, volume)
@@ -197,7 +197,7 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
 
     The volume and its clones are not affected.
     """
-    from dfs.cli.problems import Problems
+    from dfs.cli.problems import ErrorReporter
     from dfs.client.snapshots import delete_snapshot
     from dfs.errors import NotFound
 
@@ -211,7 +211,7 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
             else:
                 click.echo(f"deleted snapshot {name} of volume {volume}")
 
-    problems = Problems()
+    problems = ErrorReporter()
     _with_registry(cluster_path, work)
     problems.finish()
 

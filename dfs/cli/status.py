@@ -16,7 +16,7 @@ from dfs.cluster.map import METADATA
 from dfs.datadir import PROGRAMS
 from dfs.errors import HOW_TO_START
 from dfs.hashing import PARTITIONS
-from dfs.limits import Level
+from dfs.limits import DiskLevel
 from dfs.version import describe
 from dfs.words import count, human_size
 
@@ -205,8 +205,8 @@ def _problems(report: dict[str, Any]) -> list[str]:
             "new data goes to other nodes if there are any: delete data or add capacity"
         )
     for level, text in (
-        (Level.NEAR, "warning: disk nearly full"),
-        (Level.BACKFILL, "disk nearly full, accepts no data from other nodes"),
+        (DiskLevel.NEAR, "warning: disk nearly full"),
+        (DiskLevel.BACKFILL, "disk nearly full, accepts no data from other nodes"),
     ):
         names = [
             node["name"]

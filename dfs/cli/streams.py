@@ -20,10 +20,10 @@ import trio
 from click import UsageError
 
 from dfs.cli.context import standard_stream
-from dfs.cli.outlet import Outlet
-from dfs.client.backup.format import TAIL, Cut, End, Head, Reader
-from dfs.client.backup.sending import Sink
-from dfs.client.backup.source import Token
+from dfs.cli.outlet import OutputStream
+from dfs.client.backup.format import TAIL, Cut, PartEnd, StreamHead, StreamReader
+from dfs.client.backup.sending import StreamSink
+from dfs.client.backup.source import ResumeToken
 from dfs.codec import Buffer
 from dfs.errors import InvalidArgument
 
@@ -31,18 +31,18 @@ PIPE = 1 << 20  # bytes that a pipe is made to hold, where we may
 AHEAD = 256 << 10  # bytes read at once
 
 
-class Pipe:
+class PipeSink:
     """Standard output, a pipe or a device, which others open and close."""
 
     full = False
     lasting = False  # whether somebody may have a part of the stream, and go on with it
 
-    def __init__(self, outlet: Outlet) -> None:
+    def __init__(self, outlet: OutputStream) -> None:
         """Nothing is written yet."""
         self._outlet = outlet
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
-        """See `Sink`."""
+        """See `StreamSink`."""
         await self._outlet.put(buffers)
         self.lasting = True
 
@@ -53,7 +53,7 @@ class Pipe:
         """Nothing is left to do."""
 
 
-class File:
+class FileSink:
     """A file, which has its name once it is complete."""
 
     full = False
@@ -68,7 +68,7 @@ class File:
             self._file = self._hidden.open("xb", buffering=0)
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
-        """See `Sink`."""
+        """See `StreamSink`."""
         with _named(self._path):
             await trio.to_thread.run_sync(_write, self._file, buffers)
 
@@ -88,7 +88,7 @@ class File:
             self._hidden.unlink(missing_ok=True)
 
 
-class Parts:
+class DirectorySink:
     """A directory with a file for each part."""
 
     def __init__(self, directory: Path, size: int, first: int) -> None:
@@ -103,16 +103,16 @@ class Parts:
 
     @property
     def full(self) -> bool:
-        """See `Sink`."""
+        """See `StreamSink`."""
         return 0 < self._size <= self._file.tell()
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
-        """See `Sink`."""
+        """See `StreamSink`."""
         with _named(self._file.name):
             await trio.to_thread.run_sync(_write, self._file, buffers)
 
     async def next_part(self, number: int) -> None:
-        """See `Sink`."""
+        """See `StreamSink`."""
         await trio.to_thread.run_sync(self._finish)
         self.lasting = True
         self._file = self._open(number)
@@ -153,22 +153,22 @@ def _write(file: BinaryIO, buffers: Sequence[Buffer]) -> None:
 
 
 @dataclass(slots=True)
-class Destination:
+class BackupDestination:
     """Where a stream is to go, and what is there of it."""
 
     path: Path
-    outlet: Outlet | None
+    outlet: OutputStream | None
     part_size: int
-    there: "Stored"
+    there: "StoredParts"
     lasting: bool = False  # whether a part is there, or with a reader, that can be gone on with
 
     @property
     def token(self) -> str:
         """How to go on with what is there; "" to begin."""
         head, end = self.there.head, self.there.end
-        return "" if head is None or end is None else str(Token(head.root, end.key))
+        return "" if head is None or end is None else str(ResumeToken(head.root, end.key))
 
-    def continued(self, head: Head) -> Head:
+    def continued(self, head: StreamHead) -> StreamHead:
         """The head of the next part; raises `InvalidArgument` if it does not fit."""
         before = self.there.head
         if before is None:
@@ -178,15 +178,15 @@ class Destination:
         return replace(head, part=before.part + 1)
 
     @contextmanager
-    def opened(self) -> Iterator[Sink]:
+    def opened(self) -> Iterator[StreamSink]:
         """The sink for the length of the block; what fails is not taken for complete."""
-        sink: Pipe | File | Parts
+        sink: PipeSink | FileSink | DirectorySink
         if self.outlet is not None:
-            sink = Pipe(self.outlet)
+            sink = PipeSink(self.outlet)
         elif self.path.is_dir():
-            sink = Parts(self.path, self.part_size, self.there.parts + 1)
+            sink = DirectorySink(self.path, self.part_size, self.there.parts + 1)
         else:
-            sink = File(self.path)
+            sink = FileSink(self.path)
         whole = False
         try:
             yield sink
@@ -198,8 +198,8 @@ class Destination:
 
 @asynccontextmanager
 async def destination(
-    name: str, part_size: int, into: Outlet | None = None
-) -> AsyncIterator[Destination]:
+    name: str, part_size: int, into: OutputStream | None = None
+) -> AsyncIterator[BackupDestination]:
     """What `-o` names, for the length of the block.
 
     `into`: what it stands for if it is no file, see `outlet`.
@@ -208,13 +208,13 @@ async def destination(
     Raises `InvalidArgument` if nothing can be made there, if there is a complete stream, and if
     somebody else is writing one.
     """
-    path, nothing, there = Path(name), Stored(0, None, None), trio.Path(name)
+    path, nothing, there = Path(name), StoredParts(0, None, None), trio.Path(name)
     if into is None and not await there.parent.is_dir():
         raise InvalidArgument(f"{path.parent} is not a directory: create it first")
     if into is None and name.endswith("/"):
         await there.mkdir(exist_ok=True)
     if into is not None or not await there.is_dir():
-        yield Destination(path, into, part_size, nothing)
+        yield BackupDestination(path, into, part_size, nothing)
         return
     with _alone(path):
         parts = await stored(path)
@@ -222,7 +222,7 @@ async def destination(
             raise InvalidArgument(
                 f"{path} holds a complete stream already: name a new directory for another one"
             )
-        yield Destination(path, None, part_size, parts, lasting=parts.parts > 0)
+        yield BackupDestination(path, None, part_size, parts, lasting=parts.parts > 0)
 
 
 @contextmanager
@@ -247,32 +247,32 @@ def _alone(directory: Path) -> Iterator[None]:
 # ---------------------------------------------------------------------------------------- reading
 
 
-class Stored(NamedTuple):
+class StoredParts(NamedTuple):
     """What a directory has of a stream."""
 
     parts: int  # that are complete
-    head: Head | None  # of the last of them
-    end: End | None
+    head: StreamHead | None  # of the last of them
+    end: PartEnd | None
 
 
-async def stored(directory: Path) -> Stored:
+async def stored(directory: Path) -> StoredParts:
     """Look at the parts in a directory, the heads of the first and the last; raises `Corrupt`."""
-    found = Stored(0, None, None)
+    found = StoredParts(0, None, None)
     while (path := part_path(directory, found.parts + 1)).exists():
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(max(0, size - TAIL))
-            end = End.of_tail(file.read())
+            end = PartEnd.of_tail(file.read())
         if end is None:
             break
-        found = Stored(found.parts + 1, None, end)
+        found = StoredParts(found.parts + 1, None, end)
     if not found.parts:
         return found
-    with Input(part_path(directory, found.parts)) as last:
+    with BackupInput(part_path(directory, found.parts)) as last:
         return found._replace(head=await last.reader().head())
 
 
-class Input:
+class BackupInput:
     """Bytes of a stream, from wherever they come; a context manager."""
 
     def __init__(self, path: Path | None) -> None:
@@ -301,7 +301,7 @@ class Input:
         with suppress(OSError):  # it is no pipe
             fcntl(self._file.fileno(), F_SETPIPE_SZ, PIPE)
 
-    def __enter__(self) -> "Input":
+    def __enter__(self) -> "BackupInput":
         """Nothing more to open."""
         return self
 
@@ -309,9 +309,9 @@ class Input:
         """Close the file that is open."""
         self._file.close()
 
-    def reader(self) -> Reader:
+    def reader(self) -> StreamReader:
         """A reader from here on."""
-        return Reader(self._read, self._name, trio.to_thread.run_sync)
+        return StreamReader(self._read, self._name, trio.to_thread.run_sync)
 
     def more(self) -> bool:
         """Whether there is something after what was read; nobody is waited for."""

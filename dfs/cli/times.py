@@ -3,11 +3,11 @@
 import click
 
 from dfs import durations
-from dfs.durations import spell
+from dfs.durations import format_duration
 from dfs.errors import InvalidArgument
 from dfs.words import local_time
 
-__all__ = ["duration", "local_time", "spell"]
+__all__ = ["duration", "format_duration", "local_time"]
 
 LONGEST = 200 * durations.YEAR  # times are stored as 64 bits of nanoseconds
 

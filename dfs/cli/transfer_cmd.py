@@ -10,7 +10,7 @@ from dfs.cli.at import at_option
 from dfs.cli.completion import files, sources_to_get, sources_to_put
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
-from dfs.cli.place import PLACE, Place, is_place
+from dfs.cli.place import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument
 from dfs.words import count, human_size
 
@@ -30,7 +30,7 @@ _FORCE = click.option("-f", "--force", is_flag=True, help="Overwrite existing fi
 @click.argument(
     "sources", nargs=-1, required=True, metavar="SOURCE...", shell_complete=sources_to_put
 )
-@click.argument("target", type=PLACE, metavar="VOLUME:/PATH")
+@click.argument("target", type=LOCATION, metavar="VOLUME:/PATH")
 def put(
     cluster_path: str | None,
     as_json: bool,
@@ -38,7 +38,7 @@ def put(
     force: bool,
     preserve: bool,
     sources: tuple[str, ...],
-    target: Place,
+    target: VolumeLocation,
 ) -> None:
     """Copy local files into a volume.
 
@@ -58,15 +58,15 @@ def put(
       dfs put -- -odd-name photos:/
     """
     from dfs.cli.client import volume
-    from dfs.cli.problems import Problems
-    from dfs.cli.upload import Upload
+    from dfs.cli.problems import ErrorReporter
+    from dfs.cli.upload import PutTransfer
 
     for source in sources:
-        if is_place(source) and not Path(source).exists():
+        if is_location(source) and not Path(source).exists():
             raise click.UsageError(f"{source} is in a volume: dfs put copies local files")
     if "-" in sources and len(sources) > 1:
         raise click.UsageError("standard input can only be copied alone")
-    problems = Problems()
+    problems = ErrorReporter()
     there = []
     for source in sources:  # what is wrong here should not be found out only over there
         with problems.reporting():
@@ -78,9 +78,9 @@ def put(
         problems.finish()
     file = cluster_file(cluster_path)
 
-    async def work() -> Upload:
+    async def work() -> PutTransfer:
         async with volume(file, target.volume, adds=True) as (fs, chunks):
-            upload = Upload(
+            upload = PutTransfer(
                 fs, chunks, problems, recursive=recursive, force=force, preserve=preserve
             )
             await upload.run(there, target, several=len(sources) > 1)
@@ -107,7 +107,7 @@ def put(
 @at_option
 @click.argument(
     "sources",
-    type=PLACE,
+    type=LOCATION,
     nargs=-1,
     required=True,
     metavar="VOLUME:/PATH...",
@@ -121,7 +121,7 @@ def get(
     force: bool,
     preserve: bool,
     at: str | None,
-    sources: tuple[Place, ...],
+    sources: tuple[VolumeLocation, ...],
     target: str,
 ) -> None:
     """Copy files from a volume to the local file system.
@@ -139,25 +139,27 @@ def get(
       dfs get -r --at yesterday photos:/Pictures /tmp/
     """
     from dfs.cli.client import volume
-    from dfs.cli.download import Download
-    from dfs.cli.outlet import outlet
-    from dfs.cli.problems import Problems
+    from dfs.cli.download import GetTransfer
+    from dfs.cli.outlet import output_stream
+    from dfs.cli.problems import ErrorReporter
 
     volumes = {source.volume for source in sources}
     if len(volumes) > 1:
         raise click.UsageError("dfs get copies from one volume at a time")
-    if is_place(target) and not Path(target).parent.exists():
+    if is_location(target) and not Path(target).parent.exists():
         raise click.UsageError(f"{target} is in a volume: dfs get copies to local files")
-    into = outlet(os.fsencode(target))
+    into = output_stream(os.fsencode(target))
     if into is not None and (recursive or len(sources) > 1):
         what = "standard output" if into.is_stdout else f"{target}, which is not a directory"
         raise click.UsageError(f"only one file can be written to {what}")
     file = cluster_file(cluster_path)
-    problems = Problems()
+    problems = ErrorReporter()
 
-    async def work() -> Download:
+    async def work() -> GetTransfer:
         async with volume(file, sources[0].volume, mode="ro", at=at) as (fs, _):
-            download = Download(fs, problems, recursive=recursive, force=force, preserve=preserve)
+            download = GetTransfer(
+                fs, problems, recursive=recursive, force=force, preserve=preserve
+            )
             if into is not None:
                 await download.run_to_stream(sources[0], into)
             else:

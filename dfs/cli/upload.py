@@ -8,13 +8,13 @@ from collections.abc import Callable
 
 import trio
 
-from dfs.cli.client import naming
+from dfs.cli.client import prefix_errors
 from dfs.cli.context import standard_stream, warn
-from dfs.cli.place import Place
-from dfs.cli.preserve import Kept, caller, keep_in_volume, kept_of
-from dfs.cli.problems import Problems
-from dfs.cli.progress import Meter
-from dfs.client.chunks.dedup import DedupChunks
+from dfs.cli.place import VolumeLocation
+from dfs.cli.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
+from dfs.cli.problems import ErrorReporter
+from dfs.cli.progress import ProgressMeter
+from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import real_path, resolve, resolve_parent
 from dfs.client.posix.namespace import RENAME_NOREPLACE
@@ -26,14 +26,14 @@ PIECE = 4 << 20  # bytes read at once: what becomes a chunk
 SMALL = 64 << 10  # bytes read first, without a thread
 
 
-class Upload:
+class PutTransfer:
     """One `dfs put`; afterwards `files`, `size` and `known_bytes` tell what it did."""
 
     def __init__(
         self,
         fs: FileSystem,
-        chunks: DedupChunks,
-        problems: Problems,
+        chunks: DedupChunkClient,
+        problems: ErrorReporter,
         *,
         recursive: bool,
         force: bool,
@@ -49,8 +49,8 @@ class Upload:
         self._recursive = recursive
         self._force = force
         self._preserve = preserve
-        self._meter = Meter("put")
-        self._directories: dict[bytes, tuple[Place, int, Kept]] = {}  # by path
+        self._meter = ProgressMeter("put")
+        self._directories: dict[bytes, tuple[VolumeLocation, int, CopyAttributes]] = {}  # by path
 
     @property
     def files(self) -> int:
@@ -67,7 +67,9 @@ class Upload:
         """Bytes of chunks that the cluster had already."""
         return self._chunks.known_bytes
 
-    async def run(self, sources: list[bytes], target: Place, *, several: bool = False) -> None:
+    async def run(
+        self, sources: list[bytes], target: VolumeLocation, *, several: bool = False
+    ) -> None:
         """Copy the sources to or into the target; raises what keeps all of them from it.
 
         `several`: more were named, so the target must be a directory.
@@ -78,7 +80,9 @@ class Upload:
         if sources == [b"-"] and into:
             raise InvalidArgument(f"{target} is a directory: name the file")
         with self._meter:
-            send, receive = trio.open_memory_channel[tuple[bytes, Place, os.stat_result]](WORKERS)
+            send, receive = trio.open_memory_channel[tuple[bytes, VolumeLocation, os.stat_result]](
+                WORKERS
+            )
             async with trio.open_nursery() as nursery:
                 for _ in range(WORKERS):
                     nursery.start_soon(self._work, receive.clone())
@@ -92,7 +96,7 @@ class Upload:
                             await self._plan(source, place, send)
             await self._finish_directories()
 
-    async def _look_at(self, target: Place) -> tuple[Place, bool]:
+    async def _look_at(self, target: VolumeLocation) -> tuple[VolumeLocation, bool]:
         """(where to write, whether that is a directory): what a link leads to, not the link."""
         try:
             attr = await resolve(self._fs, target.path)
@@ -101,7 +105,7 @@ class Upload:
         except FsError as e:
             if e.errno == errno.ENOENT and not target.directory:
                 return target, False
-            with naming(target):
+            with prefix_errors(target):
                 raise
         if target.directory and not attr.is_dir:
             raise FsError(f"{target}: Not a directory", errno.ENOTDIR)
@@ -110,8 +114,8 @@ class Upload:
     async def _plan(
         self,
         source: bytes,
-        place: Place,
-        send: "trio.MemorySendChannel[tuple[bytes, Place, os.stat_result]]",
+        place: VolumeLocation,
+        send: "trio.MemorySendChannel[tuple[bytes, VolumeLocation, os.stat_result]]",
     ) -> None:
         """Make directories at once, in order, and hand out files to the workers."""
         pending = [(source, place)]
@@ -123,7 +127,7 @@ class Upload:
                 if stat.S_ISDIR(found.st_mode):
                     if not self._recursive:
                         raise InvalidArgument(f"{_shown(path)} is a directory: use -r")
-                    await self._make_directory(to, kept_of(found, preserve=self._preserve))
+                    await self._make_directory(to, copy_attributes(found, preserve=self._preserve))
                     names = sorted(os.listdir(path), reverse=True)
                     pending += [(os.path.join(path, name), to / name) for name in names]
                 elif stat.S_ISREG(found.st_mode) or stat.S_ISLNK(found.st_mode):
@@ -140,10 +144,10 @@ class Upload:
                     await self._read_special(path, to)
             named = False
 
-    async def _make_directory(self, place: Place, kept: Kept) -> None:
+    async def _make_directory(self, place: VolumeLocation, kept: CopyAttributes) -> None:
         if place.path == b"/":
             return
-        with naming(place):
+        with prefix_errors(place):
             parent, name = await self._parent(place)
             try:
                 attr = await self._fs.mkdir(parent, name, kept.mode, kept.owner)
@@ -155,7 +159,7 @@ class Upload:
                     raise
         self._directories[place.path] = place, attr.ino, kept
 
-    async def _parent(self, place: Place) -> tuple[int, bytes]:
+    async def _parent(self, place: VolumeLocation) -> tuple[int, bytes]:
         """`resolve_parent`, at once for what is in a directory that we made."""
         above, _, name = place.path.rpartition(b"/")
         made = self._directories.get(above)
@@ -167,41 +171,41 @@ class Upload:
 
         async def work() -> None:
             for place, ino, kept in left:
-                with self._problems.reporting(), naming(place):
-                    await keep_in_volume(self._fs, ino, kept)
+                with self._problems.reporting(), prefix_errors(place):
+                    await apply_in_volume(self._fs, ino, kept)
 
         async with trio.open_nursery() as nursery:
             for _ in range(WORKERS):
                 nursery.start_soon(work)
 
     async def _work(
-        self, receive: "trio.MemoryReceiveChannel[tuple[bytes, Place, os.stat_result]]"
+        self, receive: "trio.MemoryReceiveChannel[tuple[bytes, VolumeLocation, os.stat_result]]"
     ) -> None:
         async with receive:
             async for path, place, found in receive:
                 with self._problems.reporting():
                     if stat.S_ISLNK(found.st_mode):
-                        kept = kept_of(found, preserve=self._preserve)
+                        kept = copy_attributes(found, preserve=self._preserve)
                         await self._symlink(os.readlink(path), place, kept)
                         continue
                     with open(path, "rb", buffering=0) as source:
-                        kept = kept_of(os.fstat(source.fileno()), preserve=self._preserve)
-                        await self._stream(Source(source.read), path, place, kept)
+                        kept = copy_attributes(os.fstat(source.fileno()), preserve=self._preserve)
+                        await self._stream(LocalSource(source.read), path, place, kept)
 
-    async def _read_special(self, path: bytes, place: Place) -> None:
+    async def _read_special(self, path: bytes, place: VolumeLocation) -> None:
         """Copy what comes out of a pipe or device; whoever writes there may be waited for."""
         number = await trio.to_thread.run_sync(
             os.open, path, os.O_RDONLY | os.O_CLOEXEC, abandon_on_cancel=True
         )
-        source = Source(lambda size: os.read(number, size), patient=True)
+        source = LocalSource(lambda size: os.read(number, size), patient=True)
         await self._stream_in(source, path, place)
         os.close(number)  # not after an error: a thread may be about to read from it
 
-    async def _stream_in(self, source: "Source", name: bytes, place: Place) -> None:
-        await self._stream(source, name, place, Kept(owner=caller()))
+    async def _stream_in(self, source: "LocalSource", name: bytes, place: VolumeLocation) -> None:
+        await self._stream(source, name, place, CopyAttributes(owner=caller()))
 
-    async def _symlink(self, target: bytes, place: Place, kept: Kept) -> None:
-        with naming(place):
+    async def _symlink(self, target: bytes, place: VolumeLocation, kept: CopyAttributes) -> None:
+        with prefix_errors(place):
             parent, name = await self._parent(place)
             try:
                 attr = await self._fs.symlink(parent, name, target, kept.owner)
@@ -212,12 +216,14 @@ class Upload:
                     raise _exists(place) from e
                 await self._fs.unlink(parent, name)
                 attr = await self._fs.symlink(parent, name, target, kept.owner)
-            await keep_in_volume(self._fs, attr.ino, kept)
+            await apply_in_volume(self._fs, attr.ino, kept)
         self._meter.files += 1
 
-    async def _stream(self, source: "Source", path: bytes, place: Place, kept: Kept) -> None:
+    async def _stream(
+        self, source: "LocalSource", path: bytes, place: VolumeLocation, kept: CopyAttributes
+    ) -> None:
         """Write a file under another name first, so that no half a file ever has the right one."""
-        with naming(place):
+        with prefix_errors(place):
             parent, name = await self._parent(place)
             if not self._force:
                 await self._refuse_existing(parent, name, place)
@@ -229,7 +235,7 @@ class Upload:
                     await self._copy(source, handle)
                 except OSError as e:
                     raise OSError(e.errno, e.strerror, path) from e  # which reading leaves out
-                await keep_in_volume(self._fs, attr.ino, kept)
+                await apply_in_volume(self._fs, attr.ino, kept)
                 flags = 0 if self._force else RENAME_NOREPLACE
                 await self._fs.rename(parent, temporary, parent, name, flags)
             except BaseException as e:
@@ -244,7 +250,7 @@ class Upload:
         self._meter.files += 1
         self._problems.note_progress()
 
-    async def _refuse_existing(self, parent: int, name: bytes, place: Place) -> None:
+    async def _refuse_existing(self, parent: int, name: bytes, place: VolumeLocation) -> None:
         try:
             await self._fs.lookup(parent, name)
         except FsError as e:
@@ -253,7 +259,7 @@ class Upload:
         else:
             raise _exists(place)
 
-    async def _copy(self, source: "Source", handle: int) -> None:
+    async def _copy(self, source: "LocalSource", handle: int) -> None:
         at = 0
         try:
             data = await source.first()
@@ -275,7 +281,7 @@ class Upload:
                 warn(f"could not remove the incomplete file {os.fsdecode(name)}: {e}")
 
 
-class Source:
+class LocalSource:
     """A file to read: its first piece at once, since a thread costs 0.1 ms, the rest in one."""
 
     def __init__(self, read: Callable[[int], bytes], *, patient: bool = False) -> None:
@@ -293,14 +299,14 @@ class Source:
         return await trio.to_thread.run_sync(self._read, size, abandon_on_cancel=self._patient)
 
 
-def _stdin() -> Source:
+def _stdin() -> LocalSource:
     stream = standard_stream("stdin")
     try:
         number = stream.fileno()
     except io.UnsupportedOperation:  # of a test
-        return Source(stream.read)
+        return LocalSource(stream.read)
     # not through the buffer, whose lock a waiting thread would hold when the process ends
-    return Source(lambda size: os.read(number, size), patient=True)
+    return LocalSource(lambda size: os.read(number, size), patient=True)
 
 
 def _finishing() -> trio.CancelScope:
@@ -308,7 +314,7 @@ def _finishing() -> trio.CancelScope:
     return trio.CancelScope(deadline=trio.current_time() + 5, shield=True)
 
 
-def _exists(place: Place) -> AlreadyExists:
+def _exists(place: VolumeLocation) -> AlreadyExists:
     return AlreadyExists(f"{place} exists already: -f replaces it")
 
 

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.cli.completion import user_names, volume_grants, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    warn,
+)
 from dfs.cli.context import run as run_async
 from dfs.cli.times import duration
 from dfs.words import count, local_time
@@ -65,7 +72,7 @@ def _admin(cluster_path: str | None, method: str, *args: Any, **kw: Any) -> Any:
     from dfs.admin.users import users
 
     async def work() -> Any:
-        async with users(cluster_file(cluster_path), patience()) as known:
+        async with users(cluster_file(cluster_path), quorum_timeout()) as known:
             return await getattr(known, method)(*args, **kw)
 
     return run_async(work)

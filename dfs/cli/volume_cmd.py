@@ -9,9 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dfs.cli.at import moment_option
+from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, patience, warn
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    warn,
+)
 from dfs.cli.context import run as run_async
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.cli.times import local_time
@@ -30,7 +37,7 @@ if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
     from dfs.client.filesystem import FileSystem
     from dfs.client.registry import VolumeInfo
-    from dfs.client.usage import Usage
+    from dfs.client.usage import VolumeUsage
 
 
 @click.group()
@@ -91,7 +98,7 @@ def create(
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
     from dfs.cli.client import registry
-    from dfs.client.data.redundancy import asked_for
+    from dfs.client.data.redundancy import validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.registry import check_name
 
@@ -111,7 +118,7 @@ def create(
             reached(cluster_file(cluster_path)) as cluster,
             registry(cluster) as volumes,
         ):
-            if copies and (asked := await asked_for(cluster, copies)):
+            if copies and (asked := await validate_copies(cluster, copies)):
                 params["copies"] = asked
             if encrypt:
                 import trio
@@ -139,7 +146,7 @@ def create(
     shell_complete=snapshot_names,
     help="Clone this snapshot of VOLUME.",
 )
-@moment_option("--at", text="Clone VOLUME as it was at TIME.")
+@time_option("--at", text="Clone VOLUME as it was at TIME.")
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("new")
 def clone(
@@ -164,7 +171,7 @@ def clone(
     """
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
-    from dfs.client.past.kept import SNAPSHOT, kept
+    from dfs.client.past.kept import SNAPSHOT, read_restore_points
     from dfs.client.snapshots import clone_volume
 
     if snapshot and at:
@@ -178,7 +185,9 @@ def clone(
         ):
             state = None
             if when:
-                past = await volumes.read(partial(kept, info=await volumes.find(volume)))
+                past = await volumes.read(
+                    partial(read_restore_points, info=await volumes.find(volume))
+                )
                 state = past.find(when, cluster.clock.time_ns())
             then = state and await copies_in_state(volumes, volume, state)
             made = await clone_volume(volumes, volume, new, state)
@@ -210,12 +219,12 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 
     unknown: dict[str, str] = {}  # name -> why its size is not known
 
-    async def work() -> "list[tuple[VolumeInfo, Usage | None]]":
+    async def work() -> "list[tuple[VolumeInfo, VolumeUsage | None]]":
         async with reached(cluster_file(cluster_path)) as cluster:
-            found = await list_volumes(cluster, timeout=patience())
+            found = await list_volumes(cluster, timeout=quorum_timeout())
             created = [v.volume_id for v in found if v.state == "created"]
-            answers = await survey(cluster, created, timeout=patience())
-        rows: list[tuple[VolumeInfo, Usage | None]] = []
+            answers = await survey(cluster, created, timeout=quorum_timeout())
+        rows: list[tuple[VolumeInfo, VolumeUsage | None]] = []
         for entry in found:
             used = answers.get(entry.volume_id)
             if isinstance(used, DfsError):
@@ -337,7 +346,7 @@ def set_(
     from dfs.cli.client import registry
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
-    from dfs.client.data.redundancy import asked_for, set_copies
+    from dfs.client.data.redundancy import set_copies, validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.session.session import open_session
     from dfs.client.usage import change_limits
@@ -357,13 +366,15 @@ def set_(
         # Everything that may refuse the command comes before the first change.
         volume_id = (await volumes.find(name)).volume_id
         if copies:
-            asked = await asked_for(cluster, copies)
+            asked = await validate_copies(cluster, copies)
             fs, chunks = await stack.enter_async_context(open_volume(file, name))
         if changes_quota:
             limits = await change_limits(volumes, name, quota_bytes, quota_files)
             changed.append("quota")
         else:
-            async with open_session(cluster, volume_id, mode="ro", deadline=patience()) as session:
+            async with open_session(
+                cluster, volume_id, mode="ro", deadline=quorum_timeout()
+            ) as session:
                 limits = await read_limits(session)
         if history is not None:
             await volumes.keep(name, history)
@@ -487,10 +498,10 @@ def _confirmed(question: str) -> bool:
 
 async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
     """Give all file data of a volume the number of copies that the volume asks for."""
-    from dfs.cli.progress import Meter
+    from dfs.cli.progress import ProgressMeter
     from dfs.client.data.recopy import recopy
 
-    with Meter("copying") as meter:
+    with ProgressMeter("copying") as meter:
         meter.expect((await fs.statfs()).used)
         done = await recopy(fs.session, fs.namespace, chunks, meter.done)
     if done.lost:

@@ -7,7 +7,7 @@ from dfs.words import count, human_size
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
-    from dfs.client.usage import Usage
+    from dfs.client.usage import VolumeUsage
 
 
 def copies_in_words(number: int) -> str:
@@ -22,7 +22,7 @@ def quota_in_words(size: int | None, files: int | None) -> str:
     return ", ".join(limits) or "none"
 
 
-def table(found: "list[tuple[VolumeInfo, Usage | None]]") -> list[str]:
+def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
     """Lines for people: `?` is what is not known now, `-` no limit."""
     width = max(len("name"), *(len(entry.name) for entry, _ in found))
     head = f"{'size':>10} {'quota':>10} {'inodes':>8} {'quota':>8}"
@@ -46,13 +46,13 @@ def table(found: "list[tuple[VolumeInfo, Usage | None]]") -> list[str]:
     return lines
 
 
-def copies_of(entry: "VolumeInfo", used: "Usage | None") -> int:
+def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
     """How many copies a volume has, or was made with where it does not say."""
     number = entry.params.get("copies", 0) if used is None else used.copies
     return int(number or entry.params["n"])
 
 
-def usage_as_dict(used: "Usage | None") -> dict[str, int | None]:
+def usage_as_dict(used: "VolumeUsage | None") -> dict[str, int | None]:
     """What a volume holds, null if that is not known, and its limits, null where there is none."""
     if used is None:
         return dict.fromkeys(("bytes", "inodes", "quota_bytes", "quota_files"))

@@ -10,7 +10,7 @@ from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.cli.status import print_table
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.datadir import PROGRAMS
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, NotFound
@@ -37,13 +37,13 @@ def show(file: Path, name: str | None, *, as_json: bool) -> bool:
     return not any(isinstance(workers, DfsError) for workers in found.values())
 
 
-def steer(file: Path, name: str, worker: str, action: str) -> None:
+def control(file: Path, name: str, worker: str, action: str) -> None:
     """Run, pause or resume a loop in the daemons of a node that have it."""
     for role, status in run_async(_steer, file, name, worker, action):
         click.echo(f"{name} {PROGRAMS[role]}: {worker} is {status['state']}")
 
 
-def _named(cluster: ClusterMap, name: str | None) -> list[Node]:
+def _named(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:
     nodes = [node for node in cluster.nodes if name in (None, node.name)]
     if not nodes:
         names = ", ".join(node.name for node in cluster.nodes)
@@ -63,7 +63,7 @@ async def _collect(file: Path, name: str | None) -> tuple[ClusterMap, Found]:
         return node_map, dict(sorted(found.items(), key=lambda item: item[0]))
 
 
-async def _ask(rpc: Rpc, node: Node, role: str, found: Found) -> None:
+async def _ask(rpc: Rpc, node: ClusterNode, role: str, found: Found) -> None:
     try:
         (workers,), _ = await rpc.call(node.address(role), "node.workers", timeout=PING_TIMEOUT)
         found[node.number, role] = workers

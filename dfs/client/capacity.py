@@ -24,10 +24,10 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.cluster.node import Node
+from dfs.cluster.node import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError
-from dfs.limits import Level
+from dfs.limits import DiskLevel
 from dfs.rpc.asking import all_answers
 from dfs.rpc.latency import latencies_of
 
@@ -179,7 +179,9 @@ class ClusterWatch:
             self._judge(known)
             self._looked.set()
             await self._want_room(known)
-            near = {s.get("disk_level", Level.OK.label) for s in found.values()} - {Level.OK.label}
+            near = {s.get("disk_level", DiskLevel.OK.label) for s in found.values()} - {
+                DiskLevel.OK.label
+            }
             if near:
                 with trio.move_on_after(NEAR_INTERVAL):
                     await self._wanted.wait()
@@ -187,7 +189,7 @@ class ClusterWatch:
                 await self._rest(SPACE_INTERVAL, self._wanted)
             self._wanted = trio.Event()
 
-    async def _look(self, known: ClusterMap, node: Node, role: str, found: Statuses) -> None:
+    async def _look(self, known: ClusterMap, node: ClusterNode, role: str, found: Statuses) -> None:
         if node.chunk_addr if role == CHUNK else node.metadata_addr:
             await _look(self._cluster, known, node, role, found, TIMEOUT)
 
@@ -260,7 +262,12 @@ class ClusterWatch:
 
 
 async def _look(
-    cluster: Cluster, known: ClusterMap, node: Node, role: str, found: Statuses, timeout: float
+    cluster: Cluster,
+    known: ClusterMap,
+    node: ClusterNode,
+    role: str,
+    found: Statuses,
+    timeout: float,
 ) -> None:
     """Put what a server says of itself into `found`, if it answers."""
     try:
@@ -335,4 +342,4 @@ def is_full(role: str, status: dict[str, Any]) -> bool:
     """Whether a server that says this of itself takes nothing from clients, or hardly anything."""
     if role == CHUNK and status.get("disk_room", ENOUGH) < ENOUGH:
         return True
-    return bool(status.get("disk_level") == Level.FULL.label)
+    return bool(status.get("disk_level") == DiskLevel.FULL.label)

@@ -17,17 +17,17 @@ import trio
 
 from dfs.client.locality import is_here
 from dfs.clock import Clock, SystemClock
-from dfs.cluster.map import METADATA, ClusterMap, Node
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.compat import moved_names
 from dfs.env import Rpc
 from dfs.errors import HOW_TO_START, ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
 from dfs.rpc.asking import first_answer
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import Credential, refuse_banned
+from dfs.rpc.credentials import Credential, revocation_reason
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import Trust
+from dfs.rpc.identity import LocalTrust
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import Silence, silence_of
+from dfs.rpc.silence import UnresponsiveNodes, unresponsive_nodes_of
 from dfs.rpc.users import UNKNOWN
 from dfs.usertext import split_pem
 
@@ -127,7 +127,7 @@ class Cluster:
         *,
         seeds: tuple[str, ...] = (),
         set_map: Callable[[ClusterMap], None] | None = None,
-        is_here: Callable[[Node], bool] = is_here,
+        is_here: Callable[[ClusterNode], bool] = is_here,
     ) -> None:
         """Compose from parts; `connect` does so for real clusters, tests do with fakes.
 
@@ -158,7 +158,7 @@ class Cluster:
         addresses = [first] if first else []
         addresses += [n.metadata_addr for n in known.nodes if n.metadata_addr]
         with contextlib.suppress(Unreachable):
-            silence = silence_of(self.rpc, self.clock)
+            silence = unresponsive_nodes_of(self.rpc, self.clock)
             newest = await load_map(self.rpc, (*addresses, *self._seeds), silence)
             if isinstance(keeper, MapKeeper):
                 keeper.offer(newest)
@@ -166,7 +166,9 @@ class Cluster:
                 self._set_map(newest)
 
 
-async def load_map(rpc: Rpc, seeds: tuple[str, ...], silence: Silence | None = None) -> ClusterMap:
+async def load_map(
+    rpc: Rpc, seeds: tuple[str, ...], silence: UnresponsiveNodes | None = None
+) -> ClusterMap:
     """The map of the first seed that answers; `silence` learns who did not.
 
     Raises `Unreachable` if none does, `WrongCluster` if all that answer are of another cluster, and
@@ -221,15 +223,15 @@ async def connect(
         clock=clock,
         random=random,
         epoch=lambda: keepers[0].current.epoch if keepers else 0,
-        trust=Trust.of_servers(ref.owner),
+        trust=LocalTrust.of_servers(ref.owner),
         credential=ref.credential,
-        welcome=lambda peer: refuse_banned(keepers[0].current, peer) if keepers else "",
+        welcome=lambda peer: revocation_reason(keepers[0].current, peer) if keepers else "",
     )
     error: BaseException | None = None
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
         try:
-            first = await load_map(rpc, ref.seeds, silence_of(rpc, clock))
+            first = await load_map(rpc, ref.seeds, unresponsive_nodes_of(rpc, clock))
             keeper = MapKeeper(first, rpc=rpc, clock=clock, random=random, seeds=ref.seeds)
             keepers.append(keeper)
             rpc.review()  # the seeds were reached before any revocation was known

@@ -30,7 +30,7 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import Trust
+from dfs.rpc.identity import LocalTrust
 from dfs.rpc.users import UNKNOWN
 
 T = TypeVar("T")
@@ -154,7 +154,7 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
     """What to raise when no seed of a cluster file answered; `error` if they do now."""
     rpc = RpcEndpoint(
         cluster_id=ref.cluster_id, name="dfs", clock=SystemClock(), random=SystemRandom(),
-        epoch=_no_epoch, trust=Trust.of_servers(ref.owner), credential=ref.credential,
+        epoch=_no_epoch, trust=LocalTrust.of_servers(ref.owner), credential=ref.credential,
     )  # fmt: skip
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)

@@ -30,7 +30,7 @@ from dfs.client.connect import Cluster
 from dfs.client.keysource import canonical, read_secret, spellings, with_hint
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
-from dfs.client.settings import read_present
+from dfs.client.settings import read_current
 from dfs.errors import ConfigError, Forbidden
 from dfs.volume import items
 
@@ -110,7 +110,7 @@ async def unlock(
     if cache is not None and (key := cache.get(session.volume)):
         return Sealer(key)
     if isinstance(session, FixedSession):
-        value = (await read_present(session)).settings.secret or value
+        value = (await read_current(session)).settings.secret or value
     try:
         key = await trio.to_thread.run_sync(lambda: unwrap(value, read_secret()))
     except Forbidden as e:

@@ -25,15 +25,15 @@ from dfs.buffers import immutable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
-from dfs.client.data.filelocks import Claim, FileLocks
+from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
-from dfs.client.data.openfile import File
-from dfs.client.data.orphans import Orphans
+from dfs.client.data.openfile import OpenFile
+from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
-from dfs.client.data.ranges import Ranges
-from dfs.client.data.removal import Removal, Removals
-from dfs.client.data.untold import Untold
+from dfs.client.data.ranges import RangeOperations
+from dfs.client.data.removal import PendingRemoval, PendingRemovals
+from dfs.client.data.untold import WriteErrors
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
@@ -42,10 +42,10 @@ from dfs.client.session.session import Session
 from dfs.codec import Buffer
 from dfs.compat import moved_names
 from dfs.errors import DfsError, FsError
-from dfs.ids import COUNTER_BITS, PAST_INO, ROOT_INO
+from dfs.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG
-from dfs.volume.locks import Lock
+from dfs.volume.locks import RangeLock
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -105,20 +105,22 @@ class FileSystem:
             clear_privileges=clear_privileges,
             kernel_times=kernel_times,
         )
-        self.ranges = Ranges(session, self.files)
+        self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._capacity = capacity
         self._chunks = chunks
         self._encrypted = False  # known once it runs, unless it is read-only
         self._copy_writes = copy_writes
         self._clear_privileges = clear_privileges
-        self._removals = removals = Removals(session, self.files.is_open)
+        self._removals = removals = PendingRemovals(session, self.files.is_open)
         self._leaving = removals.leaving  # inodes that are gone once a commit is answered
-        self._orphans = None if self.read_only else Orphans(session, self.namespace, self.files)
-        self.purge_after: trio.Event | None = None  # see `Orphans.run`; set it before `run`
+        self._orphans = (
+            None if self.read_only else OrphanPurger(session, self.namespace, self.files)
+        )
+        self.purge_after: trio.Event | None = None  # see `OrphanPurger.run`; set it before `run`
         session.holds(self._holding)
         self.files.commits.lost = self.handles.lose
-        self._untold = Untold(session, self.files, quota)
+        self._untold = WriteErrors(session, self.files, quota)
         self._room_until: float | None = None  # when the end stops waiting for room
         self.loss: BaseException | None = None  # what `shut_down` raised last
         self._time_ns = session.cluster.clock.time_ns
@@ -188,7 +190,7 @@ class FileSystem:
 
     def _writable(self, *inodes: int) -> None:
         """Raise EROFS if the volume is read-only, or one of the inodes is of a past state."""
-        if self.read_only or max(inodes) >= PAST_INO:
+        if self.read_only or max(inodes) >= HISTORY_INO:
             raise fs_error(errno.EROFS)
 
     def _may_write_data(self, ino: int) -> None:
@@ -341,7 +343,7 @@ class FileSystem:
         recent = abs(self._time_ns() - attr.btime) < NEWS
         return recent and attr.ino >> COUNTER_BITS != self.session.sid
 
-    async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, File | None]:
+    async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """`find`, and count a regular file as open: it outlives the removal of its name from here.
 
         `files.close` gives up the file that is returned.
@@ -439,7 +441,7 @@ class FileSystem:
         self._writable(parent)
         now = self._time_ns()
         unlink = self.namespace.unlink
-        removal = Removal(self._removals)
+        removal = PendingRemoval(self._removals)
         try:
             attr = await self.session.transact(
                 lambda txn: unlink(txn, parent, name, now, removal.within(txn))
@@ -473,7 +475,7 @@ class FileSystem:
         """
         self._writable(parent, new_parent)
         now = self._time_ns()
-        removal = Removal(self._removals)
+        removal = PendingRemoval(self._removals)
         try:
             moved, other = await self.session.transact(
                 lambda txn: self.namespace.rename(
@@ -694,7 +696,7 @@ class FileSystem:
         """Where the next hole is, which is at the end of the file if nowhere else; raises ENXIO."""
         return await self.ranges.find(self.handles.file(handle).file, start, find_hole)
 
-    def _written(self, handle: int) -> tuple[File, Callable[[], None]]:
+    def _written(self, handle: int) -> tuple[OpenFile, Callable[[], None]]:
         """The file of a handle through which it is about to be changed.
 
         And what raises when that may not be any more, because what was locked is lost.
@@ -762,20 +764,22 @@ class FileSystem:
             await self.files.close(h.file)
 
     async def lock(
-        self, handle: int, claim: Claim, *, shared: bool = False, wait: bool = True
+        self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
     ) -> None:
         """Lock a file or a part of it, on all clients; see `FileLocks.lock`."""
         await self.locks.lock(self.handles.file(handle), claim, shared=shared, wait=wait)
 
-    def unlock_nowait(self, handle: int, claim: Claim) -> bool:
+    def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
         """`unlock` without a wait; see `FileLocks.unlock_nowait`."""
         return self.locks.unlock_nowait(self.handles.file(handle), claim)
 
-    async def unlock(self, handle: int, claim: Claim) -> None:
+    async def unlock(self, handle: int, claim: LockClaim) -> None:
         """Commit what was written and unlock; see `FileLocks.unlock`."""
         await self.locks.unlock(self.handles.file(handle), claim)
 
-    async def find_lock(self, handle: int, claim: Claim, *, shared: bool = False) -> Lock | None:
+    async def find_lock(
+        self, handle: int, claim: LockClaim, *, shared: bool = False
+    ) -> RangeLock | None:
         """What would be in the way of a lock; see `FileLocks.find`."""
         return await self.locks.find(self.handles.file(handle), claim, shared=shared)
 

@@ -26,10 +26,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dfs.client.chunks.copies import Copies, Progress, count, wait_repaired
+from dfs.client.chunks.copies import ChunkReplicas, Progress, check_replicas, wait_repaired
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
-from dfs.client.past.salvage import Salvaged, lost_nodes, salvage
+from dfs.client.past.salvage import SalvageResult, lost_nodes, salvage
 from dfs.client.registry import VolumeInfo, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
@@ -43,7 +43,7 @@ from dfs.volume.effects import PUT, Effect
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import ALL, NodeCache
 from dfs.volume.repair import plan
-from dfs.volume.salvage import LOST_CHUNK, Older
+from dfs.volume.salvage import LOST_CHUNK, RevertedFile
 from dfs.volume.view import Txn
 from dfs.words import local_time
 
@@ -89,7 +89,7 @@ class Report:
     repaired: list[tuple[str, str]] = field(default_factory=list)  # (invariant, text)
     lost: list[Loss] = field(default_factory=list)
     planned: list[tuple[str, str]] = field(default_factory=list)  # what a repair would do
-    older: list[Older] = field(default_factory=list)  # what is, or would be, as it was
+    older: list[RevertedFile] = field(default_factory=list)  # what is, or would be, as it was
     damaged: list[State] = field(default_factory=list)  # past states that lack tree nodes
 
     @property
@@ -225,7 +225,7 @@ async def _check(
     return report
 
 
-def _tell(report: Report, saved: Salvaged, *, repair: bool) -> None:
+def _tell(report: Report, saved: SalvageResult, *, repair: bool) -> None:
     """Say what became of a tree that lacked nodes, or will."""
     nodes = _count(saved.lost, "tree node")
     how = "exactly: nothing is lost" if saved.exact else "from restore points"
@@ -393,7 +393,7 @@ async def _check_chunks(
     progress: Progress | None,
 ) -> None:
     node_map = cluster.get_map()
-    found = await count(cluster, findings.chunks, progress)
+    found = await check_replicas(cluster, findings.chunks, progress)
     if repair:
         poor = {c: copies.good for c, copies in found.items() if copies.good < len(copies.replicas)}
         found.update(await wait_repaired(cluster, poor))
@@ -428,7 +428,7 @@ async def _check_chunks(
     report.lost = _joined(report.lost)
 
 
-def _explain(chunk_id: bytes, copies: Copies, silent: list[str]) -> tuple[str, str]:
+def _explain(chunk_id: bytes, copies: ChunkReplicas, silent: list[str]) -> tuple[str, str]:
     """Why a chunk cannot be had, and what to do about it."""
     if chunk_id == LOST_CHUNK:
         return (

@@ -43,7 +43,7 @@ from dfs.errors import (
 from dfs.forkguard import ForkGuard
 from dfs.hashing import digest, partition_of
 from dfs.ids import USER_SPACE
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 MAX_KEY = 1024  # bytes
@@ -131,7 +131,7 @@ class KV:
         self._cluster = cluster
         self._space = space
         self._timeout = timeout
-        self._silence = silence_of(cluster.rpc, cluster.clock)
+        self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
         self._epoch = -1  # of the map that the next is made from
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> whom to ask, the homes first
 

@@ -10,7 +10,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.session import DEADLINE, Session
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 
 
 @contextlib.asynccontextmanager
@@ -23,7 +23,7 @@ async def open_filesystem(
     name: str = "",
     deadline: float = DEADLINE,
     delegate: bool = True,
-    succession: Succession | None = None,
+    succession: SessionRecovery | None = None,
     warm: bool = False,
     **options: Any,
 ) -> AsyncIterator[FileSystem]:

@@ -8,19 +8,21 @@ from functools import cache
 
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.node import ROLES, Node
+from dfs.cluster.node import ROLES, ClusterNode
 
-HERE = "NODE_NAME"  # of the environment: what an orchestrator calls the machine of a container
+MACHINE_NAME_VARIABLE = (
+    "NODE_NAME"  # of the environment: what an orchestrator calls the machine of a container
+)
 
 FAR, ZONE, MACHINE = range(3)
 
 
 def machine_name() -> str:
     """What this machine is called."""
-    return os.environ.get(HERE) or os.uname().nodename
+    return os.environ.get(MACHINE_NAME_VARIABLE) or os.uname().nodename
 
 
-def is_here(node: Node) -> bool:
+def is_here(node: ClusterNode) -> bool:
     """Whether a node runs on this machine: it bears its name, or one of its addresses."""
     if node.host == machine_name():
         return True
@@ -45,7 +47,7 @@ def _is_ours(host: str) -> bool:
         return False
 
 
-def nearness(current: ClusterMap, here: Callable[[Node], bool]) -> Callable[[int], int]:
+def nearness(current: ClusterMap, here: Callable[[ClusterNode], bool]) -> Callable[[int], int]:
     """How near each node of a map is: FAR, ZONE or MACHINE."""
     ours = [node for node in current.nodes if here(node)]
     machine, zones = {node.number for node in ours}, {node.zone for node in ours}

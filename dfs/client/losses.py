@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from dfs.client.chunks.copies import missing
+from dfs.client.chunks.copies import find_missing
 from dfs.client.connect import Cluster
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
@@ -25,7 +25,7 @@ SHOWN = 5  # servers named to people
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class DamagedFile:
     """A file, and what of it no server that answers has."""
 
     volume: str
@@ -60,7 +60,9 @@ class Lost:
         }
 
 
-async def lost_files(cluster: Cluster, name: str, *, deadline: float = DEADLINE) -> list[Lost]:
+async def lost_files(
+    cluster: Cluster, name: str, *, deadline: float = DEADLINE
+) -> list[DamagedFile]:
     """The files of the volume called `name` that lack bytes, by path.
 
     A copy that is rotten and was not read since counts as one: only `dfs.client.fsck` reads it.
@@ -78,7 +80,7 @@ async def lost_files(cluster: Cluster, name: str, *, deadline: float = DEADLINE)
     names = Findings(links=links)
     node_map = cluster.get_map()
     found = [
-        Lost(
+        DamagedFile(
             name,
             names.path(ino),
             tuple((offset, length) for offset, length, _ in ranges),
@@ -98,7 +100,7 @@ async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
     uses: dict[bytes, list[Range]] = {}
 
     async def ask() -> None:
-        for chunk_id, silent in (await missing(cluster, uses)).items():
+        for chunk_id, silent in (await find_missing(cluster, uses)).items():
             for ino, offset, length in uses[chunk_id]:
                 gone.setdefault(ino, []).append((offset, length, silent))
         uses.clear()

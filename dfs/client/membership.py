@@ -15,8 +15,8 @@ from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.cluster.change import (
     Add,
+    ChangePlan,
     Edit,
-    Plan,
     Remove,
     Replace,
     SetWeight,
@@ -27,7 +27,7 @@ from dfs.cluster.change import (
 )
 from dfs.cluster.change import plan as make_plan
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
-from dfs.cluster.settings import KEY, Settings
+from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
 from dfs.errors import (
     Busy,
@@ -101,7 +101,7 @@ class Membership:
         self,
         used: dict[tuple[str, int], int],
         disks: dict[tuple[str, int], tuple[int, int]] | None = None,
-    ) -> Plan:
+    ) -> ChangePlan:
         """What the staged edits would do; the arguments are as for `dfs.cluster.change.plan`."""
         staged = await self.staged()
         return make_plan(await self.newest(), staged.edits, used, disks)
@@ -186,8 +186,8 @@ class Membership:
     async def _agree(self, new: ClusterMap, edits: Sequence[Edit]) -> None:
         await self.propose(new, "; ".join(describe(edit) for edit in edits))
 
-    async def settings(self, **changes: Any) -> Settings:
-        """What holds for the whole cluster, once these fields of `Settings` are changed.
+    async def settings(self, **changes: Any) -> ClusterSettings:
+        """What holds for the whole cluster, once these fields of `ClusterSettings` are changed.
 
         Raises `NoQuorum`, `WrongVersion`, and `Corrupt` when what is there cannot be read.
         """
@@ -197,7 +197,7 @@ class Membership:
         try:
             found = replace(decode_settings(entry.values), **changes)
         except Corrupt:  # whoever sets it anew wants what is there gone
-            found = replace(Settings(), **changes)
+            found = replace(ClusterSettings(), **changes)
         await self._kv.put(KEY, found.encode(), context=entry.context)
         return found
 

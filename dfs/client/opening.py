@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
-from dfs.client.data.redundancy import Wanted
+from dfs.client.data.redundancy import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
 from dfs.client.lifetime import filesystem_of, open_filesystem
-from dfs.client.past.kept import When, kept
+from dfs.client.past.kept import When, read_restore_points
 from dfs.client.pins import reading
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session
-from dfs.client.session.succession import Succession
-from dfs.client.session.users import named
+from dfs.client.session.succession import SessionRecovery
+from dfs.client.session.users import make_session_name
 from dfs.client.states import State
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
@@ -90,7 +90,7 @@ async def find_volume(
             info = await volumes.find(volume)
             if at is None:
                 return info, None
-            past = await volumes.read(partial(kept, info=info))
+            past = await volumes.read(partial(read_restore_points, info=info))
             return info, past.find(at, cluster.clock.time_ns())
     check_name(volume)
     if volume not in granted:
@@ -138,7 +138,7 @@ async def open_volume(
     user: str = "",
     watch: bool | None = None,
     chunks: type[ChunkClient] = ChunkClient,
-    succession: Succession | None = None,
+    succession: SessionRecovery | None = None,
     require_encryption: bool = False,
     key_cache: "KeyCache | None" = None,
     **options: Any,
@@ -173,11 +173,11 @@ async def open_volume(
             options.setdefault("capacity", follows.capacity)
         info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
         made: list[ChunkClient] = []
-        wanted: list[Wanted] = []
+        wanted: list[ReplicationFactor] = []
 
         def client(session: Session) -> ChunkClient:
             if mode != "ro":
-                wanted.append(Wanted(session))
+                wanted.append(ReplicationFactor(session))
             made.append(
                 chunks(
                     *(cluster.rpc, cluster.get_map, cluster.clock),
@@ -190,7 +190,7 @@ async def open_volume(
             return made[0]
 
         if state is not None:
-            by = named(user or "a program", cluster.clock.time_ns())
+            by = make_session_name(user or "a program", cluster.clock.time_ns())
             await stack.enter_async_context(reading(cluster, info, state, by=by))
             fixed = FixedSession(
                 *(cluster, info.volume_id, info.params, state.root, state.seq),
@@ -204,7 +204,7 @@ async def open_volume(
         opening = open_filesystem(
             *(cluster, info.volume_id, client),
             mode=mode,
-            name=named(user or "a program", cluster.clock.time_ns()),
+            name=make_session_name(user or "a program", cluster.clock.time_ns()),
             deadline=timeout,
             succession=succession,
             **options,

@@ -23,11 +23,15 @@ from dfs.client.states import PIN_TIME, READING, State, until
 from dfs.errors import DfsError, NotFound
 from dfs.volume.view import Txn
 
-LIFE = 24 * 3600 * 10**9  # ns that a pin outlives its last renewal: clocks may be wrong by hours
-RENEW = LIFE // 4
-SOON = 10.0  # seconds of reading after which a state is pinned: most commands have ended by then
-AGAIN = 60.0  # seconds until another attempt, when that failed
-CLEANING = 5.0  # seconds for giving it up
+LIFETIME = (
+    24 * 3600 * 10**9
+)  # ns that a pin outlives its last renewal: clocks may be wrong by hours
+RENEW = LIFETIME // 4
+PIN_AFTER = (
+    10.0  # seconds of reading after which a state is pinned: most commands have ended by then
+)
+RETRY_INTERVAL = 60.0  # seconds until another attempt, when that failed
+CLEANUP_TIMEOUT = 5.0  # seconds for giving it up
 SENDING = "sending"
 log = logging.getLogger(__name__)
 
@@ -54,7 +58,7 @@ class Pin:
         """Put off its end, if it is time, or if it is `early`."""
         now = self._volumes.cluster.clock.time_ns()
         end = until(self.state.name)
-        if end is None or (end - now > LIFE - RENEW and not early):
+        if end is None or (end - now > LIFETIME - RENEW and not early):
             return
         use = self.state.name.partition("-")[0]
         old, new = self.state, self.state._replace(name=_name(self._volumes, now, use))
@@ -91,7 +95,7 @@ async def pin(
 
 
 def _name(volumes: Registry, now: int, use: str) -> str:
-    end = datetime.fromtimestamp((now + LIFE) // 10**9, UTC).strftime(PIN_TIME)
+    end = datetime.fromtimestamp((now + LIFETIME) // 10**9, UTC).strftime(PIN_TIME)
     return f"{use}-until-{end}-{volumes.cluster.random.randbytes(4).hex()}"
 
 
@@ -115,7 +119,10 @@ async def reading(
         finally:
             nursery.cancel_scope.cancel()
             if held:
-                with trio.move_on_after(CLEANING, shield=True), contextlib.suppress(DfsError):
+                with (
+                    trio.move_on_after(CLEANUP_TIMEOUT, shield=True),
+                    contextlib.suppress(DfsError),
+                ):
                     async with open_registry(cluster) as volumes:
                         await Pin(volumes, info, held[0]).drop()
     if error is not None:
@@ -126,7 +133,7 @@ async def _keep(
     cluster: Cluster, info: VolumeInfo, state: State, by: str, held: list[State]
 ) -> None:
     """Pin a state, and renew that; `held`: the pin that is listed."""
-    pause = SOON
+    pause = PIN_AFTER
     while True:
         await trio.sleep(pause)
         try:
@@ -142,7 +149,7 @@ async def _keep(
             return
         except DfsError as e:
             log.info("cannot pin a restore point of volume %s: %s", info.name, e)
-            pause = AGAIN
+            pause = RETRY_INTERVAL
 
 
 async def _renew(volumes: Registry, mine: Pin, held: list[State]) -> None:

@@ -22,11 +22,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.session.ending import end_volume
-from dfs.client.session.flushing import flush
+from dfs.client.session.ending import mark_volume_deleted
+from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.session.users import brief
-from dfs.client.settings import Settings
+from dfs.client.session.users import summarize_sessions
+from dfs.client.settings import VolumeSettings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     AlreadyExists,
@@ -156,7 +156,7 @@ class Registry:
         }
         return VolumeInfo(name, self.cluster.random.randbytes(16), CREATING, {**own, **params})
 
-    async def finish(self, info: VolumeInfo, settings: Settings | None = None) -> VolumeInfo:
+    async def finish(self, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
         """Do what is left of the creation of a volume whose name was written by `begin`.
 
         `settings` replace those of the tree that the volume starts from.
@@ -232,7 +232,7 @@ class Registry:
                 )
             if not force:
                 await self._check_past(info)
-            await end_volume(
+            await mark_volume_deleted(
                 self.cluster, info.volume_id, by=by, force=force, deadline=self.session.deadline
             )
             if await self.session.transact(partial(_remove, info=info)):
@@ -251,10 +251,10 @@ class Registry:
         if not read:
             return
         with contextlib.suppress(UnknownMethod):  # who lives gives his pin another name then
-            await flush(self.cluster, SYSTEM_VOLUME, deadline=self.session.deadline)
+            await flush_sessions(self.cluster, SYSTEM_VOLUME, deadline=self.session.deadline)
             found = [state for state in await self.read(snapshots) if state.name not in read]
         if found:
-            readers = brief([name for state in found for name in state.made_by])
+            readers = summarize_sessions([name for state in found for name in state.made_by])
             raise InUse(
                 f"volume {info.name} is in use: its history is being read by {readers}; stop these"
                 " readers first"
@@ -389,7 +389,7 @@ def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
     return there
 
 
-def complete(txn: Txn, info: VolumeInfo, settings: Settings | None = None) -> VolumeInfo:
+def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
     """The volume is there: from now on it can be opened.  `settings`: those that it was given."""
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:

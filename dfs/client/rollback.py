@@ -21,10 +21,10 @@ from typing import Any
 from dfs.client import states
 from dfs.client.registry import PENDING, Registry, VolumeInfo, change_params
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import Marked
+from dfs.client.session.marking import ForcedCheckpoint
 from dfs.client.session.replacing import replace_tree
 from dfs.client.session.session import open_session
-from dfs.client.settings import Settings, read_settings, tree_with
+from dfs.client.settings import VolumeSettings, read_settings, tree_with
 from dfs.client.snapshots import check_there, find_snapshot, free_name, list_found, mark_now
 from dfs.client.states import State
 from dfs.errors import Fenced, InUse, NotFound
@@ -42,7 +42,7 @@ async def roll_back(
     *,
     by: str = "",
     force: bool = False,
-    adjust: Callable[[Settings], Settings] = lambda present: present,
+    adjust: Callable[[VolumeSettings], VolumeSettings] = lambda present: present,
 ) -> State:
     """Have a volume hold what its snapshot `name` holds; the snapshot of what it held before.
 
@@ -58,14 +58,16 @@ async def roll_back(
     )
     await there.read(lambda txn: txn.get(items.inode_key(ROOT_INO)))  # or it raises
 
-    async def find() -> tuple[Marked, bytes, Settings]:
+    async def find() -> tuple[ForcedCheckpoint, bytes, VolumeSettings]:
         now_is = await mark_now(volumes, info)
         await alone.refresh()  # quotas can be set beside an exclusive session
         wanted = adjust(await read_settings(alone))
-        old = await there.read(lambda txn: Settings.read(txn, alone.params))
+        old = await there.read(lambda txn: VolumeSettings.read(txn, alone.params))
         return now_is, await tree_with(alone, target.root, wanted.edits(old)), wanted
 
-    def pin(txn: Txn, found: tuple[Marked, bytes, Settings]) -> tuple[State, State, Settings]:
+    def pin(
+        txn: Txn, found: tuple[ForcedCheckpoint, bytes, VolumeSettings]
+    ) -> tuple[State, State, VolumeSettings]:
         now_is, root, wanted = found
         check_there(txn, info)
         if not states.is_kept(txn, info.volume_id, target):

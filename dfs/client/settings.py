@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from dfs.client.posix.limits import limits_of
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items, tree
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 KINDS = frozenset((items.QUOTA, items.COPIES, items.SECRET))  # the item types that are settings
 
 
-class Settings(NamedTuple):
+class VolumeSettings(NamedTuple):
     """The settings that are stored in a volume's tree.  The field names are those of parameters."""
 
     quota_bytes: int = 0  # 0: no limit
@@ -38,7 +38,7 @@ class Settings(NamedTuple):
     secret: bytes = b""  # the SECRET item; empty if the volume is not encrypted
 
     @classmethod
-    def read(cls, txn: Txn, params: dict[str, Any]) -> "Settings":
+    def read(cls, txn: Txn, params: dict[str, Any]) -> "VolumeSettings":
         """The settings in a tree of a volume with these genesis parameters."""
         copies = txn.get(items.COPIES_KEY)
         return cls(
@@ -47,11 +47,11 @@ class Settings(NamedTuple):
             txn.get(items.SECRET_KEY) or b"",
         )
 
-    def changed(self, changes: Mapping[str, Any]) -> "Settings":
+    def changed(self, changes: Mapping[str, Any]) -> "VolumeSettings":
         """These settings with the values of a mapping; keys that name no setting are ignored."""
         return self._replace(**{name: changes[name] for name in self._fields if name in changes})
 
-    def edits(self, old: "Settings") -> list[tuple[bytes, bytes]]:
+    def edits(self, old: "VolumeSettings") -> list[tuple[bytes, bytes]]:
         """The items that turn `old` into these settings, ordered by key.
 
         A key is never removed, because the data would be unreadable without it.
@@ -67,7 +67,7 @@ class Settings(NamedTuple):
 
     def write(self, txn: Txn, params: dict[str, Any]) -> None:
         """Give these settings to a volume with these genesis parameters."""
-        for key, value in self.edits(Settings.read(txn, params)):
+        for key, value in self.edits(VolumeSettings.read(txn, params)):
             txn.put(key, value)
 
     def in_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
@@ -76,30 +76,30 @@ class Settings(NamedTuple):
         return others | {name: value for name, value in self._asdict().items() if value}
 
 
-class Present(NamedTuple):
+class CurrentSettings(NamedTuple):
     """The settings that a volume had at entry `seq` of its journal."""
 
-    settings: Settings
+    settings: VolumeSettings
     seq: int
 
 
-async def read_settings(session: Session) -> Settings:
+async def read_settings(session: Session) -> VolumeSettings:
     """The settings in the tree that a session sees."""
-    return await session.read(partial(Settings.read, params=session.params))
+    return await session.read(partial(VolumeSettings.read, params=session.params))
 
 
-async def read_present(past: FixedSession) -> Present:
+async def read_current(past: FixedSession) -> CurrentSettings:
     """The settings that the volume of a past state has now.  Raises `FsError`.
 
     It opens no session, so a mount that holds the delegation keeps it.
     """
-    now = await mark(past.cluster, past.volume, deadline=past.deadline)
-    return Present(
-        await past.read_tree(now.root, partial(Settings.read, params=past.params)), now.seq
+    now = await force_checkpoint(past.cluster, past.volume, deadline=past.deadline)
+    return CurrentSettings(
+        await past.read_tree(now.root, partial(VolumeSettings.read, params=past.params)), now.seq
     )
 
 
-async def present_for(past: FixedSession) -> Present | None:
+async def current_settings_for(past: FixedSession) -> CurrentSettings | None:
     """The settings to use with a past state, or None if the state's own have to do.
 
     A snapshot is the way to rescue the files of a volume that has lost its quorum or a part of its
@@ -107,7 +107,7 @@ async def present_for(past: FixedSession) -> Present | None:
     then, because its key may have been replaced.
     """
     try:
-        return await read_present(past)
+        return await read_current(past)
     except FsError as e:
         if (await read_settings(past)).secret:
             raise
@@ -120,7 +120,7 @@ async def present_for(past: FixedSession) -> Present | None:
 
 
 async def tree_with(session: Session, root: bytes, edits: list[tuple[bytes, bytes]]) -> bytes:
-    """Store a tree of a session's volume that is `root` after `Settings.edits`; returns its root.
+    """Store a tree of a session's volume that is `root` after `VolumeSettings.edits`; returns its root.
 
     The caller must list the new tree in the same round (`dfs.client.snapshots.list_found`).
     """

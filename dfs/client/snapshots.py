@@ -23,9 +23,9 @@ from typing import Any, TypeVar
 from dfs.client import states
 from dfs.client.registry import PENDING, RECEIVED, ROOT, Registry, VolumeInfo, begin
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.flushing import flush
-from dfs.client.session.marking import Marked, mark
-from dfs.client.settings import present_for, read_settings
+from dfs.client.session.flushing import flush_sessions
+from dfs.client.session.marking import ForcedCheckpoint, force_checkpoint
+from dfs.client.settings import current_settings_for, read_settings
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
@@ -80,7 +80,7 @@ async def create_snapshot(
         states.put_snapshot(txn, info.volume_id, made)
         return made
 
-    def write_now(txn: Txn, now_is: Marked) -> State:
+    def write_now(txn: Txn, now_is: ForcedCheckpoint) -> State:
         return write(txn, State(now_is.seq, max(now, now_is.time_ns), now_is.root))
 
     def write_then(txn: Txn, then: State) -> State:
@@ -100,7 +100,9 @@ async def flush_volume(volumes: Registry, volume: str) -> tuple[str, ...]:
     """
     info = await volumes.find(volume)
     try:
-        return await flush(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+        return await flush_sessions(
+            volumes.cluster, info.volume_id, deadline=volumes.session.deadline
+        )
     except UnknownMethod as e:
         raise UnknownMethod(_OLD) from e
 
@@ -151,7 +153,7 @@ async def clone_volume(
         new_volume = volumes.new(new, {**chosen, **(params or {}), ROOT: root})
         return begin(txn, new_volume, any_root=state is None)
 
-    def start_now(txn: Txn, now_is: Marked) -> VolumeInfo:
+    def start_now(txn: Txn, now_is: ForcedCheckpoint) -> VolumeInfo:
         check_there(txn, info)
         return start(txn, now_is.root)
 
@@ -172,7 +174,7 @@ async def clone_volume(
         *(volumes.cluster, info.volume_id, info.params, shown.root, shown.seq),
         deadline=volumes.session.deadline,
     )
-    present = None if state is None else await present_for(source)
+    present = None if state is None else await current_settings_for(source)
     settings = await read_settings(source) if present is None else present.settings
     # A clone shares the data of its source, so parameters cannot give it another key.
     settings = settings.changed(params or {})._replace(secret=settings.secret)
@@ -183,15 +185,19 @@ async def clone_volume(
     return await volumes.finish(begun, settings)
 
 
-async def mark_now(volumes: Registry, info: VolumeInfo) -> Marked:
+async def mark_now(volumes: Registry, info: VolumeInfo) -> ForcedCheckpoint:
     """The state of now as a tree, which is not listed yet."""
     try:
-        return await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+        return await force_checkpoint(
+            volumes.cluster, info.volume_id, deadline=volumes.session.deadline
+        )
     except UnknownMethod as e:
         raise UnknownMethod(_OLD) from e
 
 
-async def list_now(volumes: Registry, info: VolumeInfo, write: Callable[[Txn, Marked], T]) -> T:
+async def list_now(
+    volumes: Registry, info: VolumeInfo, write: Callable[[Txn, ForcedCheckpoint], T]
+) -> T:
     """Have `write` list the state of now while its tree is certain to be there."""
     return await list_found(volumes, partial(mark_now, volumes, info), write)
 

@@ -32,7 +32,7 @@ PARALLEL = 16  # sessions at once, where daemons are older
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica may do better
 
 
-class Usage(NamedTuple):
+class VolumeUsage(NamedTuple):
     """What a volume holds and may hold; a quota of 0 is no limit, 0 copies are the cluster's."""
 
     bytes: int
@@ -44,21 +44,21 @@ class Usage(NamedTuple):
 
 async def usages(
     cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
-) -> dict[bytes, Usage]:
+) -> dict[bytes, VolumeUsage]:
     """What volumes hold, of those that answer in time; `survey` also says why others do not."""
     found = await survey(cluster, volumes, timeout=timeout)
-    return {volume: used for volume, used in found.items() if isinstance(used, Usage)}
+    return {volume: used for volume, used in found.items() if isinstance(used, VolumeUsage)}
 
 
 async def survey(
     cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
-) -> dict[bytes, Usage | DfsError]:
+) -> dict[bytes, VolumeUsage | DfsError]:
     """What each volume holds, or the error that keeps it unknown.
 
     Each metadata node is asked about many volumes at once: those that it normally leads.  It passes
     on the question where another node leads.  `timeout`: seconds for each request, not for all.
     """
-    found: dict[bytes, Usage | DfsError] = {}
+    found: dict[bytes, VolumeUsage | DfsError] = {}
     current = cluster.get_map()
     # Volume -> its replicas that have not been asked: in the order of the map, silent ones last.
     left = {v: [current.address(METADATA, n) for n in current.volume_replicas(v)] for v in volumes}
@@ -90,7 +90,7 @@ async def survey(
         for volume in [v for v, used in found.items() if isinstance(used, UnknownMethod)]:
             nursery.start_soon(ask_older, volume)
     return {
-        volume: used if isinstance(used, Usage) else _explained(current, volume, silent, used)
+        volume: used if isinstance(used, VolumeUsage) else _explained(current, volume, silent, used)
         for volume, used in found.items()
     }
 
@@ -110,7 +110,7 @@ def _explained(
 
 async def _ask_node(
     cluster: Cluster, address: str, volumes: list[bytes], timeout: float
-) -> list[Usage | DfsError]:
+) -> list[VolumeUsage | DfsError]:
     try:
         (answers,), _ = await cluster.rpc.call(
             address, "vol.usages", (tuple(volumes),), timeout=timeout
@@ -122,23 +122,23 @@ async def _ask_node(
 
 def _decoded(
     used: bytes | None, quota: bytes | None, copies: bytes | None, size: int, inodes: int, *_: Any
-) -> Usage | DfsError:
+) -> VolumeUsage | DfsError:
     try:
         held = (0, 0) if used is None else items.decode_usage(used)
         limits = (size, inodes) if quota is None else items.decode_quota(quota)
-        return Usage(*held, *limits, 0 if copies is None else items.decode_copies(copies))
+        return VolumeUsage(*held, *limits, 0 if copies is None else items.decode_copies(copies))
     except DfsError as e:
         return e
 
 
-async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Usage | DfsError:
+async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> VolumeUsage | DfsError:
     """The way of daemons up to release 0.2, which know no `vol.usages`."""
     try:
         async with open_session(
             cluster, volume, mode="ro", name="dfs usage", deadline=timeout
         ) as session:
             used, limits = await read_usage(session), await read_limits(session)
-            return Usage(*used, *limits, await read_copies(session))
+            return VolumeUsage(*used, *limits, await read_copies(session))
     except DfsError as e:
         return e
 

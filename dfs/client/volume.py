@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from dfs.buffers import byte_view
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.filelocks import Claim
+from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import (
     exists,
@@ -126,13 +126,13 @@ class File:
         A length of 0 locks everything from `start` on. With `wait=False`, a conflicting lock raises
         `FsError` with EAGAIN. Closing the file releases its locks.
         """
-        claim = Claim(self._handle, start=start, end=start + length - 1 if length else END)
+        claim = LockClaim(self._handle, start=start, end=start + length - 1 if length else END)
         await self._fs.lock(self._handle, claim, shared=shared, wait=wait)
 
     async def unlock(self, start: int = 0, length: int = 0) -> None:
         """Commit the writes and release the lock on a byte range."""
         end = start + length - 1 if length else END
-        await self._fs.unlock(self._handle, Claim(self._handle, start=start, end=end))
+        await self._fs.unlock(self._handle, LockClaim(self._handle, start=start, end=end))
         await self._fs.session.sync()
 
     @contextlib.asynccontextmanager

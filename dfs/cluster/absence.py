@@ -27,17 +27,17 @@ LONGER = 8.0  # times as long, each further time
 DAY = 86400.0  # seconds for which it is remembered that a node was out; also the longest wait
 
 
-class Sight(NamedTuple):
+class Observation(NamedTuple):
     """How one voter sees a member."""
 
-    status: str  # a word of `dfs.cluster.swimeffects.Snapshot`
+    status: str  # a word of `dfs.cluster.swimeffects.MemberSnapshot`
     seconds: float  # since when
 
 
-View = Mapping[Member, Sight]  # all that one voter sees: everybody but itself
+VoterView = Mapping[Member, Observation]  # all that one voter sees: everybody but itself
 
 
-class Rules:
+class MarkOutRules:
     """The thresholds.  Methods, so that tests can break one at a time."""
 
     def majority(self, m: ClusterMap) -> int:
@@ -65,21 +65,21 @@ class Rules:
         return min(DAY, after * STEADY * LONGER ** max(0, times - 1))
 
 
-RULES = Rules()
+RULES = MarkOutRules()
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class MarkOutDecision:
     """What should be, and why it is not."""
 
     out: tuple[frozenset[int], frozenset[int]]  # who shall be out, per role
     waits: tuple[str, ...]  # what keeps full redundancy away, for people
 
 
-class Past:
+class OutageHistory:
     """What a node remembers: how often others went out, and when many were away at once."""
 
-    def __init__(self, rules: Rules = RULES) -> None:
+    def __init__(self, rules: MarkOutRules = RULES) -> None:
         """Nothing happened yet."""
         self._rules = rules
         self._times: dict[Member, list[float]] = {}
@@ -92,7 +92,7 @@ class Past:
                 before = self._times.get((number, role), [])
                 self._times[number, role] = [*(t for t in before if t > now - DAY), now]
 
-    def see(self, m: ClusterMap, view: View, now: float) -> None:
+    def see(self, m: ClusterMap, view: VoterView, now: float) -> None:
         """This is how the node sees the others, at `now` (seconds)."""
         for role in ROLES:
             out = m.out(role)
@@ -117,12 +117,12 @@ class Past:
 
 def decide(
     m: ClusterMap,
-    views: Collection[View],
+    views: Collection[VoterView],
     after: float,
-    past: Past,
+    past: OutageHistory,
     now: float,
-    rules: Rules = RULES,
-) -> Decision:
+    rules: MarkOutRules = RULES,
+) -> MarkOutDecision:
     """Who shall be out by what voters see; `after` in seconds, 0: nobody who is not."""
     shall: dict[str, set[int]] = {}
     members: dict[str, list[int]] = {}
@@ -154,10 +154,12 @@ def decide(
                 waits[role] = problem
             else:
                 shall[role].update(away[role])
-    return Decision((frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _once(waits))
+    return MarkOutDecision((frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _once(waits))
 
 
-def obstacles(m: ClusterMap, away: Mapping[Member, float], rules: Rules = RULES) -> tuple[str, ...]:
+def obstacles(
+    m: ClusterMap, away: Mapping[Member, float], rules: MarkOutRules = RULES
+) -> tuple[str, ...]:
     """Why other nodes will not take over from these members, however long they stay away."""
     waits: dict[str, str] = {}
     for role in ROLES:
@@ -175,7 +177,11 @@ def _once(waits: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def _agreed(
-    m: ClusterMap, views: Iterable[View], member: Member, words: Collection[str], rules: Rules
+    m: ClusterMap,
+    views: Iterable[VoterView],
+    member: Member,
+    words: Collection[str],
+    rules: MarkOutRules,
 ) -> float:
     """For how many seconds a majority of the voters has seen a member so; -1 if none does."""
     seen = sorted(
@@ -187,7 +193,7 @@ def _agreed(
 
 
 def _larger(
-    m: ClusterMap, role: str, members: Sequence[int], away: Collection[int], rules: Rules
+    m: ClusterMap, role: str, members: Sequence[int], away: Collection[int], rules: MarkOutRules
 ) -> str:
     """What larger failure this looks like; "" for single machines, however many nodes they run."""
 
@@ -218,7 +224,7 @@ def _problem(
     role: str,
     members: Sequence[int],
     away: Mapping[int, float],
-    rules: Rules,
+    rules: MarkOutRules,
 ) -> str:
     """Why nobody takes over from those who are away; "" if others can."""
     names = ", ".join(m.node(number).name for number in away)

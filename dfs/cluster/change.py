@@ -19,24 +19,24 @@ from dfs.cluster.edits import (
     edit_fields,
     edit_from_fields,
 )
-from dfs.cluster.map import ROLES, ClusterMap, Node
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.cluster.placement import TOLERANCE, achievable, balance
 from dfs.cluster.tables import candidates
 from dfs.hashing import PARTITIONS
-from dfs.limits import Level, Limits
+from dfs.limits import DiskLevel, DiskLimits
 
 __all__ = [
     "Add",
+    "ChangePlan",
     "Drain",
     "Edit",
     "NewNode",
-    "Plan",
+    "NodeShare",
     "Remove",
     "Replace",
+    "ReplicaSpread",
     "SetAddress",
     "SetWeight",
-    "Share",
-    "Spread",
     "Undrain",
     "apply_edits",
     "describe",
@@ -47,7 +47,7 @@ __all__ = [
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class NodeShare:
     """What one node has in one role, before and after."""
 
     number: int
@@ -62,7 +62,7 @@ class Share:
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class ReplicaSpread:
     """How a role's table turns out."""
 
     role: str
@@ -74,12 +74,12 @@ class Spread:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ChangePlan:
     """The outcome of a change that has not begun."""
 
     map: ClusterMap  # in which it begins
-    shares: tuple[Share, ...]
-    spreads: tuple[Spread, ...]  # one per role
+    shares: tuple[NodeShare, ...]
+    spreads: tuple[ReplicaSpread, ...]  # one per role
     warnings: tuple[str, ...]  # in words
 
 
@@ -88,15 +88,15 @@ def plan(
     edits: Sequence[Edit],
     used: Mapping[tuple[str, int], int],
     disks: Mapping[tuple[str, int], tuple[int, int]] | None = None,
-) -> Plan:
+) -> ChangePlan:
     """What the edits would do; `used` is bytes in use by (role, node number), as far as known.
 
     `disks`: the bytes of their disks and those that are free.  Raises `ConfigError` if the edits
     cannot be applied.
     """
     after = apply_edits(m, edits)
-    shares: list[Share] = []
-    spreads: list[Spread] = []
+    shares: list[NodeShare] = []
+    spreads: list[ReplicaSpread] = []
     warnings: list[str] = []
     for role, old, new in zip(ROLES, m.tables, after.tables, strict=True):
         out = after.out(role)
@@ -123,7 +123,7 @@ def plan(
             node = everybody[number]
             if node.address(role):
                 shares.append(
-                    Share(
+                    NodeShare(
                         number,
                         node.name,
                         role,
@@ -141,7 +141,7 @@ def plan(
         )
         copies = PARTITIONS * after.copies(role)
         spreads.append(
-            Spread(
+            ReplicaSpread(
                 role,
                 found.shared_zone,
                 found.shared_rack,
@@ -155,10 +155,12 @@ def plan(
         warnings += _without_quorum(m, after, role)
     warnings += _without_room(shares, disks or {})
     warnings += _liars(after.nodes)
-    return Plan(after, tuple(shares), tuple(spreads), tuple(warnings))
+    return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings))
 
 
-def _uneven(role: str, members: Sequence[Node], deviations: Sequence[float]) -> Iterable[str]:
+def _uneven(
+    role: str, members: Sequence[ClusterNode], deviations: Sequence[float]
+) -> Iterable[str]:
     """Zones that get more than their weight, because others are too small to take turns."""
     zones: dict[str, list[float]] = {}
     for node, deviation in zip(members, deviations, strict=True):
@@ -174,7 +176,7 @@ def _uneven(role: str, members: Sequence[Node], deviations: Sequence[float]) -> 
             )
 
 
-def _few_zones(role: str, members: Sequence[Node], copies: int) -> Iterable[str]:
+def _few_zones(role: str, members: Sequence[ClusterNode], copies: int) -> Iterable[str]:
     zones = sorted({node.zone for node in members})
     if len(zones) < copies:
         yield (
@@ -203,13 +205,13 @@ def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str
 
 
 def _without_room(
-    shares: Iterable[Share], disks: Mapping[tuple[str, int], tuple[int, int]]
+    shares: Iterable[NodeShare], disks: Mapping[tuple[str, int], tuple[int, int]]
 ) -> Iterable[str]:
     """Nodes that would take nothing more before they have all that is to move there."""
     for share in shares:
         total, free = disks.get((share.role, share.number), (0, 0))
         left = max(0, free - share.move_bytes)
-        if share.move_bytes and Limits().level(total, left) >= Level.BACKFILL:
+        if share.move_bytes and DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
             yield (
                 f"{share.name} lacks free space for the {share.role} data that would move there,"
                 " and no other change can begin until that data has moved: delete data, or add a"
@@ -217,9 +219,9 @@ def _without_room(
             )
 
 
-def _liars(nodes: Sequence[Node]) -> Iterable[str]:
+def _liars(nodes: Sequence[ClusterNode]) -> Iterable[str]:
     """Nodes on one machine that are said to be in different zones or racks."""
-    machines: dict[str, list[Node]] = {}
+    machines: dict[str, list[ClusterNode]] = {}
     for node in nodes:
         for machine in sorted({node.host, *filter(None, map(_machine, _addresses(node)))}):
             machines.setdefault(machine, []).append(node)
@@ -234,7 +236,7 @@ def _liars(nodes: Sequence[Node]) -> Iterable[str]:
             )
 
 
-def _addresses(node: Node) -> list[str]:
+def _addresses(node: ClusterNode) -> list[str]:
     return [a for role in ROLES if (a := node.address(role))]
 
 

@@ -14,12 +14,12 @@ from dfs.hashing import PARTITIONS, partition_of
 from dfs.ids import copies_of
 
 
-def homes_of(m: ClusterMap, chunk_id: bytes) -> Row:
+def replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
     """Numbers of the servers that are to hold a chunk."""
-    return homes(m, partition_of(chunk_id), copies_of(chunk_id))
+    return partition_replicas(m, partition_of(chunk_id), copies_of(chunk_id))
 
 
-def homes(m: ClusterMap, partition: int, copies: int = 0) -> Row:
+def partition_replicas(m: ClusterMap, partition: int, copies: int = 0) -> Row:
     """The same for chunks of a partition that ask for `copies`, 0: for what the cluster keeps.
 
     There are fewer if the cluster has fewer servers.
@@ -28,7 +28,7 @@ def homes(m: ClusterMap, partition: int, copies: int = 0) -> Row:
     if not copies:
         return row
     if copies > len(row):
-        return _extended(m, partition, min(copies, able(m)))
+        return _extended(m, partition, min(copies, usable_servers(m)))
     return row[:copies]
 
 
@@ -50,7 +50,7 @@ def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
     return tuple(found)
 
 
-def able(m: ClusterMap) -> int:
+def usable_servers(m: ClusterMap) -> int:
     """How many servers take chunks: so many copies there can be."""
     return sum(node.weight(CHUNK) > 0 for node in m.nodes) - len(m.out(CHUNK))
 
@@ -58,7 +58,7 @@ def able(m: ClusterMap) -> int:
 def quorum(m: ClusterMap, chunk_id: bytes) -> int:
     """How many servers must have a chunk before it counts as written: W, or most of its homes."""
     if copies_of(chunk_id):
-        return len(homes_of(m, chunk_id)) // 2 + 1
+        return len(replicas_of(m, chunk_id)) // 2 + 1
     return min(m.w, m.copies(CHUNK))
 
 
@@ -72,6 +72,6 @@ def host_quorum(m: ClusterMap, homes: Row, servers: int) -> int:
 
 def preference(m: ClusterMap, chunk_id: bytes) -> tuple[Row, Row]:
     """The homes of a chunk, and who stands in for them or may have it otherwise, best first."""
-    first = homes_of(m, chunk_id)
+    first = replicas_of(m, chunk_id)
     others = m.preference(CHUNK, partition_of(chunk_id))
     return first, tuple(number for number in others if number not in first)

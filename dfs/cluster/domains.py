@@ -41,7 +41,9 @@ class Domains(NamedTuple):
     rack: str
 
 
-def beside(others: Iterable[Labelled], host: str, zone: str = "", rack: str = "") -> Domains:
+def inherit_domains(
+    others: Iterable[Labelled], host: str, zone: str = "", rack: str = ""
+) -> Domains:
     """The domains of a new node on `host`: what is not given comes from the nodes on that host.
 
     The zone is empty if it is not given and the host has no other node.

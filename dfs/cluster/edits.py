@@ -10,13 +10,13 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any, NoReturn
 
 from dfs.cluster.address import nowhere
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, RemoteProtocolError
 
 
 @dataclass(frozen=True, slots=True)
 class NewNode:
-    """A node that is to come; the fields of `Node` without the number, which the map gives it."""
+    """A node that is to come; the fields of `ClusterNode` without the number, which the map gives it."""
 
     node_id: bytes
     name: str
@@ -103,7 +103,7 @@ class SetDomains:
     host: str | None
 
     def labels(self) -> dict[str, str]:
-        """The fields of `Node` that change."""
+        """The fields of `ClusterNode` that change."""
         given = {"zone": self.zone, "rack": self.rack, "host": self.host}
         return {field: label for field, label in given.items() if label is not None}
 
@@ -183,7 +183,7 @@ def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
     return m.begin(draft.nodes, leaving=draft.leaving, out=(draft.out[METADATA], draft.out[CHUNK]))
 
 
-def let_in(m: ClusterMap, new: NewNode) -> ClusterMap:
+def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
     """The next map, with a new member that is out (README.md): home of nothing before it runs.
 
     The cluster gives it its share once it was up for a while, as it does who was away.  Raises
@@ -262,7 +262,7 @@ class _Draft:
                 f"node {new.name} has the id of a removed node, which is permanently banned: empty"
                 " its data directories so that it gets a new id"
             )
-        self.nodes.append(Node(self._number, *astuple(new)))
+        self.nodes.append(ClusterNode(self._number, *astuple(new)))
         self._number += 1
         return self._number - 1
 
@@ -336,7 +336,7 @@ class _Draft:
         )
 
 
-def _usual(nodes: Sequence[Node], role: str) -> float:
+def _usual(nodes: Sequence[ClusterNode], role: str) -> float:
     """The mean weight in a role of the nodes that have any; 1 if none has."""
     weights = [w for node in nodes if (w := node.weight(role)) > 0]
     return sum(weights) / len(weights) if weights else 1.0

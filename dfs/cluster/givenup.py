@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import ClusterMap
 
-GONE_AFTER = 3600.0  # seconds of silence
+LOST_AFTER = 3600.0  # seconds of silence
 
 
-class Silence:
+class LostNodes:
     """Since when nodes do not answer, as one of the others notices it."""
 
     def __init__(self) -> None:
@@ -32,5 +32,5 @@ class Silence:
             number
             for number in m.transition.leaving
             if is_nowhere(m.address(role, number))
-            or now - self._since.get(number, now) >= GONE_AFTER
+            or now - self._since.get(number, now) >= LOST_AFTER
         }

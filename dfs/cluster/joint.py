@@ -45,7 +45,7 @@ from dfs.errors import ConfigError, RemoteProtocolError
 from dfs.hashing import PARTITIONS, digest, partition_of
 
 BITMAP_SIZE = PARTITIONS // 8  # bytes
-Journal = tuple[bytes, Row, int, bool]  # volume, members of its config, config version, held
+JournalReport = tuple[bytes, Row, int, bool]  # volume, members of its config, config version, held
 
 
 def bitmap(partitions: Iterable[int]) -> bytes:
@@ -62,7 +62,7 @@ def has(bits: bytes, partition: int) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class MetadataProgress:
     """What one metadata node says about its part in the present transition.
 
     The node vouches for it durably: nothing of it may become untrue by a crash.
@@ -74,7 +74,7 @@ class Progress:
     pushed: Mapping[int, bytes] = field(default_factory=dict)
     # of each journal the node has whose partition is changed: the newest config it knows, and
     # whether it holds that config and everything before it durably
-    journals: tuple[Journal, ...] = ()
+    journals: tuple[JournalReport, ...] = ()
     # `journals` lists all of them, looked up after the fence, and of those that this node has
     # forgotten a majority of B knows
     complete: bool = True
@@ -84,7 +84,7 @@ class Progress:
         return (self.epoch, tuple(sorted(self.pushed.items())), self.journals, self.complete)
 
     @classmethod
-    def from_fields(cls, value: Any) -> "Progress":
+    def from_fields(cls, value: Any) -> "MetadataProgress":
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         try:
             epoch, pushed, journals, complete = value
@@ -142,7 +142,7 @@ class ChunkProgress:
         return cls(*value)
 
 
-class Rules:
+class TransitionRules:
     """The thresholds.  Methods, so that tests can break one at a time."""
 
     def fenced(self, m: ClusterMap) -> int:
@@ -186,11 +186,11 @@ class Rules:
         return m.last_change(role, partition)
 
 
-RULES = Rules()
+RULES = TransitionRules()
 
 
 @dataclass(frozen=True, slots=True)
-class Lacking:
+class Blockers:
     """What a phase still waits for; falsy if it can be left."""
 
     partitions: Row  # without a quorum
@@ -202,16 +202,16 @@ class Lacking:
         return bool(self.partitions or self.journals)
 
 
-def lacking(
+def blockers_of(
     m: ClusterMap,
     role: str,
     reports: Mapping[int, Any],
-    rules: Rules = RULES,
+    rules: TransitionRules = RULES,
     away: Collection[int] = (),
-) -> Lacking:
+) -> Blockers:
     """What the role's present phase waits for: exactly what forcing the next step would give up.
 
-    `reports` are `Progress` of metadata nodes or `ChunkProgress` of chunkservers, by node number;
+    `reports` are `MetadataProgress` of metadata nodes or `ChunkProgress` of chunkservers, by node number;
     `away` are chunkservers that gossip calls dead.  Raises `ConfigError` if the role is not in
     transition.
     """
@@ -225,34 +225,36 @@ def lacking(
 
 
 def missing_for_phase_2(
-    m: ClusterMap, reports: Mapping[int, Progress], rules: Rules = RULES
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules = RULES
 ) -> list[str]:
     """Why reads may not move to B yet, in words; [] = `m.advance()` is safe."""
     if m.phase(METADATA) != 1:
         raise ConfigError(f"the metadata is not in phase 1 in epoch {m.epoch}")
-    return list(lacking(m, METADATA, reports, rules).reasons)
+    return list(blockers_of(m, METADATA, reports, rules).reasons)
 
 
 def missing_for_stable(
-    m: ClusterMap, reports: Mapping[int, Progress], rules: Rules = RULES
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules = RULES
 ) -> list[str]:
     """Why A may not be left yet, in words; [] = `m.advance()` is safe."""
     if m.phase(METADATA) != 2:
         raise ConfigError(f"the metadata is not in phase 2 in epoch {m.epoch}")
-    return list(lacking(m, METADATA, reports, rules).reasons)
+    return list(blockers_of(m, METADATA, reports, rules).reasons)
 
 
 def chunks_missing(
-    m: ClusterMap, reports: Mapping[int, ChunkProgress], rules: Rules = RULES
+    m: ClusterMap, reports: Mapping[int, ChunkProgress], rules: TransitionRules = RULES
 ) -> list[str]:
     """Why the chunk side is not done, in words; [] = `m.finish_chunks()` is safe."""
-    return list(lacking(m, CHUNK, reports, rules).reasons)
+    return list(blockers_of(m, CHUNK, reports, rules).reasons)
 
 
 # -------------------------------------------------------------------------------------- phases
 
 
-def _reads_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) -> Lacking:
+def _reads_of_a(
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
+) -> Blockers:
     waits = _Waits(m)
     for p in m.changed(METADATA):
         old, new = m.old_replicas(METADATA, p), m.replicas(METADATA, p)
@@ -278,7 +280,9 @@ def _reads_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) ->
     return waits.result(*_journals(m, reports, rules))
 
 
-def _readers_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) -> Lacking:
+def _readers_of_a(
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
+) -> Blockers:
     waits = _Waits(m)
     for p in m.changed(METADATA):
         old = m.old_replicas(METADATA, p)
@@ -290,8 +294,11 @@ def _readers_of_a(m: ClusterMap, reports: Mapping[int, Progress], rules: Rules) 
 
 
 def _chunks(
-    m: ClusterMap, reports: Mapping[int, ChunkProgress], rules: Rules, away: Collection[int]
-) -> Lacking:
+    m: ClusterMap,
+    reports: Mapping[int, ChunkProgress],
+    rules: TransitionRules,
+    away: Collection[int],
+) -> Blockers:
     waits = _Waits(m)
     missed = set(away).difference(m.out(CHUNK))
     for p in m.changed(CHUNK):
@@ -317,15 +324,15 @@ def _fenced(
     role: str,
     partition: int,
     members: Row,
-    reports: Mapping[int, Progress] | Mapping[int, ChunkProgress],
-    rules: Rules,
+    reports: Mapping[int, MetadataProgress] | Mapping[int, ChunkProgress],
+    rules: TransitionRules,
 ) -> list[int]:
     since = rules.since(m, role, partition)
     return [a for a in members if a in reports and reports[a].epoch >= since]
 
 
 def _journals(
-    m: ClusterMap, reports: Mapping[int, Progress], rules: Rules
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> tuple[list[bytes], list[str]]:
     """Journals of which too few new homes hold the newest config, and why in words."""
     found: dict[bytes, dict[int, tuple[Row, int, bool]]] = {}
@@ -392,12 +399,12 @@ class _Waits:
     def _name(self, number: int) -> str:
         return self._map.node(number).name
 
-    def result(self, journals: list[bytes], words: list[str]) -> Lacking:
+    def result(self, journals: list[bytes], words: list[str]) -> Blockers:
         reasons = [
             f"{what}: {count} partition{'s' * (count != 1)} waiting"
             for what, count in sorted(self._counts.items(), key=lambda x: (-x[1], x[0]))
         ]
-        return Lacking(tuple(self._partitions), tuple(journals), (*reasons, *words))
+        return Blockers(tuple(self._partitions), tuple(journals), (*reasons, *words))
 
 
 def _names(m: ClusterMap, numbers: Iterable[int]) -> str:

@@ -22,12 +22,12 @@ from dfs.cluster.node import (
     CHUNK,
     METADATA,
     ROLES,
-    Node,
-    Params,
+    ClusterNode,
+    ReplicationParams,
     Row,
     Table,
     Transition,
-    same_homes,
+    same_replicas,
 )
 from dfs.cluster.placement import Calibrated, Placer
 from dfs.cluster.tables import candidates, differing, in_order, kept_weights, place, touch
@@ -42,8 +42,8 @@ __all__ = [
     "METADATA",
     "ROLES",
     "ClusterMap",
-    "Node",
-    "Params",
+    "ClusterNode",
+    "ReplicationParams",
     "Row",
     "Transition",
 ]
@@ -60,8 +60,8 @@ class ClusterMap:
     epoch: int
     prev_hash: bytes  # digest of the map of epoch - 1; zeros for epoch 1
     cluster_id: bytes  # 16 bytes
-    params: Params
-    nodes: tuple[Node, ...]  # in the order of their numbers
+    params: ReplicationParams
+    nodes: tuple[ClusterNode, ...]  # in the order of their numbers
     voters: tuple[int, ...]  # who agrees on the next map
     banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
     # and (OPERATOR, id), see `with_operators`
@@ -74,13 +74,13 @@ class ClusterMap:
     w: int = field(init=False)
     digest: bytes = field(init=False, repr=False)
     _encoded: bytes = field(init=False, repr=False)
-    _by_number: dict[int, Node] = field(init=False, repr=False)
+    _by_number: dict[int, ClusterNode] = field(init=False, repr=False)
     _changed: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
     _left: dict[str, dict[int, Row]] = field(init=False, repr=False, default_factory=dict)
     _out: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
     _hosts: dict[str, int] = field(init=False, repr=False, default_factory=dict)
     _preferences: dict[tuple[str, int], Row] = field(init=False, repr=False, default_factory=dict)
-    _placers: dict[str, tuple[Placer, tuple[Node, ...]]] = field(
+    _placers: dict[str, tuple[Placer, tuple[ClusterNode, ...]]] = field(
         init=False, repr=False, default_factory=dict
     )
 
@@ -108,9 +108,9 @@ class ClusterMap:
     def create(
         cls,
         cluster_id: bytes,
-        nodes: Iterable[Node],
+        nodes: Iterable[ClusterNode],
         *,
-        params: Params | None = None,
+        params: ReplicationParams | None = None,
         voters: Sequence[int] | None = None,
     ) -> "ClusterMap":
         """The first map (epoch 1) of a new cluster; raises `ConfigError` naming what is wrong.
@@ -120,7 +120,7 @@ class ClusterMap:
         """
         members = in_order(nodes)
         counts = [sum(node.weight(role) > 0 for node in members) for role in ROLES]
-        params = params or Params.for_nodes(max(1, min(counts)))
+        params = params or ReplicationParams.for_nodes(max(1, min(counts)))
         tables, calibrated = place(members, params, ((), ()))
         return cls(
             epoch=1,
@@ -136,7 +136,7 @@ class ClusterMap:
         )
 
     def successor(
-        self, nodes: Iterable[Node], *, voters: Sequence[int] | None = None
+        self, nodes: Iterable[ClusterNode], *, voters: Sequence[int] | None = None
     ) -> "ClusterMap":
         """The next map with other members at once; those left out are banned for ever.
 
@@ -185,7 +185,7 @@ class ClusterMap:
 
     def begin(
         self,
-        nodes: Iterable[Node],
+        nodes: Iterable[ClusterNode],
         *,
         leaving: Iterable[int] = (),
         voters: Sequence[int] | None = None,
@@ -214,7 +214,7 @@ class ClusterMap:
         widths = self.copies(METADATA), self.copies(CHUNK)
         tables, calibrated = place(members, self.params, kept, out, bend=bend, narrowest=widths)
         old = [
-            None if all(map(same_homes, before, after)) else before
+            None if all(map(same_replicas, before, after)) else before
             for before, after in zip(self.tables, tables, strict=True)
         ]
         at_once = old[0] is None and old[1] is None
@@ -328,7 +328,7 @@ class ClusterMap:
     def _step(
         self,
         *,
-        nodes: tuple[Node, ...],
+        nodes: tuple[ClusterNode, ...],
         voters: tuple[int, ...],
         tables: tuple[Table, Table],
         calibrated: tuple[Calibrated, Calibrated],
@@ -361,7 +361,7 @@ class ClusterMap:
             calibrated=calibrated,
         )
 
-    def _members(self, nodes: Iterable[Node], leaving: Row) -> tuple[Node, ...]:
+    def _members(self, nodes: Iterable[ClusterNode], leaving: Row) -> tuple[ClusterNode, ...]:
         """Who is in the map of a change that begins: `nodes` and those who leave, emptied."""
         listed = list(nodes)
         given = {node.number: node for node in listed}
@@ -422,7 +422,7 @@ class ClusterMap:
         good = frozenset(id_ for number, id_ in self.banned if number == OPERATOR)
         return good or frozenset((FIRST_OPERATOR,))
 
-    def node(self, number: int) -> Node:
+    def node(self, number: int) -> ClusterNode:
         """The member of that number; raises `ConfigError` if there is none."""
         try:
             return self._by_number[number]

@@ -26,7 +26,15 @@ from typing import TYPE_CHECKING, Any
 from dfs import codec
 from dfs.cluster.address import is_address
 from dfs.cluster.eras import era_of
-from dfs.cluster.node import ROLES, Node, Params, Row, Table, Transition, same_homes
+from dfs.cluster.node import (
+    ROLES,
+    ClusterNode,
+    ReplicationParams,
+    Row,
+    Table,
+    Transition,
+    same_replicas,
+)
 from dfs.errors import ConfigError, Corrupt, RemoteProtocolError, WrongVersion
 from dfs.hashing import DIGEST_SIZE, PARTITIONS, digest
 from dfs.ids import NODE_BITS
@@ -89,13 +97,13 @@ def decode(data: bytes) -> dict[str, Any]:
         body = (*body, None, ((), ()))
     epoch, prev_hash, cluster_id, params, nodes, voters, banned, tables, transition, weights = body
     metadata, chunk = tables
-    replication = Params(*params)
+    replication = ReplicationParams(*params)
     return {
         "epoch": epoch,
         "prev_hash": prev_hash,
         "cluster_id": cluster_id,
         "params": replication,
-        "nodes": tuple(Node(*fields) for fields in nodes),
+        "nodes": tuple(ClusterNode(*fields) for fields in nodes),
         "voters": voters,
         "banned": banned,
         "tables": (
@@ -188,7 +196,7 @@ def validate(m: "ClusterMap") -> None:
     _validate_calibrated(m)
 
 
-def validate_members(nodes: Sequence[Node], params: Params) -> None:
+def validate_members(nodes: Sequence[ClusterNode], params: ReplicationParams) -> None:
     """Raise `ConfigError` if no map can have these nodes, by number, and this replication."""
     _validate_params(params)
     _require(bool(nodes), "a cluster needs nodes")
@@ -242,7 +250,8 @@ def _validate_transition(m: "ClusterMap") -> None:
         if old is not None:
             _validate_table(m, f"old {role} table", role, old)
             _require(
-                not all(map(same_homes, old, new)), f"the old {role} table is the same as the new"
+                not all(map(same_replicas, old, new)),
+                f"the old {role} table is the same as the new",
             )
     leaving = transition.leaving
     members = {node.number for node in m.nodes}
@@ -292,7 +301,7 @@ def _validate_banned(m: "ClusterMap") -> None:
         )
 
 
-def _validate_params(params: Params) -> None:
+def _validate_params(params: ReplicationParams) -> None:
     n, w, r, pw = values = astuple(params)
     given = f"not n={n}, w={w}, r={r}, pw={pw}"
     _require(
@@ -309,7 +318,7 @@ def _validate_params(params: Params) -> None:
     )
 
 
-def _validate_node(node: Node) -> None:
+def _validate_node(node: ClusterNode) -> None:
     _require(
         type(node.number) is int and 0 <= node.number < 1 << NODE_BITS,
         f"node {node.name}: number must be from 0 to {(1 << NODE_BITS) - 1}, not {node.number}",

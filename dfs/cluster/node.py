@@ -12,7 +12,7 @@ Table = tuple[Row, ...]  # one row per partition
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class ClusterNode:
     """One member: a metadata node, a chunkserver, or both, on one data directory's node id.
 
     An address is `tcp://host:port` or `unix:///path`; "" means that the node does not have the
@@ -42,7 +42,7 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Params:
+class ReplicationParams:
     """Replication: copies, copies for an acknowledgement, answers for a read, homes among W."""
 
     n: int = 3
@@ -51,7 +51,7 @@ class Params:
     pw: int = 2
 
     @classmethod
-    def for_nodes(cls, nodes: int) -> "Params":
+    def for_nodes(cls, nodes: int) -> "ReplicationParams":
         """The defaults for a cluster of `nodes`: three copies or as many as there are nodes."""
         n = min(3, nodes)
         return cls(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)
@@ -81,6 +81,6 @@ class Transition:
         return self.metadata if role == METADATA else self.chunk
 
 
-def same_homes(a: Row, b: Row) -> bool:
+def same_replicas(a: Row, b: Row) -> bool:
     """Whether two rows name the same nodes: their order decides nothing about quorums."""
     return a == b or frozenset(a) == frozenset(b)

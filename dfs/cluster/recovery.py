@@ -9,8 +9,8 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from dfs.cluster.eras import ERA, era_of
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node, Row, Transition
-from dfs.cluster.node import same_homes
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, Row, Transition
+from dfs.cluster.node import same_replicas
 from dfs.cluster.tables import place
 from dfs.errors import ConfigError
 from dfs.hashing import PARTITIONS, digest, partition_of
@@ -33,7 +33,7 @@ def recovered(
     old = []
     for role, new in zip(ROLES, tables, strict=True):
         rows = tuple(holders(m, role, p, serving[role]) or new[p] for p in range(PARTITIONS))
-        old.append(None if all(map(same_homes, rows, new)) else rows)
+        old.append(None if all(map(same_replicas, rows, new)) else rows)
     epoch = (era_of(m.epoch) + 1) * ERA
     kept = {x.number for x in nodes}
     gone = tuple((x.number, x.node_id) for x in m.nodes if x.number not in kept)
@@ -66,7 +66,9 @@ def has_quorum(m: ClusterMap, up: Collection[int]) -> bool:
     )
 
 
-def _survivors(m: ClusterMap, whole: set[int], chunks_of: Collection[int]) -> tuple[Node, ...]:
+def _survivors(
+    m: ClusterMap, whole: set[int], chunks_of: Collection[int]
+) -> tuple[ClusterNode, ...]:
     nodes = [
         x if x.number in whole else replace(x, metadata_addr="")
         for x in m.nodes

@@ -19,7 +19,7 @@ _OUT_AFTER, _GC_RATE = "out_after", "gc_rate"
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class ClusterSettings:
     """The values that hold."""
 
     out_after: float = OUT_AFTER  # seconds that a node is away until others take over; 0: never
@@ -34,10 +34,10 @@ class Settings:
         return codec.pack((FORMAT, values))
 
 
-def decode(values: Sequence[bytes]) -> Settings:
+def decode(values: Sequence[bytes]) -> ClusterSettings:
     """The settings of a register's values, newest first; raises `Corrupt` and `WrongVersion`."""
     if not values:
-        return Settings()
+        return ClusterSettings()
     try:
         version, found = codec.unpack(values[0])
         if version != FORMAT:
@@ -60,4 +60,4 @@ def decode(values: Sequence[bytes]) -> Settings:
             f"the settings of the cluster have an invalid deletion rate of {rate} per second: set"
             " it again with `dfs gc rate`"
         )
-    return Settings(seconds, others, rate)
+    return ClusterSettings(seconds, others, rate)

@@ -2,7 +2,7 @@
 
 Two kinds of statement travel, each encoded once and passed on as the same bytes:
 
-- a `Claim` says that a member is alive, suspect, dead or has left.  Claims about one member are
+- a `MemberClaim` says that a member is alive, suspect, dead or has left.  Claims about one member are
   ordered by (boot, incarnation, status), the higher one wins; only the member itself raises its
   incarnation, to refute what is said about it, and its boot, by starting again;
 - `Vitals` are what a member tells about itself: heartbeat counter, cluster map, disk, load.  They
@@ -49,7 +49,7 @@ MAX_UPDATES = 4096  # in one message; the largest that is sent has some hundreds
 Message = tuple[Any, ...]
 
 
-class Claim(NamedTuple):
+class MemberClaim(NamedTuple):
     """That a member, at this boot and incarnation, has this status."""
 
     key: int  # see `member_key`
@@ -94,7 +94,7 @@ def show(key: int) -> str:
     return f"{key_role(key)} {key >> 1}"
 
 
-def encode(value: Claim | Vitals) -> bytes:
+def encode(value: MemberClaim | Vitals) -> bytes:
     """The bytes that travel."""
     return codec.pack(value)
 
@@ -112,9 +112,9 @@ def _fields(raw: bytes, count: int, what: str) -> tuple[Any, ...]:
 
 # Pure functions of bytes: the same statement arrives many times, so its parse is remembered.
 @lru_cache(maxsize=1 << 14)
-def decode_claim(raw: bytes) -> Claim:
+def decode_claim(raw: bytes) -> MemberClaim:
     """Decode and validate; raises `RemoteProtocolError`."""
-    claim = Claim(*_fields(raw, 7, "a claim"))
+    claim = MemberClaim(*_fields(raw, 7, "a claim"))
     if not (
         _natural(claim.key, MAX_KEY)
         and type(claim.node_id) is bytes

@@ -34,7 +34,7 @@ from dfs.cluster.swim import (
     SUSPECT,
     SYNC,
     TABLE,
-    Claim,
+    MemberClaim,
     Message,
     Vitals,
     check_message,
@@ -45,18 +45,18 @@ from dfs.cluster.swim import (
     show,
 )
 from dfs.cluster.swimeffects import (
-    Changed,
+    DuplicateNodeSeen,
     Effect,
-    Info,
-    OtherMap,
-    Snapshot,
-    Usurped,
+    LocalVitals,
+    MemberChanged,
+    MemberSnapshot,
+    OtherMapSeen,
     snapshot_of,
     status_of,
 )
 from dfs.cluster.swimsuspicion import Suspicion, shortest
-from dfs.cluster.swimtable import Chance, Member, outranks
-from dfs.cluster.swimteller import FANOUT, ROOM, Teller
+from dfs.cluster.swimtable import Member, RandomSource, outranks
+from dfs.cluster.swimteller import FANOUT, ROOM, Disseminator
 from dfs.errors import RemoteProtocolError
 
 PROBE = 1.0  # seconds between probes, for a member that is not slow itself
@@ -89,17 +89,17 @@ class _Probe:
         self.nacks = 0
 
 
-class Swim(Teller):
+class Swim(Disseminator):
     """One member's view of all."""
 
     def __init__(
-        self, number: int, role: str, node_id: bytes, address: str, boot: int, chance: Chance
+        self, number: int, role: str, node_id: bytes, address: str, boot: int, chance: RandomSource
     ) -> None:
         """Alone until `configure` names others; `boot` >= 1 must be higher at every start."""
         if boot < 1:
             raise ValueError(f"boot must be at least 1, not {boot}")
         key = number * 2 + (role != key_role(0))
-        super().__init__(Claim(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
+        super().__init__(MemberClaim(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
         self.awareness = 0  # 0: healthy; each step makes one probe period longer
         self.joined = False  # somebody has spoken to us
         self.stopped = ""  # why we are silent; "" while we are not
@@ -159,7 +159,7 @@ class Swim(Teller):
             known.mapped = True
         return out
 
-    def refresh(self, info: Info, now: float) -> None:
+    def refresh(self, info: LocalVitals, now: float) -> None:
         """Say how this member is; wanted whenever the map changes and at `refresh_at`."""
         old = self.vitals
         self.vitals = Vitals(old.key, old.boot, old.heartbeat + 1, *info)
@@ -200,7 +200,7 @@ class Swim(Teller):
             self._serve(claim, message, now)
         return out
 
-    def _serve(self, claim: Claim, message: Message, now: float) -> None:
+    def _serve(self, claim: MemberClaim, message: Message, now: float) -> None:
         """Do what the message asks for."""
         _, kind, raw, _, serial, subject, _, _ = message
         if kind == PING:
@@ -303,12 +303,12 @@ class Swim(Teller):
         member = self.table.members.get(key)
         return key == self.me.key or (member is not None and member.claim.status == ALIVE)
 
-    def snapshot(self, key: int) -> Snapshot | None:
+    def snapshot(self, key: int) -> MemberSnapshot | None:
         """One member other than this one; None if it is not known."""
         member = self.table.members.get(key)
         return None if member is None else snapshot_of(member)
 
-    def members(self) -> tuple[Snapshot, ...]:
+    def members(self) -> tuple[MemberSnapshot, ...]:
         """All members other than this one, by key."""
         members = self.table.members
         return tuple(snapshot_of(members[key]) for key in sorted(members))
@@ -336,15 +336,15 @@ class Swim(Teller):
         """Seconds of the shortest suspicion."""
         return shortest(len(self.table.peers) + 1)
 
-    def rule_refuted(self, claim: Claim) -> int:
+    def rule_refuted(self, claim: MemberClaim) -> int:
         """The incarnation with which a claim about me is refuted."""
         return max(self.me.incarnation, claim.incarnation) + 1
 
-    def rule_outranks(self, new: Claim, old: Claim) -> bool:
+    def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
         """Whether a claim replaces one about the same member."""
         return outranks(new, old)
 
-    def rule_usurps(self, claim: Claim) -> bool:
+    def rule_usurps(self, claim: MemberClaim) -> bool:
         """Whether a claim about me was made by another process with my identity."""
         return claim.boot > self.me.boot or (
             claim.boot == self.me.boot and claim.address != self.me.address
@@ -388,7 +388,7 @@ class Swim(Teller):
         ):
             self._claims.add(key, raw)
 
-    def _adopt(self, claim: Claim, raw: bytes, now: float, *, relay: bool) -> None:
+    def _adopt(self, claim: MemberClaim, raw: bytes, now: float, *, relay: bool) -> None:
         key = claim.key
         member = self.table.members.get(key)
         old = "unknown" if member is None else status_of(member)
@@ -406,9 +406,9 @@ class Swim(Teller):
             self._claims.add(key, raw)
         new = status_of(member)
         if old != new or boot != claim.boot:
-            self._out.append(Changed(snapshot_of(member), old, new))
+            self._out.append(MemberChanged(snapshot_of(member), old, new))
 
-    def _about_me(self, claim: Claim) -> None:
+    def _about_me(self, claim: MemberClaim) -> None:
         me = self.me
         if claim.node_id != me.node_id:
             self.counts["refused"] += 1
@@ -419,7 +419,7 @@ class Swim(Teller):
                 "one, its data directory was replaced by an older copy"
             )
             self._usurped = True
-            self._out.append(Usurped(self.stopped))
+            self._out.append(DuplicateNodeSeen(self.stopped))
         elif claim.boot == me.boot and (claim.incarnation, claim.status) > (
             me.incarnation,
             me.status,
@@ -452,7 +452,7 @@ class Swim(Teller):
         if (epoch, digest) == (theirs.epoch, theirs.digest) and now - when < EPOCH_AGAIN:
             return
         self._told_map = (theirs.epoch, theirs.digest, now)
-        self._out.append(OtherMap(address, theirs.epoch, theirs.digest))
+        self._out.append(OtherMapSeen(address, theirs.epoch, theirs.digest))
 
     def _forget(self, key: int) -> None:
         self.table.forget(key)
@@ -517,7 +517,9 @@ class Swim(Teller):
             first = b"" if member is None else member.raw
             self._send(forward[1], ACK, forward[2], 0, first=first)
 
-    def _forward(self, origin: Claim, serial: int, subject: tuple[int, str], now: float) -> None:
+    def _forward(
+        self, origin: MemberClaim, serial: int, subject: tuple[int, str], now: float
+    ) -> None:
         key, address = subject
         if len(self._forwards) >= FORWARDS_MAX:
             return

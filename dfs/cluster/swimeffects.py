@@ -6,7 +6,7 @@ from dfs.cluster.swim import ALIVE, STATUSES, Message, Vitals, key_number, key_r
 from dfs.cluster.swimtable import Member
 
 
-class Info(NamedTuple):
+class LocalVitals(NamedTuple):
     """What a member tells about itself."""
 
     epoch: int
@@ -16,7 +16,7 @@ class Info(NamedTuple):
     load: float
 
 
-class Snapshot(NamedTuple):
+class MemberSnapshot(NamedTuple):
     """One member as it is known here at one moment."""
 
     key: int
@@ -31,22 +31,22 @@ class Snapshot(NamedTuple):
     vitals: Vitals | None
 
 
-class Send(NamedTuple):
+class SendGossip(NamedTuple):
     """Effect: send the message, at most once."""
 
     address: str
     message: Message
 
 
-class Changed(NamedTuple):
+class MemberChanged(NamedTuple):
     """Effect: a member's status changed, or it started again (the statuses may then be equal)."""
 
-    member: Snapshot
+    member: MemberSnapshot
     old: str
     new: str
 
 
-class OtherMap(NamedTuple):
+class OtherMapSeen(NamedTuple):
     """Effect: a member has a newer map than we, or another one of the same epoch."""
 
     address: str
@@ -54,25 +54,25 @@ class OtherMap(NamedTuple):
     digest: bytes
 
 
-class Usurped(NamedTuple):
+class DuplicateNodeSeen(NamedTuple):
     """Effect: another process has this identity; this one must stop."""
 
     reason: str
 
 
-Effect = Send | Changed | OtherMap | Usurped
+Effect = SendGossip | MemberChanged | OtherMapSeen | DuplicateNodeSeen
 
 
 def status_of(member: Member) -> str:
-    """How a member is, in a word; see `Snapshot.status`."""
+    """How a member is, in a word; see `MemberSnapshot.status`."""
     claim = member.claim
     return "unknown" if claim.boot == 0 and claim.status == ALIVE else STATUSES[claim.status]
 
 
-def snapshot_of(member: Member) -> Snapshot:
+def snapshot_of(member: Member) -> MemberSnapshot:
     """What is known of a member now."""
     claim = member.claim
-    return Snapshot(
+    return MemberSnapshot(
         claim.key,
         key_number(claim.key),
         key_role(claim.key),

@@ -1,4 +1,4 @@
-"""`Table`: all members as one of them knows them; which of two claims wins; whom to speak to next.
+"""`MemberTable`: all members as one of them knows them; which of two claims wins; whom to speak to next.
 
 Members that are alive or suspect are *peers*: they are probed in turn, each round in a new random
 order, so that every peer is probed once per round (SWIM, section 4.3).  Dead ones are kept, or old
@@ -18,7 +18,7 @@ from dfs.cluster.swim import (
     DEAD,
     NOBODY,
     SUSPECT,
-    Claim,
+    MemberClaim,
     Vitals,
     decode_claim,
     encode,
@@ -31,7 +31,7 @@ _MASK = (1 << 64) - 1
 _NOT_HERE = -1
 
 
-class Chance(Protocol):
+class RandomSource(Protocol):
     """As much of `random.Random` as is needed."""
 
     def random(self) -> float:
@@ -44,7 +44,7 @@ class Member:
 
     __slots__ = ("at", "claim", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
 
-    def __init__(self, claim: Claim, raw: bytes, now: float) -> None:
+    def __init__(self, claim: MemberClaim, raw: bytes, now: float) -> None:
         """Known by a claim; without vitals."""
         self.claim = claim
         self.raw = raw
@@ -56,7 +56,7 @@ class Member:
         self.at = _NOT_HERE  # index in the list of peers, or of the dead
 
 
-def outranks(new: Claim, old: Claim) -> bool:
+def outranks(new: MemberClaim, old: MemberClaim) -> bool:
     """Whether a claim wins over an older one about the same member."""
     if new.boot != old.boot:
         return new.boot > old.boot
@@ -65,10 +65,10 @@ def outranks(new: Claim, old: Claim) -> bool:
     return new.status > old.status
 
 
-class Table:
+class MemberTable:
     """See the module's docstring; `me` is not among the members."""
 
-    def __init__(self, me: Claim, chance: Chance) -> None:
+    def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
         """Alone."""
         self.members: dict[int, Member] = {}
         self.peers: list[Member] = []
@@ -83,7 +83,7 @@ class Table:
 
     # ------------------------------------------------------------------------------- changing
 
-    def set_me(self, me: Claim) -> None:
+    def set_me(self, me: MemberClaim) -> None:
         """My own claim, for comparison with other tables."""
         bucket = me.key % BUCKETS
         mark = _mark(me)
@@ -91,7 +91,7 @@ class Table:
         self._me = me
         self._my_mark = mark
 
-    def set(self, claim: Claim, raw: bytes, now: float) -> Member:
+    def set(self, claim: MemberClaim, raw: bytes, now: float) -> Member:
         """Adopt a claim without asking whether it wins; keeps the lists and sums in step."""
         member = self.members.get(claim.key)
         if member is None:
@@ -147,7 +147,7 @@ class Table:
 
     def assume(self, key: int, node_id: bytes, address: str, now: float) -> Member:
         """The map names this member: until somebody speaks of it, it is assumed to be alive."""
-        claim = Claim(key, node_id, address, 0, 0, ALIVE, NOBODY)
+        claim = MemberClaim(key, node_id, address, 0, 0, ALIVE, NOBODY)
         raw = encode(claim)
         return self.set(decode_claim(raw), raw, now)
 
@@ -220,7 +220,7 @@ def _take_out(items: list[Member], member: Member) -> None:
     member.at = _NOT_HERE
 
 
-def _mark(claim: Claim) -> int:
+def _mark(claim: MemberClaim) -> int:
     # Tables agree although one keeps the dead longer than the other.  Who accuses plays no part.
     if claim.status >= DEAD:
         return 0

@@ -1,4 +1,4 @@
-"""`Teller`: the side of a member that speaks: what it says of itself, and what it passes on.
+"""`Disseminator`: the side of a member that speaks: what it says of itself, and what it passes on.
 
 Every message carries the sender's own claim and vitals and, as far as there is room, news of
 others, each told a bounded number of times (`dfs.cluster.swimrumours`).  While there is news, it
@@ -15,13 +15,13 @@ from dfs.cluster.swim import (
     PING,
     TABLE,
     VERSION,
-    Claim,
+    MemberClaim,
     Vitals,
     encode,
 )
-from dfs.cluster.swimeffects import Effect, Send
+from dfs.cluster.swimeffects import Effect, SendGossip
 from dfs.cluster.swimrumours import Rumours
-from dfs.cluster.swimtable import Chance, Member, Table
+from dfs.cluster.swimtable import Member, MemberTable, RandomSource
 
 GOSSIP_EVERY = 0.25  # seconds between rounds of gossip while there is news
 FANOUT = 3  # peers told in a round
@@ -31,16 +31,16 @@ ROOM = 1200  # bytes of updates in a message other than TABLE
 TABLE_ROOM = 32 << 10  # bytes of claims in one TABLE message
 
 
-class Teller:
+class Disseminator:
     """One member, as far as it tells others what it knows."""
 
-    def __init__(self, me: Claim, chance: Chance) -> None:
+    def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
         """Knows nobody and has no news."""
         self.me = me
         self.my_raw = encode(me)
         self.vitals = Vitals(me.key, me.boot, 0, 0, bytes(32), 0, 0, 0.0)
         self.my_vitals_raw = encode(self.vitals)
-        self.table = Table(me, chance)
+        self.table = MemberTable(me, chance)
         self._claims = Rumours()
         self._others = Rumours()  # vitals
         self._burst = 0  # messages still to be sent so that others hear my own news
@@ -63,7 +63,7 @@ class Teller:
 
     # --------------------------------------------------------------------------------- myself
 
-    def _set_me(self, me: Claim) -> None:
+    def _set_me(self, me: MemberClaim) -> None:
         self.me = me
         self.my_raw = encode(me)
         self.table.set_me(me)
@@ -90,7 +90,7 @@ class Teller:
             self._burst = 0
             self._claims = Rumours()
 
-    def _send_table(self, to: Claim, heard: bytes, wanted: int, *, answer: bool) -> None:
+    def _send_table(self, to: MemberClaim, heard: bytes, wanted: int, *, answer: bool) -> None:
         """All that is known of some buckets, in parts; the last one asks for the same in return."""
         parts: list[tuple[list[bytes], list[bytes]]] = [([], [])]
         held = self.table.members.get(to.key)
@@ -109,7 +109,7 @@ class Teller:
             ask = answer and i == len(parts) - 1
             self._post(to.address, TABLE, 0, (wanted, ask), claims, others)
 
-    def _reply(self, kind: int, to: Claim, heard: bytes, serial: int) -> None:
+    def _reply(self, kind: int, to: MemberClaim, heard: bytes, serial: int) -> None:
         """Answer, and say so first if what is known of the other is not what it claims."""
         member = self.table.members.get(to.key)
         first = b"" if member is None or member.raw == heard else member.raw
@@ -157,4 +157,4 @@ class Teller:
             VERSION, kind, self.my_raw, self.my_vitals_raw, serial, subject,
             tuple(claims), tuple(others),
         )  # fmt: skip
-        self._out.append(Send(address, message))
+        self._out.append(SendGossip(address, message))

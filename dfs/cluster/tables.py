@@ -3,12 +3,14 @@
 from collections.abc import Container, Iterable, Sequence
 from functools import lru_cache
 
-from dfs.cluster.node import ROLES, Node, Params, Row, Table, same_homes
+from dfs.cluster.node import ROLES, ClusterNode, ReplicationParams, Row, Table, same_replicas
 from dfs.cluster.placement import Calibrated, Candidate, Placer, calibrate
 from dfs.errors import ConfigError
 
 
-def candidates(nodes: Iterable[Node], role: str, calibrated: Calibrated = ()) -> list[Candidate]:
+def candidates(
+    nodes: Iterable[ClusterNode], role: str, calibrated: Calibrated = ()
+) -> list[Candidate]:
     """Nodes as placement sees them, in the same order; with their calibrated weights if any."""
     weights = dict(calibrated)
     return [
@@ -17,14 +19,14 @@ def candidates(nodes: Iterable[Node], role: str, calibrated: Calibrated = ()) ->
     ]
 
 
-def in_order(nodes: Iterable[Node]) -> tuple[Node, ...]:
+def in_order(nodes: Iterable[ClusterNode]) -> tuple[ClusterNode, ...]:
     """Nodes by number, as a map lists them."""
     return tuple(sorted(nodes, key=lambda node: node.number))
 
 
 def place(
-    members: Sequence[Node],
-    params: Params,
+    members: Sequence[ClusterNode],
+    params: ReplicationParams,
     calibrated: tuple[Calibrated, Calibrated],
     out: tuple[Container[int], Container[int]] = ((), ()),
     *,
@@ -78,7 +80,9 @@ def _calibrated(
 
 
 def kept_weights(
-    before: Sequence[Node], calibrated: tuple[Calibrated, Calibrated], members: Sequence[Node]
+    before: Sequence[ClusterNode],
+    calibrated: tuple[Calibrated, Calibrated],
+    members: Sequence[ClusterNode],
 ) -> tuple[Calibrated, Calibrated]:
     """The calibrated weights of the nodes `before`, in proportion to the weights of `members`."""
     known = {node.number: node for node in before}
@@ -86,7 +90,7 @@ def kept_weights(
     for role, weights in zip(ROLES, calibrated, strict=True):
         bent = dict(weights)
 
-        def weight(node: Node, role: str = role, bent: dict[int, float] = bent) -> float:
+        def weight(node: ClusterNode, role: str = role, bent: dict[int, float] = bent) -> float:
             now = node.weight(role)
             if node.number not in bent:
                 return now
@@ -100,7 +104,9 @@ def kept_weights(
 
 def differing(old: Table, new: Table) -> Row:
     """The partitions whose sets of homes are not the same in both tables."""
-    return tuple(p for p, (a, b) in enumerate(zip(old, new, strict=True)) if not same_homes(a, b))
+    return tuple(
+        p for p, (a, b) in enumerate(zip(old, new, strict=True)) if not same_replicas(a, b)
+    )
 
 
 def touch(changes: tuple[int, ...], partitions: Iterable[int], epoch: int) -> tuple[int, ...]:

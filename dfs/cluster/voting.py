@@ -9,11 +9,11 @@ from collections import Counter
 from collections.abc import Container, Sequence
 
 from dfs.cluster.mapformat import MAX_VOTERS
-from dfs.cluster.node import METADATA, Node
+from dfs.cluster.node import METADATA, ClusterNode
 
 
 def wanted_voters(
-    members: Sequence[Node],
+    members: Sequence[ClusterNode],
     voters: Sequence[int],
     leaving: Container[int] = (),
     out: Container[int] = (),
@@ -39,7 +39,7 @@ def wanted_voters(
     return tuple(chosen)
 
 
-def first_voters(members: Sequence[Node], voters: Sequence[int] | None) -> tuple[int, ...]:
+def first_voters(members: Sequence[ClusterNode], voters: Sequence[int] | None) -> tuple[int, ...]:
     """`voters` in order; by default all metadata nodes, or seven that are spread over the zones."""
     if voters is not None:
         return tuple(sorted(voters))
@@ -48,7 +48,7 @@ def first_voters(members: Sequence[Node], voters: Sequence[int] | None) -> tuple
 
 
 def next_voters(
-    members: Sequence[Node],
+    members: Sequence[ClusterNode],
     voters: Sequence[int],
     leaving: Sequence[int],
     out: Container[int] = (),

@@ -9,7 +9,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import limits
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import ConfigError, FsError
 from dfs.volume import items
@@ -50,11 +50,11 @@ async def open_filesystem(
         yield fs
 
 
-class Homes(HomeSelector):
-    """`HomeSelector` under its former name."""
+class Homes(VolumeRouter):
+    """`VolumeRouter` under its former name."""
 
     def no_quorum(self, deadline: float) -> str:  # type: ignore[override]  # as it was released
-        """The message of the error that `HomeSelector.no_quorum` returns."""
+        """The message of the error that `VolumeRouter.no_quorum` returns."""
         return str(super().no_quorum(deadline))
 
 

@@ -23,7 +23,7 @@ NAME = "csi"  # what nodes know us by
 
 
 @contextlib.asynccontextmanager
-async def acting(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluster]:
+async def connect_as_caller(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluster]:
     """The cluster of a cluster file, for the length of a call."""
     secret = trim(secrets.get(CREDENTIAL, "")).encode()
     if not secret:
@@ -41,7 +41,7 @@ async def acting(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluste
 
 
 @contextlib.asynccontextmanager
-async def volumes(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Registry]:
+async def registry_as_caller(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Registry]:
     """The registry of volumes, likewise."""
-    async with acting(file, secrets) as cluster, registry(cluster) as found:
+    async with connect_as_caller(file, secrets) as cluster, registry(cluster) as found:
         yield found

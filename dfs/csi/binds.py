@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
-from dfs.mountinfo import KIND, Mount, canonical, mounts, mounts_at
+from dfs.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them
@@ -20,7 +20,7 @@ UMOUNT_NOFOLLOW = 8
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Space(NamedTuple):
+class MountSpace(NamedTuple):
     """How full a mount is, in bytes and inodes."""
 
     total: int
@@ -30,7 +30,7 @@ class Space(NamedTuple):
     inodes_free: int
 
 
-def is_of(mount: Mount, volume: str) -> bool:
+def is_of(mount: MountEntry, volume: str) -> bool:
     """Whether a mount shows this volume, or a folder of it."""
     return mount.kind == KIND and mount.source.split(":")[:2] == ["dfs", volume]
 
@@ -104,11 +104,11 @@ def unbind(target: str, volume: str) -> None:
         where.rmdir()
 
 
-def space(where: Path) -> Space:
+def space(where: Path) -> MountSpace:
     """How full a mount is."""
     found = os.statvfs(where)
     block = found.f_frsize
-    return Space(
+    return MountSpace(
         found.f_blocks * block,
         found.f_bavail * block,
         (found.f_blocks - found.f_bfree) * block,

@@ -28,7 +28,7 @@ NODE = (
 )
 
 
-class Identity:
+class IdentityService:
     """A method for each call, named as that; returns the fields of the answer."""
 
     async def get_plugin_info(self, _request: Any) -> dict[str, Any]:

@@ -14,23 +14,23 @@ from dfs.errors import VolumeNotFound
 from dfs.hashing import digest
 
 RECORD = "csi"  # the parameter of a volume that says what was asked for
-BY = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows
-GONE = "csi-deleted-"  # names of volumes that were deleted and have snapshots still
+CREATOR = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows
+DELETED_PREFIX = "csi-deleted-"  # names of volumes that were deleted and have snapshots still
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # volumes may be called so, and snapshots
 _VOLUME = re.compile(rf"({_PLAIN.pattern})(?:@([0-9a-f]{{32}}))?")
 _SNAPSHOT = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,126})@([0-9a-f]{32})")
 
 
-def own_name(given: str) -> str:
+def dfs_name(given: str) -> str:
     """What dfs calls what an orchestrator calls `given`."""
     if _PLAIN.fullmatch(given) and not given.startswith("csi-"):
         return given
     return f"csi-{digest(given.encode()).hex()[:40]}"
 
 
-def gone_name(volume_id: bytes) -> str:
+def deleted_name(volume_id: bytes) -> str:
     """The name of a volume that was deleted and is kept for its snapshots."""
-    return f"{GONE}{volume_id.hex()}"
+    return f"{DELETED_PREFIX}{volume_id.hex()}"
 
 
 class VolumeId(NamedTuple):

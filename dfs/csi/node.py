@@ -14,26 +14,28 @@ import trio
 from dfs.admin.sharedfile import replace_file
 from dfs.client.opening import find_volume
 from dfs.csi import binds
-from dfs.csi.acting import CREDENTIAL, KEY, acting
+from dfs.csi.acting import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
 from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
-from dfs.csi.requests import Access, needed
-from dfs.csi.turns import Turns
+from dfs.csi.requests import VolumeAccess, require_fields
+from dfs.csi.turns import NamedLocks
 from dfs.csi.volumes import SHARED, is_shared
 from dfs.errors import ConfigError, DeadlineExceeded, Unreachable, VolumeNotFound
-from dfs.mountservice.client import Mount, Mounted, MountService
+from dfs.mountservice.client import MountRequest, MountService, MountStatus
 
 T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
-PATIENCE = 30.0  # seconds for a mount: a node that was cut off keeps others out for 15
-ANSWER = 5.0  # seconds for a mount to say how full it is
+MOUNT_TIMEOUT = 30.0  # seconds for a mount: a node that was cut off keeps others out for 15
+STATFS_TIMEOUT = 5.0  # seconds for a mount to say how full it is
 POLL = 0.2
-START = 60.0  # seconds for a cluster that starts together with us; kubelet waits for 120
+CLUSTER_START_TIMEOUT = (
+    60.0  # seconds for a cluster that starts together with us; kubelet waits for 120
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NodeLocation:
     """Where the driver runs.
 
     Without a `zone` the cluster is asked once for that of the host, and the answer is kept in the
@@ -45,10 +47,12 @@ class Place:
     zone_file: Path | None = None
 
 
-class Node:
+class NodeService:
     """A method for each call, named as that; returns the fields of the answer."""
 
-    def __init__(self, file: Path, mounts: MountService, turns: Turns, place: Place) -> None:
+    def __init__(
+        self, file: Path, mounts: MountService, turns: NamedLocks, place: NodeLocation
+    ) -> None:
         """`file`: of the cluster; `mounts`: of this machine."""
         self._file = file
         self._mounts = mounts
@@ -82,10 +86,10 @@ class Node:
 
     async def _own_zone(self) -> str:
         """As the cluster has it, which is waited for: the registrar ends when it is refused."""
-        end = trio.current_time() + START
+        end = trio.current_time() + CLUSTER_START_TIMEOUT
         while True:
             try:
-                async with acting(self._file, {}) as cluster:
+                async with connect_as_caller(self._file, {}) as cluster:
                     nodes = cluster.get_map().nodes
             except Unreachable:
                 if trio.current_time() > end:
@@ -99,12 +103,12 @@ class Node:
 
         Whoever has it for himself and was cut off is waited for.
         """
-        needed(request, "volume_id", "staging_target_path", "volume_capability")
-        access = Access.of(request.volume_capability)
+        require_fields(request, "volume_id", "staging_target_path", "volume_capability")
+        access = VolumeAccess.of(request.volume_capability)
         wanted = VolumeId.parse(request.volume_id)
         secret, key = (request.secrets.get(name, "").encode() for name in (CREDENTIAL, KEY))
         async with self._turns.hold(f"mount of {wanted.name}"):
-            async with acting(self._file, request.secrets) as cluster:
+            async with connect_as_caller(self._file, request.secrets) as cluster:
                 info, _ = await find_volume(cluster, wanted.name)
             if wanted.id not in ("", info.volume_id.hex()):
                 raise VolumeNotFound(
@@ -112,7 +116,7 @@ class Node:
                 )
             # A user's credential cannot read the registry, so the volume context says it too.
             shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
-            mount = Mount(
+            mount = MountRequest(
                 volume=wanted.name,
                 target=request.staging_target_path,
                 exclusive=access.exclusive and (access.single or not shared),
@@ -123,12 +127,12 @@ class Node:
                 cluster=str(self._file.absolute()),
                 group=access.group,
             )
-            await self._mounts.attach(mount, wait=PATIENCE)
+            await self._mounts.attach(mount, wait=MOUNT_TIMEOUT)
         return {}
 
     async def node_unstage_volume(self, request: Any) -> dict[str, Any]:
         """End that; returns when everything written is in the cluster."""
-        needed(request, "volume_id", "staging_target_path")
+        require_fields(request, "volume_id", "staging_target_path")
         name = _name(request)
         async with self._turns.hold(f"mount of {name}"):
             staged = await self._staged(request.staging_target_path)
@@ -136,13 +140,13 @@ class Node:
                 await self._mounts.detach(request.staging_target_path)
         return {}
 
-    async def _staged(self, path: str) -> Mounted | None:
+    async def _staged(self, path: str) -> MountStatus | None:
         return next((one for one in await self._mounts.mounts() if one.target == path), None)
 
     async def node_publish_volume(self, request: Any) -> dict[str, Any]:
         """Show a staged volume to a pod; returns when it answers there."""
-        needed(request, "volume_id", "target_path", "volume_capability")
-        access = Access.of(request.volume_capability)
+        require_fields(request, "volume_id", "target_path", "volume_capability")
+        access = VolumeAccess.of(request.volume_capability)
         name, staging = VolumeId.parse(request.volume_id).name, request.staging_target_path
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
@@ -156,13 +160,13 @@ class Node:
                     read_only=request.readonly or not access.writes,
                     single=access.single,
                 ),
-                PATIENCE,
+                MOUNT_TIMEOUT,
             )
         return {}
 
-    async def _wait_staged(self, name: str, path: str, access: Access) -> None:
+    async def _wait_staged(self, name: str, path: str, access: VolumeAccess) -> None:
         """Until the mount answers; one that has died is being replaced."""
-        end = trio.current_time() + PATIENCE
+        end = trio.current_time() + MOUNT_TIMEOUT
         while True:
             staged = await self._staged(path)
             if staged is None or staged.volume != name:
@@ -182,21 +186,21 @@ class Node:
 
     async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:
         """End that, and remove the target."""
-        needed(request, "volume_id", "target_path")
+        require_fields(request, "volume_id", "target_path")
         name = _name(request)
         async with self._turns.hold(f"mount of {name}"):
-            await _in_thread(lambda: binds.unbind(request.target_path, name), PATIENCE)
+            await _in_thread(lambda: binds.unbind(request.target_path, name), MOUNT_TIMEOUT)
         return {}
 
     async def node_get_volume_stats(self, request: Any) -> dict[str, Any]:
         """How full a volume is, and whether it answers."""
-        needed(request, "volume_id", "volume_path")
+        require_fields(request, "volume_id", "volume_path")
         name = VolumeId.parse(request.volume_id).name
         where = self._published(name, request.volume_path)
         problem = await self._problem(name)
         if not problem:  # who looks at a mount that does not answer cannot be stopped
             try:
-                found = await _in_thread(lambda: binds.space(where), ANSWER)
+                found = await _in_thread(lambda: binds.space(where), STATFS_TIMEOUT)
             except (OSError, DeadlineExceeded) as e:
                 problem = str(e)
         if problem:
@@ -231,11 +235,11 @@ class Node:
 
     async def node_expand_volume(self, request: Any) -> dict[str, Any]:
         """Nothing to do: mounts hear of their limits; returns when this one has."""
-        needed(request, "volume_id", "volume_path")
+        require_fields(request, "volume_id", "volume_path")
         where = self._published(VolumeId.parse(request.volume_id).name, request.volume_path)
-        end = trio.current_time() + ANSWER
+        end = trio.current_time() + STATFS_TIMEOUT
         while True:
-            total = (await _in_thread(lambda: binds.space(where), ANSWER)).total
+            total = (await _in_thread(lambda: binds.space(where), STATFS_TIMEOUT)).total
             if total >= request.capacity_range.required_bytes or trio.current_time() > end:
                 return {"capacity_bytes": total}
             await trio.sleep(POLL)

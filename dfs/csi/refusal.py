@@ -51,7 +51,7 @@ _CODES: tuple[tuple[type[DfsError], str], ...] = (
 _DEAD = (errno.ENOTCONN, errno.ECONNABORTED, errno.EIO)  # a mount that is about to be replaced
 
 
-def refusal(error: BaseException) -> Refused | None:
+def as_refusal(error: BaseException) -> Refused | None:
     """What a caller is told of an error; None if it is a defect of ours."""
     found = list(leaves(error))
     if len(found) != 1:

@@ -25,7 +25,7 @@ MODES = {
 }
 
 
-def needed(request: Any, *fields: str) -> None:
+def require_fields(request: Any, *fields: str) -> None:
     """Raise `Refused` for fields that are missing."""
     for field in fields:
         given = getattr(request, field)
@@ -34,7 +34,7 @@ def needed(request: Any, *fields: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class VolumeAccess:
     """How a volume is to be used on a node.
 
     `single`: by one pod only.  `group`: who is shown as the group of all files, None: as they are.
@@ -53,7 +53,7 @@ class Access:
         return not self.read_only and "--read-only" not in program_arguments([*self.options])
 
     @classmethod
-    def of(cls, capability: Any) -> "Access":
+    def of(cls, capability: Any) -> "VolumeAccess":
         """From a VolumeCapability."""
         if capability.WhichOneof("access_type") != "mount":
             raise invalid("dfs volumes are file systems: ask for access_type mount, not block")
@@ -89,7 +89,7 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
     Kubelet stages a claim with the first of its access modes only.  For [ReadWriteOnce,
     ReadWriteMany], an exclusive mount would keep out the other nodes that the claim asks for.
     """
-    accesses = [Access.of(capability) for capability in capabilities]
+    accesses = [VolumeAccess.of(capability) for capability in capabilities]
     if accesses[0].read_only and any(access.writes for access in accesses):
         log.warning(
             "the first access mode is read-only, and Kubernetes mounts a volume with the first one"
@@ -104,14 +104,14 @@ def _mode(capability: Any) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class RequestedSize:
     """How large a volume is to be, in bytes: at least `least`, at most `most`; 0: whatever."""
 
     least: int = 0
     most: int = 0
 
     @classmethod
-    def of(cls, request: Any) -> "Room":
+    def of(cls, request: Any) -> "RequestedSize":
         """From the capacity_range of a request, which may have none."""
         given = request.capacity_range
         if given.required_bytes < 0 or given.limit_bytes < 0:
@@ -179,7 +179,7 @@ def claim(given: Mapping[str, str]) -> str:
     return "/".join(filter(None, (given.get(name) for name in CLAIM)))
 
 
-MARK = "after:"  # tokens begin with it, so that nobody's guess is one
+TOKEN_PREFIX = "after:"  # tokens begin with it, so that nobody's guess is one
 
 
 def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
@@ -187,9 +187,9 @@ def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
     token, most = request.starting_token, request.max_entries
     if most < 0:
         raise invalid("max_entries is negative")
-    if token and not token.startswith(MARK):
+    if token and not token.startswith(TOKEN_PREFIX):
         raise Refused("ABORTED", "starting_token is not valid: start again without one")
-    left = [item for item in items if not token or item[0] > token.removeprefix(MARK)]
+    left = [item for item in items if not token or item[0] > token.removeprefix(TOKEN_PREFIX)]
     shown = left[:most] if most else left
     more = len(shown) < len(left)
-    return [value for _, value in shown], f"{MARK}{shown[-1][0]}" if more else ""
+    return [value for _, value in shown], f"{TOKEN_PREFIX}{shown[-1][0]}" if more else ""

@@ -16,7 +16,7 @@ import trio
 
 from dfs.csi.messages import PACKAGE, SERVICES
 from dfs.csi.protocol import CLASSES
-from dfs.csi.refusal import Refused, refusal
+from dfs.csi.refusal import Refused, as_refusal
 from dfs.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ THREADS = 64  # calls at once; others wait
 GRACE = 20.0  # seconds for calls to end when the driver is to stop
 _ABOUT = ("volume_id", "name", "snapshot_id", "source_volume_id", "target_path")
 
-Answer = Callable[[Any], Awaitable[dict[str, Any]]]
+CallHandler = Callable[[Any], Awaitable[dict[str, Any]]]
 
 
 def socket_of(endpoint: str) -> str:
@@ -44,12 +44,12 @@ def _own(call: str) -> str:
     return "".join(f"_{c.lower()}" if c.isupper() else c for c in call).removeprefix("_")
 
 
-def answers(parts: Sequence[object]) -> dict[str, dict[str, Answer]]:
+def find_handlers(parts: Sequence[object]) -> dict[str, dict[str, CallHandler]]:
     """By service and call the method that answers; raises `AttributeError` if there is none."""
 
-    def method(call: str) -> Answer:
+    def method(call: str) -> CallHandler:
         owner = next((part for part in parts if hasattr(part, _own(call))), None)
-        found: Answer = getattr(owner, _own(call))
+        found: CallHandler = getattr(owner, _own(call))
         return found
 
     return {service: {call: method(call) for call in calls} for service, calls in SERVICES.items()}
@@ -75,7 +75,7 @@ async def serve(
                 for call, method in calls.items()
             },
         )
-        for service, calls in answers(parts).items()
+        for service, calls in find_handlers(parts).items()
     ]
     server = grpc.server(ThreadPoolExecutor(THREADS, "csi"), handlers)
     mask = os.umask(0o077)  # whoever connects may do what we may
@@ -96,7 +96,7 @@ async def serve(
 
 
 def _handle(
-    token: trio.lowlevel.TrioToken, call: str, method: Answer, request: Any, context: Any
+    token: trio.lowlevel.TrioToken, call: str, method: CallHandler, request: Any, context: Any
 ) -> Any:
     """Answer one call, in its thread."""
     began = monotonic()
@@ -107,7 +107,7 @@ def _handle(
     except (trio.RunFinishedError, trio.Cancelled):
         refused = Refused("UNAVAILABLE", "the driver is stopping")
     except Exception as e:
-        refused = refusal(e) or Refused("INTERNAL", f"internal error: {type(e).__name__}")
+        refused = as_refusal(e) or Refused("INTERNAL", f"internal error: {type(e).__name__}")
         if refused.code == "INTERNAL":
             log.exception("%s %s", call, about)
     else:

@@ -13,16 +13,16 @@ from dfs.client.registry import Registry, VolumeInfo, change_params
 from dfs.client.session.fixed import FixedSession
 from dfs.client.snapshots import list_snapshots, mark_now
 from dfs.client.states import State
-from dfs.csi.names import BY, RECORD
+from dfs.csi.names import CREATOR, RECORD
 from dfs.csi.refusal import Refused
-from dfs.csi.requests import Room
+from dfs.csi.requests import RequestedSize
 
 SIZES = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
 
 
 def snapshot_size(info: VolumeInfo, state: State) -> int:
     """The size of a snapshot in bytes; 0 if it is unknown or the volume had no quota."""
-    sizes = info.params.get(RECORD, {}).get(SIZES, ()) if state.made_by == (BY,) else ()
+    sizes = info.params.get(RECORD, {}).get(SIZES, ()) if state.made_by == (CREATOR,) else ()
     return next((size for since, size in reversed(sizes) if since <= state.time), 0)
 
 
@@ -43,7 +43,9 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
     return info._replace(params=params)
 
 
-async def clone_size(volumes: Registry, source: VolumeInfo, state: State | None, room: Room) -> int:
+async def clone_size(
+    volumes: Registry, source: VolumeInfo, state: State | None, room: RequestedSize
+) -> int:
     """The quota for a copy of a volume or of its snapshot `state`; 0 if any size will do.
 
     Raises `Refused` if the request is for less than the source's size.  A source of unknown size

@@ -2,7 +2,7 @@
 
 They are those that `dfs snapshot` shows, and mounts under `.snapshots`.  An orchestrator's names
 are unique in the cluster and ours in a volume, so all volumes are looked through for one; only what
-was made here counts (`BY`).
+was made here counts (`CREATOR`).
 """
 
 import contextlib
@@ -13,13 +13,13 @@ from dfs.client import states
 from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.snapshots import create_snapshot, delete_snapshot
 from dfs.client.states import State
-from dfs.csi.acting import volumes as registry
-from dfs.csi.names import BY, RECORD, SnapshotId, VolumeId, own_name
+from dfs.csi.acting import registry_as_caller as registry
+from dfs.csi.names import CREATOR, RECORD, SnapshotId, VolumeId, dfs_name
 from dfs.csi.refusal import invalid
-from dfs.csi.requests import needed, page
+from dfs.csi.requests import page, require_fields
 from dfs.csi.sizes import record_size, snapshot_size
-from dfs.csi.turns import Turns
-from dfs.csi.volumes import find, find_snapshot, flushed, is_gone, kept
+from dfs.csi.turns import NamedLocks
+from dfs.csi.volumes import find, find_snapshot, flush_mounts, is_deleted, lasting_snapshots
 from dfs.errors import AlreadyExists, NotFound
 from dfs.volume.view import Txn
 
@@ -28,11 +28,11 @@ Found = list[tuple[VolumeInfo, State]]
 
 def volume_of(info: VolumeInfo) -> str:
     """The id of a snapshot's volume, which may have been deleted since."""
-    name = info.params.get(RECORD, {}).get("was", info.name) if is_gone(info) else info.name
+    name = info.params.get(RECORD, {}).get("was", info.name) if is_deleted(info) else info.name
     return str(VolumeId(name, info.volume_id.hex()))
 
 
-def described(info: VolumeInfo, state: State) -> dict[str, Any]:
+def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
     """A Snapshot."""
     seconds, nanos = divmod(state.time, 10**9)
     return {
@@ -44,7 +44,7 @@ def described(info: VolumeInfo, state: State) -> dict[str, Any]:
     }
 
 
-async def everything(volumes: Registry, name: str = "") -> Found:
+async def find_snapshots(volumes: Registry, name: str = "") -> Found:
     """All snapshots, or those of one name."""
     there = [info for info in await volumes.list() if info.state == CREATED]
 
@@ -62,43 +62,43 @@ async def everything(volumes: Registry, name: str = "") -> Found:
     return await volumes.session.read(look)
 
 
-class Snapshots:
+class SnapshotController:
     """A method for each call, named as that; returns the fields of the answer."""
 
-    def __init__(self, file: Path, turns: Turns) -> None:
+    def __init__(self, file: Path, turns: NamedLocks) -> None:
         """Of the cluster of a cluster file."""
         self._file = file
         self._turns = turns
 
     async def create_snapshot(self, request: Any) -> dict[str, Any]:
         """Keep what a volume holds, with all that programs wrote before; or find it kept."""
-        needed(request, "name", "source_volume_id")
+        require_fields(request, "name", "source_volume_id")
         if request.parameters:
             known = [
                 name for name in request.parameters if not name.startswith("csi.storage.k8s.io/")
             ]
             if known:
                 raise invalid(f"snapshots have no parameters: leave out {', '.join(known)}")
-        name = own_name(request.name)
+        name = dfs_name(request.name)
         async with (
             self._turns.hold(f"snapshot {name}"),
             registry(self._file, request.secrets) as volumes,
         ):
-            for info, state in await everything(volumes, name):
-                if state.made_by != (BY,):
+            for info, state in await find_snapshots(volumes, name):
+                if state.made_by != (CREATOR,):
                     continue
                 if request.source_volume_id not in (volume_of(info), info.name):
                     raise AlreadyExists(f"snapshot {request.name} exists, of volume {info.name}")
-                return {"snapshot": described(info, state)}
+                return {"snapshot": snapshot_message(info, state)}
             info = await find(volumes, request.source_volume_id)
-            await flushed(volumes, info)
+            await flush_mounts(volumes, info)
             info = await record_size(volumes, info)
-            state = await create_snapshot(volumes, info.name, name, by=BY)
-            return {"snapshot": described(info, state)}
+            state = await create_snapshot(volumes, info.name, name, by=CREATOR)
+            return {"snapshot": snapshot_message(info, state)}
 
     async def delete_snapshot(self, request: Any) -> dict[str, Any]:
         """Give a snapshot up, and with the last one a volume that was deleted before."""
-        needed(request, "snapshot_id")
+        require_fields(request, "snapshot_id")
         wanted = SnapshotId.parse(request.snapshot_id)
         if wanted is None:
             return {}
@@ -110,9 +110,9 @@ class Snapshots:
             for info in there:
                 with contextlib.suppress(NotFound):  # it may have been the last one all the same
                     await delete_snapshot(volumes, info.name, wanted.name)
-                if is_gone(info) and not await kept(volumes, info):
+                if is_deleted(info) and not await lasting_snapshots(volumes, info):
                     with contextlib.suppress(NotFound):  # another call has deleted it
-                        await volumes.delete(info.name, by=BY, volume_id=info.volume_id)
+                        await volumes.delete(info.name, by=CREATOR, volume_id=info.volume_id)
         return {}
 
     async def list_snapshots(self, request: Any) -> dict[str, Any]:
@@ -121,7 +121,7 @@ class Snapshots:
         async with registry(self._file, request.secrets) as volumes:
             found = sorted(
                 (one["snapshot_id"], {"snapshot": one})
-                for one in (described(*each) for each in await everything(volumes))
+                for one in (snapshot_message(*each) for each in await find_snapshots(volumes))
                 if request.snapshot_id in ("", one["snapshot_id"])
                 and request.source_volume_id in ("", one["source_volume_id"])
             )
@@ -130,6 +130,8 @@ class Snapshots:
 
     async def get_snapshot(self, request: Any) -> dict[str, Any]:
         """One of them."""
-        needed(request, "snapshot_id")
+        require_fields(request, "snapshot_id")
         async with registry(self._file, request.secrets) as volumes:
-            return {"snapshot": described(*await find_snapshot(volumes, request.snapshot_id))}
+            return {
+                "snapshot": snapshot_message(*await find_snapshot(volumes, request.snapshot_id))
+            }

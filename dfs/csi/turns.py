@@ -8,10 +8,10 @@ import trio
 
 from dfs.csi.refusal import Refused
 
-PATIENCE = 30.0  # seconds that a call waits for others
+LOCK_TIMEOUT = 30.0  # seconds that a call waits for others
 
 
-class Turns:
+class NamedLocks:
     """A lock for each name that is in use now."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Turns:
         lock = self._locks.setdefault(name, trio.Lock())
         self._users[name] += 1
         try:
-            with trio.move_on_after(PATIENCE) as scope:
+            with trio.move_on_after(LOCK_TIMEOUT) as scope:
                 await lock.acquire()
             if scope.cancelled_caught:
                 raise Refused("ABORTED", f"another call for {name} is in progress: retry later")

@@ -15,55 +15,64 @@ import trio
 
 from dfs.client.capacity import watching
 from dfs.client.connect import Cluster
-from dfs.client.data.redundancy import asked_for
+from dfs.client.data.redundancy import validate_copies
 from dfs.client.encryption import check_servers, new_key
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
 from dfs.client.session.session import open_session
-from dfs.client.session.users import named
+from dfs.client.session.users import make_session_name
 from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
 from dfs.client.states import State, until
 from dfs.client.usage import change_limits
-from dfs.csi.acting import KEY, acting
-from dfs.csi.acting import volumes as registry
-from dfs.csi.names import RECORD, SnapshotId, VolumeId, gone_name, own_name
+from dfs.csi.acting import KEY, connect_as_caller
+from dfs.csi.acting import registry_as_caller as registry
+from dfs.csi.names import RECORD, SnapshotId, VolumeId, deleted_name, dfs_name
 from dfs.csi.refusal import Refused, invalid
-from dfs.csi.requests import ENCRYPT, Access, Room, claim, needed, needs_sharing, page, parameters
+from dfs.csi.requests import (
+    ENCRYPT,
+    RequestedSize,
+    VolumeAccess,
+    claim,
+    needs_sharing,
+    page,
+    parameters,
+    require_fields,
+)
 from dfs.csi.sizes import clone_size
-from dfs.csi.turns import Turns
+from dfs.csi.turns import NamedLocks
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
 from dfs.volume.history import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
 
 SHARED = "shared"  # in that record and in the volume context, see `needs_sharing`
-FIRST_LOOK = 5.0  # seconds for servers to say how full their disks are
+CAPACITY_TIMEOUT = 5.0  # seconds for servers to say how full their disks are
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class CsiVolumeSpec:
     """A volume that is to be created: `source` is VOLUME or SNAPSHOT and an id, "" for neither."""
 
     name: str
     given: str
-    room: Room
+    room: RequestedSize
     params: dict[str, Any]
     source: str
     claim: str
     shared: bool = False  # see `needs_sharing`
 
     @classmethod
-    def of(cls, request: Any) -> "Wanted":
+    def of(cls, request: Any) -> "CsiVolumeSpec":
         """From a CreateVolumeRequest; raises `Refused`."""
-        needed(request, "name", "volume_capabilities")
+        require_fields(request, "name", "volume_capabilities")
         shared = needs_sharing(request.volume_capabilities)
         source = ""
         if request.HasField("volume_content_source"):
             content = request.volume_content_source
             source = f"{content.WhichOneof('type')} {_source_of(content)}"
         return cls(
-            own_name(request.name),
+            dfs_name(request.name),
             request.name,
-            Room.of(request),
+            RequestedSize.of(request),
             {
                 **parameters(request.parameters),
                 **parameters(request.mutable_parameters, mutable=True),
@@ -115,7 +124,7 @@ def _source_of(content: Any) -> str:
     return str(found)
 
 
-def described(info: VolumeInfo) -> dict[str, Any]:
+def volume_message(info: VolumeInfo) -> dict[str, Any]:
     """A Volume."""
     found: dict[str, Any] = {
         "volume_id": str(VolumeId(info.name, info.volume_id.hex())),
@@ -133,15 +142,15 @@ def is_shared(info: VolumeInfo) -> bool:
     """Whether the driver created this very volume for one node and for many."""
     record = info.params.get(RECORD, {})
     # Clones that 0.2 makes inherit the record of their source.
-    return bool(record.get(SHARED)) and own_name(record["name"]) == info.name
+    return bool(record.get(SHARED)) and dfs_name(record["name"]) == info.name
 
 
-def is_gone(info: VolumeInfo) -> bool:
+def is_deleted(info: VolumeInfo) -> bool:
     """Whether the driver has deleted a volume, and keeps it for its snapshots only.
 
     A clone or a received backup of such a volume has another id, whatever it is called.
     """
-    return info.name == gone_name(info.volume_id)
+    return info.name == deleted_name(info.volume_id)
 
 
 async def find(volumes: Registry, text: str) -> VolumeInfo:
@@ -155,7 +164,7 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
     return info
 
 
-async def kept(volumes: Registry, info: VolumeInfo) -> list[State]:
+async def lasting_snapshots(volumes: Registry, info: VolumeInfo) -> list[State]:
     """The snapshots of a volume, but for those that readers of its past have for the moment."""
     return [state for state in await list_snapshots(volumes, info.name) if not until(state.name)]
 
@@ -165,26 +174,26 @@ async def find_snapshot(volumes: Registry, text: str) -> tuple[VolumeInfo, State
     if (wanted := SnapshotId.parse(text)) is not None:
         for info in await volumes.list():
             if info.volume_id.hex() == wanted.volume and info.state == CREATED:
-                for state in await kept(volumes, info):
+                for state in await lasting_snapshots(volumes, info):
                     if state.name == wanted.name:
                         return info, state
     raise NotFound(f"no snapshot has the id {text!r}")
 
 
-class Volumes:
+class VolumeController:
     """A method for each call, named as that; returns the fields of the answer."""
 
-    def __init__(self, file: Path, turns: Turns) -> None:
+    def __init__(self, file: Path, turns: NamedLocks) -> None:
         """Of the cluster of a cluster file."""
         self._file = file
         self._turns = turns
 
     async def create_volume(self, request: Any) -> dict[str, Any]:
         """Make a volume, empty or from another's content, or find it if that was done before."""
-        wanted = Wanted.of(request)
+        wanted = CsiVolumeSpec.of(request)
         async with self._turns.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             if copies := wanted.params.pop("copies", 0):
-                copies = await asked_for(volumes.cluster, copies)
+                copies = await validate_copies(volumes.cluster, copies)
             if copies:
                 wanted.params["copies"] = copies
             if wanted.params.pop(ENCRYPT, False):
@@ -199,16 +208,16 @@ class Volumes:
             if wanted.source:  # it has the limits of its source, perhaps since we were killed
                 limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
                 await change_limits(volumes, there.name, *limits)
-            return {"volume": described(there)}
+            return {"volume": volume_message(there)}
 
-    async def _clone(self, volumes: Registry, wanted: Wanted) -> VolumeInfo:
+    async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
         kind, _, text = wanted.source.partition(" ")
         state = None
         if kind == "snapshot":
             source, state = await find_snapshot(volumes, text)
         else:
             source = await find(volumes, text)
-            await flushed(volumes, source)
+            await flush_mounts(volumes, source)
         copies = source.params.get("copies", 0)
         if wanted.params.get("copies", copies) != copies:
             raise invalid(
@@ -225,7 +234,7 @@ class Volumes:
 
     async def delete_volume(self, request: Any) -> dict[str, Any]:
         """End a volume and free its data; what has gone already, or never was, is fine."""
-        needed(request, "volume_id")
+        require_fields(request, "volume_id")
         try:
             wanted = VolumeId.parse(request.volume_id)
         except VolumeNotFound:
@@ -234,7 +243,7 @@ class Volumes:
             there = {info.name: info for info in await volumes.list()}.get(wanted.name)
             if there is None or wanted.id not in ("", there.volume_id.hex()):
                 return {}
-            if there.state == CREATED and await kept(volumes, there):
+            if there.state == CREATED and await lasting_snapshots(volumes, there):
                 await self._outlive(volumes, there)
             else:
                 with contextlib.suppress(VolumeNotFound):  # another call has deleted it
@@ -254,34 +263,34 @@ class Volumes:
             deadline=volumes.session.deadline,
         ):
             record = {**info.params.get(RECORD, {}), "was": info.name}
-            await volumes.rename(info.name, gone_name(info.volume_id), {RECORD: record})
+            await volumes.rename(info.name, deleted_name(info.volume_id), {RECORD: record})
 
     async def list_volumes(self, request: Any) -> dict[str, Any]:
         """Those that can be used, by name, also those that were not made here."""
         page([], request)
         async with registry(self._file, {}) as volumes:
             found = [
-                (info.name, {"volume": described(info)})
+                (info.name, {"volume": volume_message(info)})
                 for info in await volumes.list()
-                if info.state == CREATED and not is_gone(info)
+                if info.state == CREATED and not is_deleted(info)
             ]
         entries, token = page(found, request)
         return {"entries": entries, "next_token": token}
 
     async def controller_get_volume(self, request: Any) -> dict[str, Any]:
         """One of them."""
-        needed(request, "volume_id")
+        require_fields(request, "volume_id")
         async with registry(self._file, {}) as volumes:
-            return {"volume": described(await find(volumes, request.volume_id)), "status": {}}
+            return {"volume": volume_message(await find(volumes, request.volume_id)), "status": {}}
 
     async def validate_volume_capabilities(self, request: Any) -> dict[str, Any]:
         """Whether a volume can be used so."""
-        needed(request, "volume_id", "volume_capabilities")
+        require_fields(request, "volume_id", "volume_capabilities")
         async with registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
         try:
             for capability in request.volume_capabilities:
-                Access.of(capability)
+                VolumeAccess.of(capability)
             parameters(request.parameters)
             parameters(request.mutable_parameters, mutable=True)
         except Refused as e:
@@ -292,18 +301,18 @@ class Volumes:
     async def get_capacity(self, request: Any) -> dict[str, Any]:
         """What still fits into the cluster, in whatever zone."""
         for capability in request.volume_capabilities:
-            Access.of(capability)
+            VolumeAccess.of(capability)
         copies = parameters(request.parameters).get("copies", 0)
-        async with acting(self._file, {}) as cluster, watching(cluster) as watch:
+        async with connect_as_caller(self._file, {}) as cluster, watching(cluster) as watch:
             watch.copies = lambda: copies
-            with trio.move_on_after(FIRST_LOOK):
+            with trio.move_on_after(CAPACITY_TIMEOUT):
                 await watch.wait_looked()
             return {"available_capacity": watch.capacity()[1]}
 
     async def controller_expand_volume(self, request: Any) -> dict[str, Any]:
         """Raise the quota of a volume, whoever uses it; mounts hear of it by themselves."""
-        needed(request, "volume_id", "capacity_range")
-        room = Room.of(request)
+        require_fields(request, "volume_id", "capacity_range")
+        room = RequestedSize.of(request)
         name = VolumeId.parse(request.volume_id).name
         async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
             info = await find(volumes, request.volume_id)
@@ -316,7 +325,7 @@ class Volumes:
 
     async def controller_modify_volume(self, request: Any) -> dict[str, Any]:
         """Change what may change while a volume is used."""
-        needed(request, "volume_id")
+        require_fields(request, "volume_id")
         name = VolumeId.parse(request.volume_id).name
         async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
@@ -328,7 +337,7 @@ class Volumes:
         return {}
 
 
-async def flushed(volumes: Registry, info: VolumeInfo) -> None:
+async def flush_mounts(volumes: Registry, info: VolumeInfo) -> None:
     """Have all mounts commit what programs wrote, as far as they answer."""
     if silent := await flush_volume(volumes, info.name):
         log.warning("volume %s: not committed in time by %s", info.name, ", ".join(silent))
@@ -344,4 +353,4 @@ async def _new_key(cluster: Cluster, secrets: Mapping[str, str]) -> bytes:
 
 
 def _self(volumes: Registry) -> str:
-    return named("csi", volumes.cluster.clock.time_ns())
+    return make_session_name("csi", volumes.cluster.clock.time_ns())

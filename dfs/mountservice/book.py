@@ -11,37 +11,37 @@ from typing import NamedTuple
 
 from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError, DiskFull
-from dfs.mountservice.mount import Mount
+from dfs.mountservice.mount import MountRequest
 
 FORMAT = 1
-BOOT = Path("/proc/sys/kernel/random/boot_id")
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-class Entry(NamedTuple):
+class MountListEntry(NamedTuple):
     """A mount, and since when it is wanted (seconds since 1970)."""
 
-    mount: Mount  # without its credential
+    mount: MountRequest  # without its credential
     since: float
     secret: bool = False  # it has a credential of its own
     leaving: bool = False  # it is to end
 
 
-class Book:
+class MountList:
     """The file; each change is on disk when the method returns."""
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
         """Read it, if it is of this `boot`; raises `ConfigError` if it is unreadable."""
         self._path = path
-        self._boot = BOOT.read_text().strip() if boot is None else boot
-        self.entries: dict[str, Entry] = {}  # by the target, without links
+        self._boot = BOOT_ID.read_text().strip() if boot is None else boot
+        self.entries: dict[str, MountListEntry] = {}  # by the target, without links
         try:
             value = json.loads(path.read_bytes())
             written = value["format"], value["boot"]
             if written == (FORMAT, self._boot):
                 for target, one in value["mounts"].items():
-                    known = {name: one[name] for name in Entry._fields if name in one}
-                    self.entries[target] = Entry(
-                        **{**known, "mount": Mount.from_json(one["mount"])}
+                    known = {name: one[name] for name in MountListEntry._fields if name in one}
+                    self.entries[target] = MountListEntry(
+                        **{**known, "mount": MountRequest.from_json(one["mount"])}
                     )
         except FileNotFoundError:
             return
@@ -55,7 +55,7 @@ class Book:
                 f"{path} has format {written[0]!r}; this version reads {FORMAT}: upgrade dfs"
             )
 
-    def put(self, target: str, entry: Entry) -> None:
+    def put(self, target: str, entry: MountListEntry) -> None:
         """Write down, or change, what is wanted at a target; raises `DiskFull`, `DfsError`."""
         self._write({**self.entries, target: entry._replace(mount=entry.mount.without_secret())})
 
@@ -63,7 +63,7 @@ class Book:
         """Nothing is wanted there any more; raises as `put`."""
         self._write({key: entry for key, entry in self.entries.items() if key != target})
 
-    def _write(self, entries: dict[str, Entry]) -> None:
+    def _write(self, entries: dict[str, MountListEntry]) -> None:
         mounts = {
             target: {**entry._asdict(), "mount": entry.mount.to_json()}
             for target, entry in entries.items()

@@ -15,10 +15,10 @@ from typing import Any
 import trio
 
 from dfs.errors import DeadlineExceeded, RemoteProtocolError, Unreachable, from_wire
-from dfs.mountservice.exchange import exchange
-from dfs.mountservice.mount import Mount, Mounted
+from dfs.mountservice.exchange import request_json
+from dfs.mountservice.mount import MountRequest, MountStatus
 
-__all__ = ["SOCKET", "Mount", "MountService", "Mounted"]
+__all__ = ["SOCKET", "MountRequest", "MountService", "MountStatus"]
 
 SOCKET = "/run/dfs/mounts.sock"
 WAIT = 30.0  # seconds: a machine that died keeps others out for 15
@@ -36,7 +36,7 @@ class MountService:
         """Connects to nobody yet."""
         self._socket = Path(socket)
 
-    async def attach(self, mount: Mount, *, wait: float = WAIT) -> None:
+    async def attach(self, mount: MountRequest, *, wait: float = WAIT) -> None:
         """Have a volume mounted; returns once the mount answers.
 
         The same again returns as soon as it answers, and brings it back if it died.  Somebody who
@@ -53,15 +53,17 @@ class MountService:
         """
         await self._ask("POST", "/detach", {"target": target, "wait": wait}, wait)
 
-    async def mounts(self) -> list[Mounted]:
+    async def mounts(self) -> list[MountStatus]:
         """All mounts of the service, by target; does not wait for any of them."""
-        return [Mounted.from_json(one) for one in await self._ask("GET", "/mounts", None, GRACE)]
+        return [
+            MountStatus.from_json(one) for one in await self._ask("GET", "/mounts", None, GRACE)
+        ]
 
     async def _ask(self, method: str, path: str, value: Any, wait: float) -> Any:
         answer: Any = None
         with trio.move_on_after(wait + GRACE) as scope:
             try:
-                status, answer = await exchange(self._socket, method, path, value)
+                status, answer = await request_json(self._socket, method, path, value)
             except Unreachable as e:
                 raise Unreachable(f"the mount service is not running: {e}") from e
         if scope.cancelled_caught:

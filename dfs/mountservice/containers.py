@@ -11,19 +11,19 @@ import threading
 from collections.abc import Iterable
 from pathlib import Path
 
-from dfs.admin.holders import Copy, copies, other_namespaces
+from dfs.admin.holders import MountCopy, copies, other_namespaces
 from dfs.admin.mounts import serving
 from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError
-from dfs.mountinfo import Mount, mounts, mounts_at
+from dfs.mountinfo import MountEntry, mounts, mounts_at
 from dfs.mountservice import nesting
 
 log = logging.getLogger(__name__)
 
-PATIENCE = 30.0  # seconds for replacing the mounts of one namespace
+REPLACE_TIMEOUT = 30.0  # seconds for replacing the mounts of one namespace
 
 
-class Containers:
+class ContainerMounts:
     """The other mount namespaces of this machine."""
 
     def __init__(self, file: Path) -> None:
@@ -31,7 +31,7 @@ class Containers:
         self._file = file
         self._lock = threading.RLock()
         self._live: dict[str, str] = {}  # target -> device of the mount that we made there
-        self._waiting: dict[str, dict[str, Mount]] = {}  # target -> device -> a dead mount
+        self._waiting: dict[str, dict[str, MountEntry]] = {}  # target -> device -> a dead mount
         try:
             self._record = nesting.read(file)
         except (OSError, ValueError, TypeError, AttributeError) as e:
@@ -60,7 +60,7 @@ class Containers:
             self._live.pop(target, None)
             self._waiting.pop(target, None)
 
-    def replace_dead(self, new: Mount, earlier: Iterable[Mount]) -> None:
+    def replace_dead(self, new: MountEntry, earlier: Iterable[MountEntry]) -> None:
         """Put a new mount wherever containers have one of the `earlier` mounts of its target.
 
         Mounts that could not be replaced before are tried again: this one may be nested in them.
@@ -79,7 +79,7 @@ class Containers:
                     }
                 self.survey()
 
-    def _replace(self, dead: Mount, target: str) -> bool:
+    def _replace(self, dead: MountEntry, target: str) -> bool:
         """Whether no container is left with a dead mount."""
         if dead.device in self._live.values():  # numbers are used again once they are free
             return True
@@ -88,17 +88,17 @@ class Containers:
         done = [self._run(copy, dead, target) for copy in copies(dead) if copy.pid is not None]
         return all(done)
 
-    def _run(self, copy: Copy, dead: Mount, target: str) -> bool:
+    def _run(self, copy: MountCopy, dead: MountEntry, target: str) -> bool:
         words = ["dfs.mountservice.replacing", str(copy.pid), dead.device, target, str(self._file)]
         helper = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", "-m", *words], stderr=subprocess.PIPE, text=True
         )
         try:
-            said = helper.communicate(timeout=PATIENCE)[1].strip()
+            said = helper.communicate(timeout=REPLACE_TIMEOUT)[1].strip()
             problem = (said or f"exit status {helper.returncode}") if helper.returncode else ""
         except subprocess.TimeoutExpired:
             helper.kill()  # and do not wait: it ends only when the FUSE mount answers
-            problem = f"a mount did not answer within {PATIENCE:g} s"
+            problem = f"a mount did not answer within {REPLACE_TIMEOUT:g} s"
         if problem:
             log.warning("%s still has a dead mount; restart that container: %s", copy, problem)
         else:
@@ -106,7 +106,7 @@ class Containers:
         return not problem
 
 
-def _alive(copy: Mount) -> bool:
+def _alive(copy: MountEntry) -> bool:
     """Whether a process still serves the file system of a container's mount."""
     ours = [mount for mount in mounts() if mount.device == copy.device]
     # The table is read again, as the process may be that of the next mount at the same place.

@@ -1,4 +1,4 @@
-"""Docker's volume plugin: the calls of its VolumeDriver protocol, on the mounts of a `Keeper`.
+"""Docker's volume plugin: the calls of its VolumeDriver protocol, on the mounts of a `MountManager`.
 
 The engine mounts a volume once for each container, and names each time by an id.  The set of these
 ids is on disk, so that a volume is unmounted after the last one and never before, whoever was
@@ -28,20 +28,20 @@ from dfs.admin.sharedfile import replace_file
 from dfs.clock import Clock
 from dfs.errors import AlreadyExists, ConfigError, DfsError, DiskFull, InUse, InvalidArgument
 from dfs.errors import NotFound as NoSuchVolume
-from dfs.mountservice.book import BOOT
-from dfs.mountservice.dockervolume import Wanted, parse
-from dfs.mountservice.keeper import Keeper
-from dfs.mountservice.server import Answer, Routes
+from dfs.mountservice.book import BOOT_ID
+from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
+from dfs.mountservice.keeper import MountManager
+from dfs.mountservice.server import JsonHandler, Routes
 
 log = logging.getLogger(__name__)
 
 FORMAT = 1
 WAIT = 50.0  # seconds; the engine waits for 60
-SETTLE = 15.0  # seconds in which an engine that starts has said what it goes on with
+ENGINE_START_DELAY = 15.0  # seconds in which an engine that starts has said what it goes on with
 
 
 @dataclass(slots=True)
-class Known:
+class DockerVolumeRecord:
     """A volume of `docker volume ls`: its options, and the ids that it is mounted for."""
 
     options: dict[str, str]
@@ -49,7 +49,7 @@ class Known:
     ids: list[str] = field(default_factory=list)
 
 
-class Volumes(dict[str, Known]):
+class DockerVolumeList(dict[str, DockerVolumeRecord]):
     """The volumes, by name, as they are in a file.
 
     `receipts` has the names that own their volume in the cluster (`dockervolume.create`).  The file
@@ -61,12 +61,14 @@ class Volumes(dict[str, Known]):
         super().__init__()
         self.receipts: dict[str, str] = {}
         self._path = path
-        self._boot = BOOT.read_text().strip() if boot is None else boot
+        self._boot = BOOT_ID.read_text().strip() if boot is None else boot
         try:
             value = json.loads(path.read_bytes())
             written = value["format"], value["boot"]
             if written[0] == FORMAT:
-                self.update({name: Known(**known) for name, known in value["volumes"].items()})
+                self.update(
+                    {name: DockerVolumeRecord(**known) for name, known in value["volumes"].items()}
+                )
                 self.receipts.update(value.get("receipts", {}))
         except FileNotFoundError:
             return
@@ -94,19 +96,24 @@ class Volumes(dict[str, Known]):
 
 
 @dataclass(frozen=True, slots=True)
-class Around:
+class DockerBackend:
     """What the plugin needs besides mounts; tests have their own."""
 
-    create: Callable[[Wanted], Awaitable[str]]  # see `dfs.mountservice.dockervolume`
-    delete: Callable[[Wanted, str], Awaitable[None]]  # likewise
+    create: Callable[[DockerVolumeSpec], Awaitable[str]]  # see `dfs.mountservice.dockervolume`
+    delete: Callable[[DockerVolumeSpec, str], Awaitable[None]]  # likewise
     seen: Callable[[str], Awaitable[bool]]  # whether any container has what is mounted there
 
 
-class Plugin:
+class DockerPlugin:
     """The calls.  Whatever changes a volume happens in its turn, one after the other."""
 
     def __init__(
-        self, keeper: Keeper, volumes: Volumes, root: Path, around: Around, clock: Clock
+        self,
+        keeper: MountManager,
+        volumes: DockerVolumeList,
+        root: Path,
+        around: DockerBackend,
+        clock: Clock,
     ) -> None:
         """Mount below `root`."""
         self._keeper = keeper
@@ -149,7 +156,7 @@ class Plugin:
             await self._started.wait()
             self._started = trio.Event()
             before = {name: [*known.ids] for name, known in self._volumes.items() if known.ids}
-            await trio.sleep(SETTLE)
+            await trio.sleep(ENGINE_START_DELAY)
             for name, ids in before.items():
                 with contextlib.suppress(DfsError):  # it was removed meanwhile
                     if not await self._around.seen(self._target(name)):
@@ -176,7 +183,7 @@ class Plugin:
             if receipt := await self._around.create(wanted):
                 self._volumes.receipts[name] = receipt
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()
-            self._volumes[name] = Known(options, created)
+            self._volumes[name] = DockerVolumeRecord(options, created)
             self._volumes.write()
             return {}
 
@@ -209,7 +216,7 @@ class Plugin:
             _tidy(self._target(name))
             return {}
 
-    def _other_name(self, name: str, wanted: Wanted) -> str | None:
+    def _other_name(self, name: str, wanted: DockerVolumeSpec) -> str | None:
         """Another name on this machine for the same volume, or for a folder of it."""
         for other, known in self._volumes.items():
             owns_none = other != name and other not in self._volumes.receipts
@@ -292,7 +299,7 @@ class Plugin:
     def _mountpoint(self, name: str) -> str:
         return self._target(name) if self._there(name).ids else ""
 
-    def _there(self, name: str) -> Known:
+    def _there(self, name: str) -> DockerVolumeRecord:
         known = self._volumes.get(name)
         if known is None:
             raise NoSuchVolume(f"there is no volume {name}: `docker volume create -d dfs {name}`")
@@ -321,7 +328,7 @@ def _shown(options: dict[str, str]) -> str:
     return " ".join(f"-o {key}={value}" for key, value in options.items()) or "no options"
 
 
-def _told(call: Answer) -> Answer:
+def _told(call: JsonHandler) -> JsonHandler:
     """A call whose errors are answered as the engine expects them."""
 
     async def answer(value: Any) -> Any:

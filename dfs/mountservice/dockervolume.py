@@ -9,16 +9,18 @@ from typing import Any, NamedTuple
 
 from dfs.admin.fstab import program_arguments
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
-from dfs.mountservice.mount import Mount
+from dfs.mountservice.mount import MountRequest
 from dfs.sizes import parse_bytes, parse_number
 
-LONGEST = 63  # characters of a volume's name; a container's volume without one has 64 in Docker
+MAX_NAME_LENGTH = (
+    63  # characters of a volume's name; a container's volume without one has 64 in Docker
+)
 MODES = ("shared", "exclusive", "read-only")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")  # as Docker has it
 _FLAG = {"": True, "true": True, "false": False}
 
 
-class Wanted(NamedTuple):
+class DockerVolumeSpec(NamedTuple):
     """One volume of Docker, by its options."""
 
     volume: str  # of the cluster, perhaps with a folder: NAME:/FOLDER
@@ -38,9 +40,9 @@ class Wanted(NamedTuple):
         if {"--exclusive", "--read-only"} <= set(arguments):
             raise InvalidArgument("a volume cannot be exclusive and read-only: leave one out")
 
-    def mount(self, target: str) -> Mount:
+    def mount(self, target: str) -> MountRequest:
         """What the mount service is asked for."""
-        return Mount(
+        return MountRequest(
             *(self.volume, target),
             exclusive=self.mode == "exclusive",
             read_only=self.mode == "read-only",
@@ -49,13 +51,13 @@ class Wanted(NamedTuple):
         )
 
 
-def parse(name: str, options: Mapping[str, str]) -> Wanted:
+def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     """Raises `InvalidArgument` that says what there is."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(f"{name!r} is not a valid volume name")
     left = dict(options)
     usual = name
-    if len(name) > LONGEST:
+    if len(name) > MAX_NAME_LENGTH:
         usual = f"docker-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
     volume, mode = left.pop("volume", usual), left.pop("mode", MODES[0])
     if mode not in MODES:
@@ -77,7 +79,7 @@ def parse(name: str, options: Mapping[str, str]) -> Wanted:
         own = "size, files, copies, mode, volume, cluster"
         raise InvalidArgument(f"{e}; the Docker options are {own}") from None
     mount_options = tuple(one for one in mounted if not one.endswith("=false"))
-    return Wanted(volume, params, mode, mount_options, cluster)
+    return DockerVolumeSpec(volume, params, mode, mount_options, cluster)
 
 
 def _receipt(volume_id: bytes) -> str:
@@ -90,20 +92,20 @@ def _receipt(volume_id: bytes) -> str:
     return f"{volume_id.hex()}@{os.uname().nodename}"
 
 
-async def create(file: Path, wanted: Wanted) -> str:
+async def create(file: Path, wanted: DockerVolumeSpec) -> str:
     """Create the volume unless it exists; returns a receipt for `delete`, or "" if it existed.
 
     One that is there already is taken as it is; raises `AlreadyExists` if it was made with other
     limits than are asked for, and `VolumeNotFound` if a folder of it is, and it is not there.
     """
-    from dfs.client.data.redundancy import asked_for
+    from dfs.client.data.redundancy import validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume, registry
 
     name, colon, _ = wanted.volume.partition(":")
     async with reached(file) as cluster:
         params: dict[str, Any] = {} if colon else dict(wanted.params)
-        if "copies" in params and (copies := await asked_for(cluster, params.pop("copies"))):
+        if "copies" in params and (copies := await validate_copies(cluster, params.pop("copies"))):
             params["copies"] = copies
         try:
             if not colon:
@@ -121,7 +123,7 @@ async def create(file: Path, wanted: Wanted) -> str:
         return ""
 
 
-async def delete(file: Path, wanted: Wanted, receipt: str) -> None:
+async def delete(file: Path, wanted: DockerVolumeSpec, receipt: str) -> None:
     """Delete the volume if it is still the one for which `create` returned the receipt.
 
     Raises `InUse` if any machine uses it, or if it has snapshots.

@@ -10,10 +10,10 @@ import trio
 from dfs.errors import RemoteProtocolError, Unreachable
 
 PART = 1 << 16  # bytes that are read at once
-LONGEST = 16 << 20  # bytes of an answer
+MAX_RESPONSE_BYTES = 16 << 20  # bytes of an answer
 
 
-async def exchange(socket: Path, method: str, path: str, value: Any = None) -> tuple[int, Any]:
+async def request_json(socket: Path, method: str, path: str, value: Any = None) -> tuple[int, Any]:
     """(status, what was answered); raises `Unreachable` and `RemoteProtocolError`."""
     body = b"" if value is None else json.dumps(value).encode()
     headers = [("Host", "dfs"), ("Connection", "close"), ("Content-Length", str(len(body)))]
@@ -43,7 +43,7 @@ async def _answer(http: h11.Connection, stream: trio.SocketStream) -> tuple[int,
             status = event.status_code
         elif isinstance(event, h11.Data):
             body += event.data
-            if len(body) > LONGEST:
-                raise ValueError(f"it is longer than {LONGEST} bytes")
+            if len(body) > MAX_RESPONSE_BYTES:
+                raise ValueError(f"it is longer than {MAX_RESPONSE_BYTES} bytes")
         elif isinstance(event, h11.EndOfMessage):
             return status, bytes(body)

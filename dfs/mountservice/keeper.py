@@ -17,43 +17,43 @@ import trio
 
 from dfs.clock import Clock
 from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse
-from dfs.mountservice.book import Book, Entry
-from dfs.mountservice.machine import DEAD, GONE, Alive
-from dfs.mountservice.mount import SECRETS, Mount, Mounted
+from dfs.mountservice.book import MountList, MountListEntry
+from dfs.mountservice.machine import DEAD, GONE, ProcessHandle
+from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus
 
 log = logging.getLogger(__name__)
 
-LOOK = 10.0  # seconds between looks at a mount whose process lives
-START = 60.0  # seconds for which a mount process may be about to mount
+PROBE_INTERVAL = 10.0  # seconds between looks at a mount whose process lives
+START_TIMEOUT = 60.0  # seconds for which a mount process may be about to mount
 POLL = 0.2  # seconds between looks at one that is
-PAUSE = 1.0  # seconds before the next attempt; doubled each time
-LONGEST_PAUSE = 30.0
-AGAIN = 30.0  # seconds for a mount that has died to be there again, in one attempt
+FIRST_BACKOFF = 1.0  # seconds before the next attempt; doubled each time
+MAX_BACKOFF = 30.0
+REMOUNT_TIMEOUT = 30.0  # seconds for a mount that has died to be there again, in one attempt
 
 
-class OnMachine(Protocol):
-    """What `dfs.mountservice.machine.Machine` does; tests have one without a kernel."""
+class MountBackend(Protocol):
+    """What `dfs.mountservice.machine.LocalMountBackend` does; tests have one without a kernel."""
 
     async def canonical(self, target: str) -> str: ...  # noqa: D102 - see there, as for the others
-    async def find(self, target: str) -> Alive | None: ...  # noqa: D102
-    async def start(self, target: str, mount: Mount, timeout: float) -> Alive: ...  # noqa: D102
+    async def find(self, target: str) -> ProcessHandle | None: ...  # noqa: D102
+    async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle: ...  # noqa: D102
     async def look(self, target: str) -> str: ...  # noqa: D102
     async def end(self, target: str) -> None: ...  # noqa: D102
-    def keep_secret(self, target: str, mount: Mount) -> None: ...  # noqa: D102
+    def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102
     def forget_secret(self, target: str) -> None: ...  # noqa: D102
 
 
-class Keeper:
+class MountManager:
     """The mounts of a machine."""
 
-    def __init__(self, machine: OnMachine, book: Book, clock: Clock) -> None:
+    def __init__(self, machine: MountBackend, book: MountList, clock: Clock) -> None:
         """Nothing is watched before `run`."""
         self._machine = machine
         self._book = book
         self._clock = clock
         self._turns: dict[str, trio.Lock] = {}
         self._problems: dict[str, str] = {}  # by target
-        self._processes: dict[str, Alive] = {}
+        self._processes: dict[str, ProcessHandle] = {}
         self._watches: dict[str, trio.CancelScope] = {}
         self._inherited: set[str] = set()  # mounts that the service before us may be making
         self._nursery: trio.Nursery | None = None
@@ -68,10 +68,10 @@ class Keeper:
             task_status.started()
             await trio.sleep_forever()
 
-    def mounts(self) -> list[Mounted]:
+    def mounts(self) -> list[MountStatus]:
         """All, with what was wrong with them when they were looked at last."""
         return [
-            Mounted(
+            MountStatus(
                 entry.mount.volume,
                 entry.mount.target,
                 _options(entry.mount),
@@ -81,7 +81,7 @@ class Keeper:
             for target, entry in sorted(self._book.entries.items())
         ]
 
-    async def attach(self, mount: Mount, wait: float) -> None:
+    async def attach(self, mount: MountRequest, wait: float) -> None:
         """See `dfs.mountservice.client.MountService`, as for `detach`."""
         end = trio.current_time() + wait
         target = await self._machine.canonical(mount.target)
@@ -96,7 +96,7 @@ class Keeper:
                 return
             self._machine.forget_secret(target)
             self._machine.keep_secret(target, mount)
-            entry = Entry(mount, self._clock.time_ns() / 1e9, mount.credential is not None)
+            entry = MountListEntry(mount, self._clock.time_ns() / 1e9, mount.credential is not None)
             self._book.put(target, entry)
             try:
                 await self._bring_patiently(target, mount, end)
@@ -170,9 +170,9 @@ class Keeper:
         if target in self._watches:
             self._watches.pop(target).cancel()
 
-    async def _bring_patiently(self, target: str, mount: Mount, end: float) -> None:
+    async def _bring_patiently(self, target: str, mount: MountRequest, end: float) -> None:
         """As `_bring`; who has the volume may be about to end, and is waited for."""
-        pause = PAUSE
+        pause = FIRST_BACKOFF
         why: InUse | None = None
         while True:
             try:
@@ -184,11 +184,11 @@ class Keeper:
                 if trio.current_time() + pause >= end:
                     raise
                 await trio.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE)
+                pause = min(2 * pause, MAX_BACKOFF)
             else:
                 return
 
-    async def _bring(self, target: str, mount: Mount, end: float) -> None:
+    async def _bring(self, target: str, mount: MountRequest, end: float) -> None:
         """Return once the mount answers, in its turn; raises why it does not by the time `end`."""
         while problem := await self._machine.look(target):
             if problem in (GONE, DEAD) and not await self._is_coming(target):
@@ -211,7 +211,7 @@ class Keeper:
         if target not in self._inherited:
             return False
         process = await self._machine.find(target)
-        if process is None or process.age > START:
+        if process is None or process.age > START_TIMEOUT:
             self._inherited.discard(target)
         return target in self._inherited
 
@@ -223,18 +223,18 @@ class Keeper:
 
     async def _watch(self, target: str, scope: trio.CancelScope) -> None:
         """Mount again what has died, and end what was to end."""
-        pause = PAUSE
+        pause = FIRST_BACKOFF
         with scope:
             while True:
                 # A look is a use, which keeps others from unmounting: it needs a turn as well.
                 async with self._turn(target):
                     well = await self._tend(target)
                 if well:
-                    pause = PAUSE
+                    pause = FIRST_BACKOFF
                     await self._watch_process(target)
                 else:
                     await trio.sleep(pause)
-                    pause = min(2 * pause, LONGEST_PAUSE)
+                    pause = min(2 * pause, MAX_BACKOFF)
 
     async def _tend(self, target: str) -> bool:
         """Do what is to be done at a target, in its turn; False if that has failed."""
@@ -246,7 +246,7 @@ class Keeper:
             problem = await self._machine.look(target)
             if problem in (GONE, DEAD):
                 log.warning("%r: %s; mounting it again", entry.mount, problem)
-                await self._bring(target, entry.mount, trio.current_time() + AGAIN)
+                await self._bring(target, entry.mount, trio.current_time() + REMOUNT_TIMEOUT)
             else:
                 self._note(target, problem)
         except DfsError as e:
@@ -256,10 +256,10 @@ class Keeper:
 
     async def _watch_process(self, target: str) -> None:
         """Return when the mount is to be looked at again, at once when its process ends."""
-        with trio.move_on_after(LOOK):
+        with trio.move_on_after(PROBE_INTERVAL):
             process = self._processes.get(target) or await self._machine.find(target)
             if process is None:
-                await trio.sleep(LOOK)
+                await trio.sleep(PROBE_INTERVAL)
                 return
             self._processes[target] = process
             await process.wait_ended()
@@ -272,10 +272,10 @@ class Keeper:
             self._problems[target] = problem
 
 
-def _refuse_another(entry: Entry, mount: Mount) -> None:
+def _refuse_another(entry: MountListEntry, mount: MountRequest) -> None:
     """Raise `AlreadyExists` unless both are the same, whatever their credentials say."""
     there = entry.mount
-    names = [f.name for f in fields(Mount) if f.name not in (*SECRETS, "target")]
+    names = [f.name for f in fields(MountRequest) if f.name not in (*SECRETS, "target")]
     other = [name for name in names if getattr(there, name) != getattr(mount, name)]
     if entry.secret != (mount.credential is not None):
         other.append("credential")
@@ -286,7 +286,7 @@ def _refuse_another(entry: Entry, mount: Mount) -> None:
         )
 
 
-def _options(mount: Mount) -> tuple[str, ...]:
+def _options(mount: MountRequest) -> tuple[str, ...]:
     """As in /etc/fstab."""
     said = ["exclusive"] * mount.exclusive + ["ro"] * mount.read_only
     return (*said, *mount.options, *([f"gid={mount.group}"] if mount.group is not None else []))

@@ -28,9 +28,9 @@ from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError
 from dfs.mountinfo import KIND, canonical, mounts_at
-from dfs.mountinfo import Mount as MountedThere
-from dfs.mountservice.containers import Containers
-from dfs.mountservice.mount import Mount
+from dfs.mountinfo import MountEntry as MountedThere
+from dfs.mountservice.containers import ContainerMounts
+from dfs.mountservice.mount import MountRequest
 from dfs.usertext import split_pem, with_cluster
 
 log = logging.getLogger(__name__)
@@ -38,17 +38,19 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 CREDENTIAL, KEY = ".dfs", ".key"  # how files with secrets end
 DEVICE = ".device"  # and one with the number of the file system that was mounted last
-SURVEY = 3.0  # seconds between looks at what containers have mounted inside our mounts
-ANSWER = 5.0  # seconds in which a mount is to say how full it is
-END = 60.0  # seconds in which a mount is to commit what it has
+SURVEY_INTERVAL = 3.0  # seconds between looks at what containers have mounted inside our mounts
+PROBE_TIMEOUT = 5.0  # seconds in which a mount is to say how full it is
+EXIT_TIMEOUT = 60.0  # seconds in which a mount is to commit what it has
 THREADS = 64  # mounts that start or end at once
-KEYED = 8  # mounts with a key that start at once: each process needs 32 MiB more for scrypt
+MAX_ENCRYPTED_STARTS = (
+    8  # mounts with a key that start at once: each process needs 32 MiB more for scrypt
+)
 GONE = "nothing is mounted there"
 DEAD = "its process has ended"
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
 
 
-class Alive(Protocol):
+class ProcessHandle(Protocol):
     """The process of a mount."""
 
     @property
@@ -72,11 +74,11 @@ class MountProcess:
 
     @property
     def age(self) -> float:
-        """See `Alive`."""
+        """See `ProcessHandle`."""
         return time.clock_gettime(time.CLOCK_BOOTTIME) - self._began
 
     async def wait_ended(self) -> None:
-        """See `Alive`."""
+        """See `ProcessHandle`."""
         await trio.lowlevel.wait_readable(self._descriptor)
 
     def end(self) -> None:
@@ -87,7 +89,7 @@ class MountProcess:
         """
         with contextlib.suppress(ProcessLookupError):
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
-        if not select.select([self._descriptor], [], [], END)[0]:
+        if not select.select([self._descriptor], [], [], EXIT_TIMEOUT)[0]:
             raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
 
     def __del__(self) -> None:
@@ -110,7 +112,7 @@ def _began(pid: int) -> float:
     return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")
 
 
-class Machine:
+class LocalMountBackend:
     """This machine; a `target` is absolute and without symbolic links."""
 
     def __init__(self, state: Path, secrets: Path, cluster: Path | None) -> None:
@@ -120,14 +122,14 @@ class Machine:
         self._cluster = cluster
         self._visitors: dict[str, subprocess.Popen[bytes]] = {}  # that got no answer yet
         self._dead: dict[str, list[MountedThere]] = {}  # what containers may have instead
-        self._containers = Containers(state / "nested.json")
+        self._containers = ContainerMounts(state / "nested.json")
         self._limiter = trio.CapacityLimiter(THREADS)
-        self._keyed = trio.Semaphore(KEYED)
+        self._keyed = trio.Semaphore(MAX_ENCRYPTED_STARTS)
 
     async def watch_containers(self) -> None:
         """Keep the record of nested mounts current, until cancelled."""
         while True:
-            await trio.sleep(SURVEY)
+            await trio.sleep(SURVEY_INTERVAL)
             try:
                 await self._run(self._survey)
             except DfsError as e:
@@ -142,7 +144,7 @@ class Machine:
         """A target without symbolic links."""
         return str(await self._run(canonical, Path(target)))
 
-    async def find(self, target: str) -> Alive | None:
+    async def find(self, target: str) -> ProcessHandle | None:
         """The process of the mount at a target.
 
         Of several the newest: others were detached, and serve who uses them still.
@@ -150,10 +152,10 @@ class Machine:
 
         return await self._run(_newest, target)
 
-    async def start(self, target: str, mount: Mount, timeout: float) -> Alive:
+    async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
         """Mount, and return when it serves; raises why not, and leaves nothing then."""
 
-        def run() -> Alive:
+        def run() -> ProcessHandle:
             where = Path(target)
             self._clear(where)  # or it could not even be looked at
             where.mkdir(parents=True, exist_ok=True)
@@ -180,7 +182,7 @@ class Machine:
             await self._keyed.acquire()
         if waiting.cancelled_caught:
             raise DeadlineExceeded(
-                f"{mount.volume} is waiting for {KEYED} other encrypted volumes to be mounted: try"
+                f"{mount.volume} is waiting for {MAX_ENCRYPTED_STARTS} other encrypted volumes to be mounted: try"
                 " again"
             )
         try:
@@ -202,7 +204,7 @@ class Machine:
         self._containers.replace_dead(new, before.values())
         replace_file(last, new.device.encode(), secret=True)
 
-    def _call(self, target: str, mount: Mount) -> tuple[Path, str, list[str]]:
+    def _call(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """(cluster file, volume, arguments) for the mount's program."""
         volume, _, folder = mount.volume.partition(":")
         options = ["survive", *mount.options]
@@ -253,7 +255,7 @@ class Machine:
             env={**os.environ, "LC_ALL": "C"},  # its words are looked at
         )
         try:
-            _, answer = visitor.communicate(timeout=ANSWER)
+            _, answer = visitor.communicate(timeout=PROBE_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._visitors[target] = visitor
             return f"it does not answer; see its log, {self._place.log}"
@@ -292,7 +294,7 @@ class Machine:
 
         return await self._run(run)
 
-    def keep_secret(self, target: str, mount: Mount) -> None:
+    def keep_secret(self, target: str, mount: MountRequest) -> None:
         """Have a mount use its own credential and key, from now on, and when it is made again."""
         try:
             if mount.key is not None:

@@ -10,7 +10,7 @@ SECRETS = ("credential", "key")  # fields that nobody else may see
 
 
 @dataclass(frozen=True, slots=True)
-class Mount:
+class MountRequest:
     """One mount that somebody wants; two that are equal are the same mount.
 
     `volume`: NAME, or NAME:/FOLDER for a part of it.  `target`: an absolute path of an empty
@@ -55,7 +55,7 @@ class Mount:
         values = ((f, getattr(self, f.name)) for f in fields(self))
         return {f.name: value for f, value in values if value != f.default}
 
-    def without_secret(self) -> "Mount":
+    def without_secret(self) -> "MountRequest":
         """The same for everybody to see."""
         return replace(self, credential=None, key=None)
 
@@ -67,7 +67,7 @@ class Mount:
         }
 
     @classmethod
-    def from_json(cls, value: Any) -> "Mount":
+    def from_json(cls, value: Any) -> "MountRequest":
         """Raises `InvalidArgument` that names what is wrong."""
         kinds = {
             "volume": str,
@@ -100,7 +100,7 @@ class Mount:
 
 
 @dataclass(frozen=True, slots=True)
-class Mounted:
+class MountStatus:
     """One mount of the service: `problem` says what is wrong with it, "" if it answers.
 
     `since`: when it was asked for, seconds since 1970.  `options`: those of fstab, `exclusive` and
@@ -123,7 +123,7 @@ class Mounted:
         return {f.name: getattr(self, f.name) for f in fields(self)} | {"healthy": self.healthy}
 
     @classmethod
-    def from_json(cls, value: dict[str, Any]) -> "Mounted":
+    def from_json(cls, value: dict[str, Any]) -> "MountStatus":
         """Passes over what newer services say."""
         known = {f.name: value[f.name] for f in fields(cls)}
         return cls(**{**known, "options": tuple(value["options"])})

@@ -13,22 +13,22 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.mountinfo import KIND, Mount
+from dfs.mountinfo import KIND, MountEntry
 
 DELETED = "//deleted"  # ends the root of a mount whose directory entry the kernel has dropped
 
 
-class Nested(NamedTuple):
+class NestedMount(NamedTuple):
     """A nested mount, and a mount in the service's namespace that has the same files."""
 
-    mount: Mount
-    origin: Mount | None
+    mount: MountEntry
+    origin: MountEntry | None
 
 
-Record = dict[str, list[Nested]]  # by `key` of the outer mount
+NestedMounts = dict[str, list[NestedMount]]  # by `key` of the outer mount
 
 
-def key(namespace: str, outer: Mount) -> str:
+def key(namespace: str, outer: MountEntry) -> str:
     """What identifies a mount on this machine for as long as it exists."""
     return f"{namespace} {outer.number} {outer.device} {outer.point}"
 
@@ -41,7 +41,7 @@ def relative(path: str, directory: str) -> str | None:
     return path.removeprefix(prefix) if path.startswith(f"{prefix}/") else None
 
 
-def root_of(mount: Mount) -> str:
+def root_of(mount: MountEntry) -> str:
     """The path that a mount shows of its file system.
 
     A failed lookup in a dead dfs mount marks a directory as deleted although it still exists.
@@ -49,7 +49,7 @@ def root_of(mount: Mount) -> str:
     return mount.root.removesuffix(DELETED) if mount.kind == KIND else mount.root
 
 
-def covered(mount: Mount, table: Sequence[Mount]) -> bool:
+def covered(mount: MountEntry, table: Sequence[MountEntry]) -> bool:
     """Whether another mount lies on this one, or beside it on a directory above it."""
     return any(
         (other.parent == mount.number and other.point == mount.point)
@@ -59,7 +59,7 @@ def covered(mount: Mount, table: Sequence[Mount]) -> bool:
     )
 
 
-def inside(outer: Mount, table: Sequence[Mount]) -> Iterator[Mount]:
+def inside(outer: MountEntry, table: Sequence[MountEntry]) -> Iterator[MountEntry]:
     """The visible mounts below a mount, at any depth; each comes before those inside it."""
     children = [m for m in table if m.parent == outer.number != m.number]
     on_top = [m for m in children if m.point == outer.point]
@@ -71,7 +71,7 @@ def inside(outer: Mount, table: Sequence[Mount]) -> Iterator[Mount]:
             yield from inside(child, table)
 
 
-def _origin(mount: Mount, ours: Sequence[Mount]) -> Mount | None:
+def _origin(mount: MountEntry, ours: Sequence[MountEntry]) -> MountEntry | None:
     root = root_of(mount)
     if root.endswith(DELETED):
         return None
@@ -80,13 +80,13 @@ def _origin(mount: Mount, ours: Sequence[Mount]) -> Mount | None:
 
 
 def updated(
-    record: Record,
-    tables: Mapping[str, Sequence[Mount]],
-    ours: Sequence[Mount],
-    alive: Callable[[Mount], bool],
-) -> Record:
+    record: NestedMounts,
+    tables: Mapping[str, Sequence[MountEntry]],
+    ours: Sequence[MountEntry],
+    alive: Callable[[MountEntry], bool],
+) -> NestedMounts:
     """The record after reading the mount `tables` of other namespaces, and our own."""
-    new: Record = {}
+    new: NestedMounts = {}
     for namespace, table in tables.items():
         for outer in (mount for mount in table if mount.kind == KIND):
             before = {one.mount.point: one for one in record.get(key(namespace, outer), ())}
@@ -95,7 +95,7 @@ def updated(
                 known = before.get(mount.point)
                 same = known is not None and known.mount[:5] == mount[:5]
                 origin = known.origin if known and same else None
-                now[mount.point] = Nested(mount, _origin(mount, ours) or origin)
+                now[mount.point] = NestedMount(mount, _origin(mount, ours) or origin)
             if before.keys() - now.keys() and not alive(outer):
                 now = before | now
             if now:
@@ -103,18 +103,21 @@ def updated(
     return new
 
 
-def encode(record: Record) -> bytes:
+def encode(record: NestedMounts) -> bytes:
     """The content of the record's file."""
     return json.dumps(record).encode()
 
 
-def read(file: Path) -> Record:
+def read(file: Path) -> NestedMounts:
     """The record in a file; empty if there is no file."""
     try:
         found = json.loads(file.read_bytes())
     except FileNotFoundError:
         return {}
     return {
-        outer: [Nested(Mount(*mount), origin and Mount(*origin)) for mount, origin in nested]
+        outer: [
+            NestedMount(MountEntry(*mount), origin and MountEntry(*origin))
+            for mount, origin in nested
+        ]
         for outer, nested in found.items()
     }

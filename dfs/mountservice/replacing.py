@@ -19,16 +19,16 @@ import re
 import sys
 from pathlib import Path
 
-from dfs.mountinfo import KIND, Mount, mounts
+from dfs.mountinfo import KIND, MountEntry, mounts
 from dfs.mountservice import mountcalls, nesting
 from dfs.mountservice.mountcalls import CACHED, PRIVATE, SAME_MOUNT, SLAVE, find
-from dfs.mountservice.nesting import Nested, covered, relative, root_of
+from dfs.mountservice.nesting import NestedMount, covered, relative, root_of
 
 
-class Replacer:
+class MountReplacer:
     """Replaces the mounts of one dead file system in one namespace."""
 
-    def __init__(self, pid: int, device: str, target: str, record: nesting.Record) -> None:
+    def __init__(self, pid: int, device: str, target: str, record: nesting.NestedMounts) -> None:
         """Read the mount tables; raises `OSError` if the process has ended."""
         self._device = device
         self._target = target
@@ -55,10 +55,10 @@ class Replacer:
                     problems.append(f"{outer.point}: {e.filename}: {e.strerror}")
         return problems
 
-    def _nested(self, outer: Mount) -> list[Nested]:
+    def _nested(self, outer: MountEntry) -> list[NestedMount]:
         return self._record.get(nesting.key(self._name, outer), [])
 
-    def _replace(self, outer: Mount) -> None:
+    def _replace(self, outer: MountEntry) -> None:
         mountcalls.enter(self._theirs)
         old = self._open(outer, outer.point)
         nested = self._nested(outer)
@@ -77,7 +77,7 @@ class Replacer:
         mountcalls.enter(self._theirs)
         mountcalls.exchange(old, outer.point, new)
 
-    def _restored(self, nested: Nested, outer: Mount, old: int) -> int:
+    def _restored(self, nested: NestedMount, outer: MountEntry, old: int) -> int:
         """A copy of a nested mount."""
         mount = nested.mount
         if mount.device == self._device:
@@ -96,7 +96,7 @@ class Replacer:
         mountcalls.configure(copy, SLAVE)
         return copy
 
-    def _from_origin(self, nested: Nested) -> int:
+    def _from_origin(self, nested: NestedMount) -> int:
         """A new copy of the files of a nested mount, from the service's namespace."""
         mount, origin = nested
         for now in self._our_table:
@@ -106,7 +106,7 @@ class Replacer:
                 return self._copy(mount, now.point, relative(root_of(mount), now.root) or "/")
         raise OSError(errno.ENOENT, "this nested mount cannot be restored", mount.point)
 
-    def _copy(self, like: Mount, source: str, path: str) -> int:
+    def _copy(self, like: MountEntry, source: str, path: str) -> int:
         """A copy of `path` in our mount at `source`, with the restrictions of `like`."""
         if "idmapped" in like.options.split(","):
             raise OSError(errno.EOPNOTSUPP, "its id mapping cannot be restored", like.point)
@@ -116,7 +116,9 @@ class Replacer:
         mountcalls.configure(copy, PRIVATE, like.options)
         return copy
 
-    def _open(self, mount: Mount, path: str, below: int | None = None, resolve: int = 0) -> int:
+    def _open(
+        self, mount: MountEntry, path: str, below: int | None = None, resolve: int = 0
+    ) -> int:
         """A descriptor of the root of a mount; raises `OSError` if the path leads to another."""
         place = find(path, below, resolve)
         info = os.read(os.open(str(place), os.O_RDONLY, dir_fd=self._fdinfo), 4096)
@@ -125,7 +127,7 @@ class Replacer:
         return place
 
 
-def _same_files(now: Mount, origin: Mount) -> bool:
+def _same_files(now: MountEntry, origin: MountEntry) -> bool:
     """Whether a mount shows what `origin` showed; a dfs mount may have been made again since."""
     same = all(getattr(now, f) == getattr(origin, f) for f in ("point", "kind", "source", "root"))
     return same and (now.kind == KIND or now.device == origin.device)
@@ -135,7 +137,7 @@ def main(pid: str, device: str, target: str, record: str | None = None) -> str |
     """See above; returns what went wrong."""
     try:
         known = nesting.read(Path(record)) if record else {}
-        return "; ".join(Replacer(int(pid), device, target, known).run()) or None
+        return "; ".join(MountReplacer(int(pid), device, target, known).run()) or None
     except OSError as e:
         return f"{e.filename}: {e.strerror}"
 

@@ -18,13 +18,15 @@ from dfs.errors import DfsError, InvalidArgument, NotFound, UnknownMethod, to_wi
 log = logging.getLogger(__name__)
 
 PART = 1 << 16  # bytes that are read at once
-LONGEST = 1 << 20  # bytes of a request
-PATIENCE = 10.0  # seconds for a request to arrive
-WAITING = 64  # connections that the kernel keeps for us
+MAX_REQUEST_BYTES = 1 << 20  # bytes of a request
+REQUEST_TIMEOUT = 10.0  # seconds for a request to arrive
+BACKLOG = 64  # connections that the kernel keeps for us
 STATUS = ((InvalidArgument, 400), (NotFound, 404))
 
-Answer = Callable[[Any], Awaitable[Any]]  # from what was sent to what is answered, as JSON has it
-Routes = Mapping[tuple[str, str], Answer]  # (method, path) -> who answers
+JsonHandler = Callable[
+    [Any], Awaitable[Any]
+]  # from what was sent to what is answered, as JSON has it
+Routes = Mapping[tuple[str, str], JsonHandler]  # (method, path) -> who answers
 
 
 def listen(path: Path) -> socket.socket:
@@ -41,7 +43,7 @@ def listen(path: Path) -> socket.socket:
         listener.bind(str(new))
     finally:
         os.umask(mask)
-    listener.listen(WAITING)
+    listener.listen(BACKLOG)
     new.rename(path)
     return listener
 
@@ -67,7 +69,7 @@ async def _converse(stream: trio.SocketStream, routes: Routes) -> None:
         with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             status, answer = 408, _said(DfsError("the request did not arrive in time"))
             try:
-                with trio.move_on_after(PATIENCE):
+                with trio.move_on_after(REQUEST_TIMEOUT):
                     request, body = await _receive(http, stream)
                     status, answer = 0, b""
             except h11.RemoteProtocolError as e:
@@ -103,8 +105,10 @@ async def _receive(http: h11.Connection, stream: trio.SocketStream) -> tuple[h11
             request = event
         elif isinstance(event, h11.Data):
             body += event.data
-            if len(body) > LONGEST:
-                raise h11.RemoteProtocolError(f"more than {LONGEST} bytes", error_status_hint=413)
+            if len(body) > MAX_REQUEST_BYTES:
+                raise h11.RemoteProtocolError(
+                    f"more than {MAX_REQUEST_BYTES} bytes", error_status_hint=413
+                )
         elif isinstance(event, h11.EndOfMessage) and request is not None:
             return request, bytes(body)
         else:

@@ -11,26 +11,26 @@ import trio
 from dfs.admin.local import locked
 from dfs.clock import SystemClock
 from dfs.errors import InvalidArgument
-from dfs.mountservice.book import Book
-from dfs.mountservice.docker import Around, Plugin, Volumes
+from dfs.mountservice.book import MountList
+from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import create, delete
-from dfs.mountservice.keeper import Keeper
-from dfs.mountservice.machine import Machine
-from dfs.mountservice.mount import Mount
+from dfs.mountservice.keeper import MountManager
+from dfs.mountservice.machine import LocalMountBackend
+from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.server import Routes, listen, serve
 from dfs.notify import READY, notify
 
 log = logging.getLogger(__name__)
 
 SECRETS = Path("/run/dfs/mounts")  # on a tmpfs
-TAKE_OVER = 10.0  # seconds for the service before this one to end
-LONGEST = 600.0  # seconds that anybody may wait
+LOCK_TIMEOUT = 10.0  # seconds for the service before this one to end
+MAX_WAIT = 600.0  # seconds that anybody may wait
 
 
-class Requests:
+class MountApi:
     """What clients may ask (`dfs.mountservice.client`)."""
 
-    def __init__(self, keeper: Keeper) -> None:
+    def __init__(self, keeper: MountManager) -> None:
         """Ask this keeper."""
         self._keeper = keeper
 
@@ -50,7 +50,7 @@ class Requests:
     async def attach(self, value: Any) -> Any:
         """Have something mounted."""
         wait = _wait(value, 30.0)
-        await self._keeper.attach(Mount.from_json(value), wait)
+        await self._keeper.attach(MountRequest.from_json(value), wait)
         return {}
 
     async def detach(self, value: Any) -> Any:
@@ -71,8 +71,8 @@ class Requests:
 def _wait(value: Any, usual: float) -> float:
     """Take out how many seconds somebody waits; raises `InvalidArgument`."""
     wait = value.pop("wait", usual) if isinstance(value, dict) else usual
-    if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 < wait <= LONGEST:
-        raise InvalidArgument(f"`wait` must be more than 0 and at most {LONGEST:g} seconds")
+    if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 < wait <= MAX_WAIT:
+        raise InvalidArgument(f"`wait` must be more than 0 and at most {MAX_WAIT:g} seconds")
     return float(wait)
 
 
@@ -82,30 +82,30 @@ def run(
     """Serve until SIGTERM or SIGINT, which leave all mounts as they are; raises `ConfigError`."""
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with locked(state, TAKE_OVER, "mount service"):
-        machine, clock = Machine(state, secrets, cluster), SystemClock()
-        keeper = Keeper(machine, Book(state / "mounts.json"), clock)
-        volumes = Volumes(state / "docker.json")
-        around = Around(
+    with locked(state, LOCK_TIMEOUT, "mount service"):
+        machine, clock = LocalMountBackend(state, secrets, cluster), SystemClock()
+        keeper = MountManager(machine, MountList(state / "mounts.json"), clock)
+        volumes = DockerVolumeList(state / "docker.json")
+        around = DockerBackend(
             lambda wanted: create(machine.cluster_file(wanted.cluster), wanted),
             lambda wanted, receipt: delete(machine.cluster_file(wanted.cluster), wanted, receipt),
             machine.is_in_container,
         )
-        plugin = Plugin(keeper, volumes, state / "docker", around, clock)
+        plugin = DockerPlugin(keeper, volumes, state / "docker", around, clock)
         trio.run(_run, sockets, machine, keeper, plugin)
 
 
-def end_all(state: Path, secrets: Path = SECRETS) -> None:
+def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
     """End all mounts of a service that does not run; who uses one still is told of an end.
 
     Raises `ConfigError` if the service runs, and what was lost.
     """
-    with locked(state, TAKE_OVER, "mount service"):
-        book = Book(state / "mounts.json")
-        trio.run(_end_all, Machine(state, secrets, None), book)
+    with locked(state, LOCK_TIMEOUT, "mount service"):
+        book = MountList(state / "mounts.json")
+        trio.run(_end_all, LocalMountBackend(state, secrets, None), book)
 
 
-async def _end_all(machine: Machine, book: Book) -> None:
+async def _end_all(machine: LocalMountBackend, book: MountList) -> None:
     async def end(target: str) -> None:
         await machine.end(target, lazy=True)
         book.remove(target)
@@ -116,8 +116,10 @@ async def _end_all(machine: Machine, book: Book) -> None:
             nursery.start_soon(end, target)
 
 
-async def _run(sockets: Sequence[Path], machine: Machine, keeper: Keeper, plugin: Plugin) -> None:
-    routes = {**Requests(keeper).routes(), **plugin.routes()}
+async def _run(
+    sockets: Sequence[Path], machine: LocalMountBackend, keeper: MountManager, plugin: DockerPlugin
+) -> None:
+    routes = {**MountApi(keeper).routes(), **plugin.routes()}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             await nursery.start(keeper.run)

@@ -14,10 +14,12 @@ from typing import Any
 from dfs.codec import pack, unpack
 from dfs.errors import DfsError, InvalidArgument
 
-MOST = 1_000_000  # arrivals remembered, of some 200 bytes; beyond that it is as after a restart
+MAX_ARRIVALS = (
+    1_000_000  # arrivals remembered, of some 200 bytes; beyond that it is as after a restart
+)
 
 
-class Arrivals:
+class ArrivalLog:
     """Of one run of a daemon; `stored(after, limit)` names what is stored, in order."""
 
     def __init__(
@@ -37,7 +39,7 @@ class Arrivals:
         if number and self._last.get(name) != number:
             self._last[name] = number
             self._rounds.setdefault(number, []).append(name)
-            if len(self._last) > MOST:
+            if len(self._last) > MAX_ARRIVALS:
                 self._run, self._since = self._run + 1, number
                 self._last.clear()
                 self._rounds.clear()

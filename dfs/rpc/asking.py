@@ -16,7 +16,7 @@ from dfs.errors import DeadlineExceeded, DfsError
 K = TypeVar("K")
 T = TypeVar("T")
 HEAD_START = 0.5  # seconds that one is given before the next is asked as well
-PATIENCE = 1.5  # seconds that others are given once enough have answered
+STRAGGLER_TIMEOUT = 1.5  # seconds that others are given once enough have answered
 
 
 async def first_answer(
@@ -63,10 +63,12 @@ async def all_answers(
 ) -> dict[K, T | DfsError]:
     """What each of them says, or why it does not; all are asked at once.
 
-    When `enough` have answered, the others are given `PATIENCE` more.
+    When `enough` have answered, the others are given `STRAGGLER_TIMEOUT` more.
     """
     found: dict[K, T | DfsError] = {
-        one: DeadlineExceeded(f"no answer within {PATIENCE:g} s after the other nodes answered")
+        one: DeadlineExceeded(
+            f"no answer within {STRAGGLER_TIMEOUT:g} s after the other nodes answered"
+        )
         for one in whom
     }
     answers = 0
@@ -80,7 +82,7 @@ async def all_answers(
         else:
             answers += 1
             if answers >= enough and scope.deadline == math.inf:
-                scope.deadline = trio.current_time() + PATIENCE
+                scope.deadline = trio.current_time() + STRAGGLER_TIMEOUT
 
     async with trio.open_nursery() as nursery:
         for one in found:

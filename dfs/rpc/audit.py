@@ -1,4 +1,4 @@
-"""`Audit`: a line of JSON for whatever changes volumes, users, the map or the cluster's keys.
+"""`AuditLog`: a line of JSON for whatever changes volumes, users, the map or the cluster's keys.
 
     {"time": "2026-05-01T09:00:00.123Z", "who": "user alice", "from": "dfs@10.0.0.7:51234",
      "did": "vol.delete", "volume": "8c1f..."}
@@ -22,14 +22,14 @@ from dfs.ids import CLUSTER_SPACE
 from dfs.volume import entries
 from dfs.wire.catalogue import METHODS
 
-Told = dict[str, Any]  # what is written of the arguments
+AuditFields = dict[str, Any]  # what is written of the arguments
 
 
-def _volume(args: tuple[Any, ...]) -> Told:
+def _volume(args: tuple[Any, ...]) -> AuditFields:
     return {"volume": args[0].hex()}
 
 
-def _created(args: tuple[Any, ...]) -> Told:
+def _created(args: tuple[Any, ...]) -> AuditFields:
     try:
         params = entries.decode(args[1]).body[0]
     except (DfsError, IndexError):  # the handler refuses it
@@ -37,11 +37,11 @@ def _created(args: tuple[Any, ...]) -> Told:
     return {"volume": args[0].hex(), "name": params.get("name", "") if params else ""}
 
 
-def _nothing(_args: tuple[Any, ...]) -> Told:
+def _nothing(_args: tuple[Any, ...]) -> AuditFields:
     return {}
 
 
-_CHANGES: dict[str, Callable[[tuple[Any, ...]], Told]] = {
+_CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "map.propose": lambda args: {"epoch": args[0] + 1, "note": "".join(args[2:3])},
     "node.steer": lambda args: {"worker": args[0], "action": args[1]},
     "jrnl.genesis": _created,
@@ -61,7 +61,7 @@ _CHANGES: dict[str, Callable[[tuple[Any, ...]], Told]] = {
 }
 
 
-def _opened(args: tuple[Any, ...]) -> Told:
+def _opened(args: tuple[Any, ...]) -> AuditFields:
     return {**_volume(args), "mode": args[1], "name": args[3]}
 
 
@@ -74,7 +74,7 @@ _HOPS = {  # position of the argument that counts who has passed a request on
 }
 
 
-class Audit:
+class AuditLog:
     """See the module's docstring."""
 
     def __init__(self, path: Path, clock: Clock, *, opens: bool = False) -> None:
@@ -107,7 +107,7 @@ class Audit:
         """Close the file; the next line would open it again."""
         self._file.close()
 
-    def _write(self, who: str, source: str, what: Told) -> None:
+    def _write(self, who: str, source: str, what: AuditFields) -> None:
         line = {"time": _time(self._clock.time_ns()), "who": who, "from": source, **what}
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(line, ensure_ascii=False)}))
 

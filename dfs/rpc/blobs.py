@@ -35,9 +35,9 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.hashing import digest, partition_of
-from dfs.rpc.budget import Flight, InFlight
+from dfs.rpc.budget import WriteBudget, WriteCharge
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024
@@ -59,17 +59,17 @@ class BlobClient:
         get_map: Callable[[], ClusterMap],
         clock: Clock,
         *,
-        inflight: InFlight | None = None,
+        inflight: WriteBudget | None = None,
     ) -> None:
         """`get_map` gives the newest known map at each call.
 
         `inflight` bounds the bytes of puts under way; default: bounds of this client alone.
         """
-        self.inflight = inflight or InFlight()
+        self.inflight = inflight or WriteBudget()
         self.rpc = rpc
         self.get_map = get_map
         self.clock = clock
-        self._silence = silence_of(rpc, clock)
+        self._silence = unresponsive_nodes_of(rpc, clock)
 
     async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10.0) -> list[bytes]:
         """Store the blobs; returns their hashes once each is durable on W homes.
@@ -210,7 +210,7 @@ class _Put(_Batch):
     """One `put_many`."""
 
     def __init__(
-        self, client: BlobClient, blobs: dict[bytes, bytes], timeout: float, flight: Flight
+        self, client: BlobClient, blobs: dict[bytes, bytes], timeout: float, flight: WriteCharge
     ) -> None:
         super().__init__(client, timeout)
         self.flight = flight  # charged until the last copy ended, not only W of them

@@ -27,7 +27,7 @@ BRIEF = 0.25  # seconds; a request with less patience proves nothing by its time
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half open"
 
 
-class Breaker:
+class CircuitBreaker:
     """The state of one peer; `now` is monotonic seconds."""
 
     __slots__ = (

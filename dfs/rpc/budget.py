@@ -1,4 +1,4 @@
-"""Bytes in memory: of requests that are served (`Budget`), of writes under way (`InFlight`).
+"""Bytes in memory: of requests that are served (`RequestBudget`), of writes under way (`WriteBudget`).
 
 A request that is served counts from the allocation of its buffer until its handler is done.  Only
 requests with their own buffer count; small ones are limited by number.  Answers are never held back
@@ -17,8 +17,8 @@ from dfs.clock import Clock
 from dfs.errors import Busy
 
 
-class Share:
-    """What one connection uses of a `Budget`."""
+class ConnectionShare:
+    """What one connection uses of a `RequestBudget`."""
 
     __slots__ = ("limit", "used")
 
@@ -28,7 +28,7 @@ class Share:
         self.used = 0
 
 
-class Budget:
+class RequestBudget:
     """A first-come-first-served byte semaphore with shares."""
 
     __slots__ = ("_waiters", "limit", "used")
@@ -37,26 +37,26 @@ class Budget:
         """`limit` bytes for everybody together."""
         self.limit = limit
         self.used = 0
-        self._waiters: deque[tuple[Task, Share, int]] = deque()
+        self._waiters: deque[tuple[Task, ConnectionShare, int]] = deque()
 
-    def _fits(self, share: Share, size: int) -> bool:
+    def _fits(self, share: ConnectionShare, size: int) -> bool:
         # Whoever uses nothing yet may always take one request, however large its limit is.
         return (not self.used or self.used + size <= self.limit) and (
             not share.used or share.used + size <= share.limit
         )
 
-    def acquire_nowait(self, share: Share, size: int) -> bool:
+    def acquire_nowait(self, share: ConnectionShare, size: int) -> bool:
         """Take `size` bytes if they are free and nobody waits; whether that worked."""
         if self._waiters or not self._fits(share, size):
             return False
         self._take(share, size)
         return True
 
-    def _take(self, share: Share, size: int) -> None:
+    def _take(self, share: ConnectionShare, size: int) -> None:
         share.used += size
         self.used += size
 
-    async def acquire(self, share: Share, size: int) -> None:
+    async def acquire(self, share: ConnectionShare, size: int) -> None:
         """Wait for `size` bytes."""
         if self.acquire_nowait(share, size):
             await trio.lowlevel.checkpoint()
@@ -70,12 +70,12 @@ class Budget:
 
         await wait_task_rescheduled(give_up)
 
-    def release(self, share: Share, size: int) -> None:
+    def release(self, share: ConnectionShare, size: int) -> None:
         """Give bytes back; wakes those who wait, passing over connections at their own limit."""
         share.used -= size
         self.used -= size
         if self._waiters:
-            kept: deque[tuple[Task, Share, int]] = deque()
+            kept: deque[tuple[Task, ConnectionShare, int]] = deque()
             for waiter in self._waiters:
                 task, theirs, wanted = waiter
                 if self._fits(theirs, wanted):
@@ -86,7 +86,7 @@ class Budget:
             self._waiters = kept
 
 
-class InFlight:
+class WriteBudget:
     """Bytes of replica writes under way: a limit for the process and one for each peer.
 
     A value is charged once for the process and once for each peer it is sent to, until the *last*
@@ -123,17 +123,17 @@ class InFlight:
                 f" {self.limit}; try again"
             )
 
-    def charge(self, size: int) -> "Flight":
+    def charge(self, size: int) -> "WriteCharge":
         """Charge the process, whatever its limit: for what was let in already."""
         self.used += size
-        return Flight(self, size)
+        return WriteCharge(self, size)
 
-    def acquire_nowait(self, size: int) -> "Flight":
+    def acquire_nowait(self, size: int) -> "WriteCharge":
         """Charge the process; raises `Busy` if it is at its limit."""
         self.check(size)
         return self.charge(size)
 
-    async def acquire(self, size: int) -> "Flight":
+    async def acquire(self, size: int) -> "WriteCharge":
         """Charge the process; waits while it is at its limit."""
         await trio.lowlevel.checkpoint()
         while self.used and self.used + size > self.limit:
@@ -205,15 +205,15 @@ class InFlight:
         }
 
 
-class Flight:
-    """One value on its way to its replicas; see `InFlight`."""
+class WriteCharge:
+    """One value on its way to its replicas; see `WriteBudget`."""
 
     __slots__ = ("_all", "_closed", "_copies", "_size")
 
     # Copies may be parts: a request with some of the values that were charged together.
 
-    def __init__(self, everything: InFlight, size: int) -> None:
-        """Made by `InFlight.acquire`."""
+    def __init__(self, everything: WriteBudget, size: int) -> None:
+        """Made by `WriteBudget.acquire`."""
         self._all = everything
         self._size = size
         self._copies: dict[int, int] = {}

@@ -34,20 +34,20 @@ from dfs.errors import (
     WrongCluster,
     WrongVersion,
 )
-from dfs.rpc.breaker import BRIEF, CLOSED, Breaker
-from dfs.rpc.credentials import Credential, Peer, Welcome, everybody
-from dfs.rpc.identity import VARIABLE, Trust
-from dfs.rpc.secure import DoesNotEncrypt, SecureChannel
+from dfs.rpc.breaker import BRIEF, CLOSED, CircuitBreaker
+from dfs.rpc.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
+from dfs.rpc.identity import VARIABLE, LocalTrust
+from dfs.rpc.secure import DoesNotEncrypt, TlsChannel
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
-from dfs.wire.connection import Connection, Event, State
+from dfs.wire.connection import Connection, ConnectionState, Event
 from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST
 
 log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT = 3.0  # seconds for connecting and greeting
 QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
-HELD_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
+BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
 STUCK = 1.0  # seconds without an acknowledged byte below which a lossy network is given time
 _JIFFIES = 0.01  # seconds, how coarse the kernel tells that
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
@@ -55,7 +55,7 @@ _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connec
 OnReply = Callable[[tuple[Any, Buffer] | DfsError], None]
 
 
-class Pending:
+class PendingRequest:
     """A request that waits for its answer, or a cast that waits to be sent.
 
     Exactly one of `task` and `on_reply` is set for a request, none for a cast.
@@ -130,10 +130,10 @@ class Link:
         nursery: trio.Nursery,
         random: Random,
         counts: dict[str, int],
-        breaker: Breaker,
-        trust: Trust,
+        breaker: CircuitBreaker,
+        trust: LocalTrust,
         credential: Credential | None,
-        welcome: Welcome = everybody,
+        welcome: RevocationCheck = never_revoked,
     ) -> None:
         """Not connected; `greet` makes the client side of a new connection.
 
@@ -151,15 +151,17 @@ class Link:
         self._trust = trust
         self._credential = credential
         self._welcome = welcome
-        self._server: Peer | None = None  # whose certificate the last connection was made with
+        self._server: PeerIdentity | None = (
+            None  # whose certificate the last connection was made with
+        )
         self._now = current_clock()
         self._shown: object = None  # which one, for this connection
         self._answers = 0
         self._seconds = 0.0  # from request to answer, summed up
         self._channel: Channel | None = None  # open and greeted
         self._running = False
-        self._streams: dict[int, Pending] = {}
-        self._held: deque[Pending] = deque()
+        self._streams: dict[int, PendingRequest] = {}
+        self._held: deque[PendingRequest] = deque()
         self._held_bytes = 0
         self._stream = 0
         self._failures = 0
@@ -184,7 +186,7 @@ class Link:
 
     # -------------------------------------------------------------------------------- requests
 
-    def submit(self, pending: Pending) -> None:
+    def submit(self, pending: PendingRequest) -> None:
         """Send, or hold back, or fail from the timer task; raises `LocalProtocolError` only."""
         now = self._now()
         pending.link = self
@@ -210,7 +212,7 @@ class Link:
             if wanted:
                 pending.timer = self._timers.at(now, self._fail, pending, self._reason())
             return
-        if self._held_bytes + pending.size > HELD_LIMIT:
+        if self._held_bytes + pending.size > BACKLOG_LIMIT:
             if wanted:
                 busy = Busy(
                     f"{self.address} is slow: {self._held_bytes} bytes are already queued for it"
@@ -225,7 +227,9 @@ class Link:
             self._running = True
             self._nursery.start_soon(self._run)
 
-    def _send(self, channel: Channel, pending: Pending, now: float, *, at_once: bool) -> None:
+    def _send(
+        self, channel: Channel, pending: PendingRequest, now: float, *, at_once: bool
+    ) -> None:
         """`at_once`: and not with what else is queued until the sender has its turn."""
         connection, priority = channel.connection, pending.priority
         milliseconds = min(max(int((pending.deadline - now) * 1000), 1), 0xFFFFFFFF)
@@ -266,7 +270,7 @@ class Link:
                     self._fail(pending, e)
         channel.wake()
 
-    def _expire(self, pending: Pending) -> None:
+    def _expire(self, pending: PendingRequest) -> None:
         state = (
             ""
             if pending.stream
@@ -305,12 +309,12 @@ class Link:
         log.info("%s acknowledged nothing for %.1f s", self.address, silent)
         channel.abort()
 
-    def _fail(self, pending: Pending, error: DfsError) -> None:
+    def _fail(self, pending: PendingRequest, error: DfsError) -> None:
         if pending.timer is not None:
             self.forget(pending)
             pending.finish(error)
 
-    def forget(self, pending: Pending) -> None:
+    def forget(self, pending: PendingRequest) -> None:
         """Nobody waits for this request any more; a late answer is dropped."""
         if pending.timer is not None:
             self._timers.cancel(pending.timer)
@@ -410,7 +414,7 @@ class Link:
             return Channel(sock, self._greet())
         credential.refresh()
         self._shown = credential.stamp
-        channel = SecureChannel(sock, self._greet(), credential.client, server=False)
+        channel = TlsChannel(sock, self._greet(), credential.client, server=False)
         try:
             await channel.handshake()
             self._server = credential.check_server(channel.tls)
@@ -423,11 +427,11 @@ class Link:
 
     async def _handshake(self, channel: Channel) -> None:
         channel.flush()  # HELLO always fits into an empty socket buffer
-        while channel.connection.state is State.GREETING:
+        while channel.connection.state is ConnectionState.GREETING:
             await channel.receive()
         # Not before: a connection that nobody has accepted yet seems to be root's.
         # Nor for host names: what they stand for is the business of networks, as in containers.
-        if isinstance(channel, SecureChannel):
+        if isinstance(channel, TlsChannel):
             if why := self._revoked():  # `Unreachable`, so that callers go to other replicas
                 raise Unreachable(f"the certificate of {self.address} is revoked: {why}")
             return
@@ -443,7 +447,7 @@ class Link:
 
     def review(self) -> None:
         """End the connection if the server's certificate has been revoked since it was made."""
-        if isinstance(self._channel, SecureChannel) and self._revoked():
+        if isinstance(self._channel, TlsChannel) and self._revoked():
             self._channel.abort()
 
     def _progress(self) -> None:
@@ -479,7 +483,7 @@ class Link:
     def _come_again_if_renewed(self) -> None:
         """Connect anew if the credential that was refused has been replaced since."""
         credential, channel = self._credential, self._channel
-        if credential is not None and isinstance(channel, SecureChannel):
+        if credential is not None and isinstance(channel, TlsChannel):
             credential.refresh()
             if credential.stamp != self._shown:
                 channel.abort()

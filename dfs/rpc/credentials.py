@@ -20,7 +20,7 @@ from dfs import linux
 from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
 from dfs.usertext import read_pem, variable
-from dfs.wire.arguments import Sender
+from dfs.wire.arguments import CallerRole
 
 log = logging.getLogger(__name__)
 
@@ -32,17 +32,17 @@ _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE---
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name.  Certificates are valid from the
 # year 2000 on, and a machine without a battery for its clock starts in 1970.
 _IGNORE_DATES = 0x200000
-OPERATORS = Sender.OPERATOR | Sender.PROGRAM
+OPERATORS = CallerRole.OPERATOR | CallerRole.PROGRAM
 _SENDERS = {
     # A node keeps a part of everything, and is a client of the others for its own work.
-    NODE: Sender.ANYBODY,
+    NODE: CallerRole.ANYBODY,
     OPERATOR: OPERATORS,
-    USER: Sender.PROGRAM,  # but only what he was granted, see `dfs.grants`
-    STRANGER: Sender.STRANGER,
+    USER: CallerRole.PROGRAM,  # but only what he was granted, see `dfs.grants`
+    STRANGER: CallerRole.STRANGER,
 }
 
 
-class Peer(NamedTuple):
+class PeerIdentity(NamedTuple):
     """Who is at the other end."""
 
     kind: str
@@ -51,7 +51,7 @@ class Peer(NamedTuple):
     name: str
 
     @classmethod
-    def of(cls, certificate: "ssl._PeerCertRetDictType | None") -> "Peer":
+    def of(cls, certificate: "ssl._PeerCertRetDictType | None") -> "PeerIdentity":
         """Whom a certificate of the authority names, if there is one; raises `Forbidden`."""
         if not certificate:
             return cls(STRANGER, "")
@@ -69,7 +69,7 @@ class Peer(NamedTuple):
         return f"dfs:{self.kind}:{quote(self.name, safe='')}"
 
     @property
-    def senders(self) -> Sender:
+    def senders(self) -> CallerRole:
         """As whom he may send requests."""
         return _SENDERS[self.kind]
 
@@ -78,15 +78,15 @@ class Peer(NamedTuple):
         return f"{self.kind} {self.name}".strip()
 
 
-Welcome = Callable[[Peer], str]  # why somebody is not welcome any more, "": he is
+RevocationCheck = Callable[[PeerIdentity], str]  # why somebody is not welcome any more, "": he is
 
 
-def everybody(_peer: Peer) -> str:
+def never_revoked(_peer: PeerIdentity) -> str:
     """Whoever has a certificate is welcome."""
     return ""
 
 
-def refuse_banned(cluster: ClusterMap, peer: Peer) -> str:
+def revocation_reason(cluster: ClusterMap, peer: PeerIdentity) -> str:
     """Why the cluster map revokes the certificate of a peer; "" if it does not."""
     if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
         return f"node {peer.name} was removed from the cluster permanently"
@@ -129,7 +129,7 @@ class Credential:
         self._authority = blocks[1]
         self.client  # noqa: B018 - raises now, and not as if nodes did not answer
         # `ssl` cannot parse a certificate of our own.  This is only a hint: servers check.
-        self.is_user = Peer(USER, "").uri().encode() in ssl.PEM_cert_to_DER_cert(blocks[0])
+        self.is_user = PeerIdentity(USER, "").uri().encode() in ssl.PEM_cert_to_DER_cert(blocks[0])
 
     def refresh(self) -> None:
         """Read the file again if another one is there now."""
@@ -169,9 +169,9 @@ class Credential:
         context.verify_mode = ssl.CERT_REQUIRED if self._authority else ssl.CERT_NONE
         return context
 
-    def check_server(self, tls: ssl.SSLObject) -> Peer:
+    def check_server(self, tls: ssl.SSLObject) -> PeerIdentity:
         """The node at the other end; raises `Forbidden` if the server is not a node."""
-        peer = Peer.of(tls.getpeercert())
+        peer = PeerIdentity.of(tls.getpeercert())
         if peer.kind != NODE:
             raise Forbidden(f"served by {peer}, which is not a node of the cluster")
         return peer
@@ -220,7 +220,7 @@ def _stamp(path: Path) -> tuple[int, int] | None:
     return found.st_mtime_ns, found.st_ino
 
 
-class Guest(Credential):
+class GuestCredential(Credential):
     """What somebody has who is yet to get a credential: the authority's certificate, or nothing."""
 
     def __init__(self, authority: str = "") -> None:
@@ -229,6 +229,6 @@ class Guest(Credential):
         self.everywhere = self.lenient = self.is_user = False
         self._authority = authority
 
-    def check_server(self, tls: ssl.SSLObject) -> Peer:
+    def check_server(self, tls: ssl.SSLObject) -> PeerIdentity:
         """See `Credential.check_server`."""
-        return super().check_server(tls) if self._authority else Peer(STRANGER, "")
+        return super().check_server(tls) if self._authority else PeerIdentity(STRANGER, "")

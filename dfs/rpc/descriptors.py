@@ -35,16 +35,16 @@ import trio
 
 from dfs.codec import pack, unpack
 from dfs.errors import DfsError, NotFound, RemoteProtocolError, Unreachable
-from dfs.rpc.identity import Trust
+from dfs.rpc.identity import LocalTrust
 
 VERSION = 1
 CLIENTS = 256  # connections a server has at once
-PATIENCE = 2.0  # seconds a server may take to answer
+REPLY_TIMEOUT = 2.0  # seconds a server may take to answer
 _PACKET = 512
 _BACKLOG = 64
 
 
-def machine() -> bytes:
+def boot_id() -> bytes:
     """Which run of which kernel this is, the same for all processes of a host; b"" = unknown."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
@@ -77,13 +77,13 @@ class DescriptorServer:
     """Hands out descriptors of numbered files."""
 
     def __init__(
-        self, open_file: Callable[[int], list[int]], random: Random, trust: Trust | None = None
+        self, open_file: Callable[[int], list[int]], random: Random, trust: LocalTrust | None = None
     ) -> None:
         """`open_file` returns one or two new read-only descriptors, see above.
 
         It raises `NotFound` for a removed file.  `trust`: who gets any; default: root and we.
         """
-        self._trust = Trust.of_environment() if trust is None else trust
+        self._trust = LocalTrust.of_environment() if trust is None else trust
         self._open_file = open_file
         self.token = random.randbytes(16)
         self.name = f"dfs/{random.randbytes(16).hex()}"
@@ -295,7 +295,7 @@ class DescriptorClient:
                 return None
             asked = self._asked[number] = trio.Event()
         if asked is not None:
-            with trio.move_on_after(PATIENCE):
+            with trio.move_on_after(REPLY_TIMEOUT):
                 await asked.wait()
         return self._files.get(number)
 

@@ -11,18 +11,18 @@ from dfs.clock import Clock
 from dfs.cluster.address import is_local
 from dfs.env import Buffer, Buffers, Handler, Priority
 from dfs.errors import ConfigError, LocalProtocolError, Unreachable
-from dfs.rpc.audit import Audit
-from dfs.rpc.budget import Budget
-from dfs.rpc.client import OnReply, Pending
-from dfs.rpc.credentials import Credential, Welcome, everybody
-from dfs.rpc.identity import Trust
-from dfs.rpc.pool import Pool
-from dfs.rpc.server import Server
+from dfs.rpc.audit import AuditLog
+from dfs.rpc.budget import RequestBudget
+from dfs.rpc.client import OnReply, PendingRequest
+from dfs.rpc.credentials import Credential, RevocationCheck, never_revoked
+from dfs.rpc.identity import LocalTrust
+from dfs.rpc.pool import LinkPool
+from dfs.rpc.server import RpcServer
 from dfs.rpc.timers import Timers
 from dfs.rpc.transport import listening
-from dfs.rpc.turn import Turn
-from dfs.rpc.users import Users
-from dfs.wire.connection import Connection, Role, encode_value
+from dfs.rpc.turn import MessageBatch
+from dfs.rpc.users import GrantCache
+from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 
 SERVER_LIMIT = 256 << 20  # bytes of large requests in memory, all connections together
@@ -54,11 +54,11 @@ class RpcEndpoint:
         epoch: Callable[[], int] = _no_epoch,
         secret: bytes = b"",
         insecure: bool = False,
-        trust: Trust | None = None,
+        trust: LocalTrust | None = None,
         credential: Credential | None = None,
-        welcome: Welcome = everybody,
-        users: Users | None = None,
-        audit: Audit | None = None,
+        welcome: RevocationCheck = never_revoked,
+        users: GrantCache | None = None,
+        audit: AuditLog | None = None,
     ) -> None:
         """Build; opens nothing."""
         self.cluster_id = cluster_id
@@ -68,18 +68,18 @@ class RpcEndpoint:
         self._epoch = epoch
         self._secret = secret
         self._insecure = insecure
-        self.trust = Trust.of_environment() if trust is None else trust
+        self.trust = LocalTrust.of_environment() if trust is None else trust
         self.credential = Credential.of_environment() if credential is None else credential
         self._welcome = welcome
         self.users = users
         self._audit = audit
-        self._servers: list[Server] = []
+        self._servers: list[RpcServer] = []
         self._timers = Timers()
-        self._turn = Turn()
-        self._budget = Budget(SERVER_LIMIT)
-        self._pool: Pool | None = None
+        self._turn = MessageBatch()
+        self._budget = RequestBudget(SERVER_LIMIT)
+        self._pool: LinkPool | None = None
         self._closed = False
-        self._methods: dict[str, list[float]] = {}  # see `Server`
+        self._methods: dict[str, list[float]] = {}  # see `RpcServer`
         self._counts = dict.fromkeys(
             ("calls", "connects", "failures", "late", "accepted", "closed", "requests", "refused"),
             0,
@@ -91,8 +91,8 @@ class RpcEndpoint:
             raise LocalProtocolError("an RpcEndpoint runs once")
         try:
             async with trio.open_nursery() as nursery:
-                self._pool = Pool(
-                    greet=lambda: self._connection(Role.CLIENT),
+                self._pool = LinkPool(
+                    greet=lambda: self._connection(ConnectionRole.CLIENT),
                     timers=self._timers,
                     nursery=nursery,
                     random=self._random,
@@ -111,7 +111,7 @@ class RpcEndpoint:
         finally:
             self._closed = True  # also when the run was cancelled before it began
 
-    def _connection(self, role: Role) -> Connection:
+    def _connection(self, role: ConnectionRole) -> Connection:
         return Connection(role, self.cluster_id, self.name, self._secret)
 
     def statistics(self) -> dict[str, Any]:
@@ -138,7 +138,7 @@ class RpcEndpoint:
         epoch: int,
         task: trio.lowlevel.Task | None,
         on_reply: OnReply | None,
-    ) -> Pending:
+    ) -> PendingRequest:
         pool = self._pool
         if pool is None or self._closed:
             if self._closed:
@@ -148,7 +148,7 @@ class RpcEndpoint:
         size = 0
         if data:
             data, size = gather(data)
-        pending = Pending(
+        pending = PendingRequest(
             method, meta, data, size, timeout, priority, epoch or self._epoch(),
             cast=task is None and on_reply is None,
         )  # fmt: skip
@@ -233,9 +233,9 @@ class RpcEndpoint:
                     " network could read and delete data; provide a credential, or listen at"
                     " 127.0.0.1"
                 )
-            server = Server(
+            server = RpcServer(
                 handlers,
-                greet=lambda: self._connection(Role.SERVER),
+                greet=lambda: self._connection(ConnectionRole.SERVER),
                 budget=self._budget,
                 clock=self._clock,
                 counts=self._counts,

@@ -1,4 +1,4 @@
-"""`Gossip`: a daemon's membership, driven by the real clock and sent over its RPC connections.
+"""`GossipDriver`: a daemon's membership, driven by the real clock and sent over its RPC connections.
 
 The shell around `dfs.cluster.swimcore.Swim`.  Every message is one cast of the method
 "swim"; casts may be lost, which is what the protocol is made for.  One task (`run`) does what is
@@ -16,8 +16,8 @@ from dfs.cluster import swimeffects
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.cluster.swim import member_key
 from dfs.cluster.swimcore import Swim
-from dfs.cluster.swimeffects import Changed, Effect, OtherMap, Send, Snapshot
-from dfs.env import Context, Disk, Env, Handler, Priority, Reply
+from dfs.cluster.swimeffects import Effect, MemberChanged, MemberSnapshot, OtherMapSeen, SendGossip
+from dfs.env import Disk, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import ConfigError, Corrupt, LocalProtocolError, RemoteProtocolError
 
 log = logging.getLogger(__name__)
@@ -27,15 +27,15 @@ LONELY = 30.0  # seconds without any answer after which that is logged
 BOOT_FILE = "boot"  # in the data directory
 _DONE: Reply = ((), b"")
 
-OnStatus = Callable[[Snapshot, str, str], None]
+OnStatus = Callable[[MemberSnapshot, str, str], None]
 OnEpoch = Callable[[str, int, bytes], None]
 
 
-class Usurped(ConfigError):
+class DuplicateNodeError(ConfigError):
     """Another process has this node's identity; this one must not go on."""
 
 
-class Info(NamedTuple):
+class DaemonLoad(NamedTuple):
     """What a daemon tells the others about itself, besides its map."""
 
     disk_total: int  # bytes
@@ -66,7 +66,7 @@ def next_boot(disk: Disk) -> int:
     return last + 1
 
 
-class Gossip:
+class GossipDriver:
     """The membership of one daemon; call `run` in a task and serve `handlers`.
 
     `boot` must be higher at every start of the daemon.  `info` is asked every ten seconds or more
@@ -83,7 +83,7 @@ class Gossip:
         get_map: Callable[[], ClusterMap],
         *,
         boot: int,
-        info: Callable[[], Info],
+        info: Callable[[], DaemonLoad],
         address: str = "",
         node_id: bytes = b"",
     ) -> None:
@@ -119,7 +119,7 @@ class Gossip:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Take part until cancelled, then say good-bye.
 
-        Raises `Usurped` when another process turns out to have this identity; `on_usurped`, if set,
+        Raises `DuplicateNodeError` when another process turns out to have this identity; `on_usurped`, if set,
         is called before that.
         """
         if self._running or self.core.stopped:
@@ -144,7 +144,7 @@ class Gossip:
                     await trio.sleep_forever()
             if self.on_usurped is not None:
                 self.on_usurped(self._usurped)
-            raise Usurped(self._usurped)
+            raise DuplicateNodeError(self._usurped)
         finally:
             self._scope = None
             self.leave()
@@ -169,7 +169,7 @@ class Gossip:
             wait = 0.0 if self._usurped else max(0.0, due - self._now())
             scope.deadline = trio.current_time() + wait
 
-    def _handle(self, _context: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _handle(self, _context: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if not self._running:
             return _DONE
         self._counts["received"] += 1
@@ -185,16 +185,16 @@ class Gossip:
 
     def _do(self, effects: list[Effect]) -> None:
         for effect in effects:
-            if isinstance(effect, Send):
+            if isinstance(effect, SendGossip):
                 self._counts["sent"] += 1
                 self._env.rpc.cast(effect.address, METHOD, effect.message, priority=Priority.HIGH)
-            elif isinstance(effect, Changed):
+            elif isinstance(effect, MemberChanged):
                 member, old, new = effect
                 log.info("%s %d at %s: %s -> %s", member.role, member.number, member.address,
                          old, new)  # fmt: skip
                 for fn in tuple(self._subscribers):
                     self._call(fn, member, old, new)
-            elif isinstance(effect, OtherMap):
+            elif isinstance(effect, OtherMapSeen):
                 for told in tuple(self._on_epoch):
                     self._call(told, effect.address, effect.epoch, effect.digest)
             else:
@@ -219,7 +219,8 @@ class Gossip:
         if changed or now >= self.core.refresh_at:
             total, free, load = self._info()
             self.core.refresh(
-                swimeffects.Info(node_map.epoch, node_map.digest, total, free, float(load)), now
+                swimeffects.LocalVitals(node_map.epoch, node_map.digest, total, free, float(load)),
+                now,
             )
 
     def map_changed(self) -> None:
@@ -246,7 +247,7 @@ class Gossip:
 
     # -------------------------------------------------------------------------------------- views
 
-    def _on_members(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_members(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         """`node.members() -> (map, ...)`: everybody else, as this daemon sees them."""
         now = self._now()
         found = []
@@ -281,7 +282,7 @@ class Gossip:
         """
         return self.core.is_up(member_key(number, role))
 
-    def members(self) -> tuple[Snapshot, ...]:
+    def members(self) -> tuple[MemberSnapshot, ...]:
         """All members other than this one, by number and role."""
         return self.core.members()
 

@@ -27,7 +27,7 @@ import trio
 
 from dfs.errors import ConfigError
 
-VARIABLE = "DFS_LOCAL_USERS"  # whom to trust besides root and ourselves, see `Trust.of`
+VARIABLE = "DFS_LOCAL_USERS"  # whom to trust besides root and ourselves, see `LocalTrust.of`
 EVERYBODY = "any"
 ACCOUNT = "dfs"  # as which the units of `deploy/systemd` run daemons
 NOBODY = 65534  # also stands for whoever has no number in our user namespace
@@ -50,7 +50,7 @@ _reading = trio.CapacityLimiter(1)  # threads that read tables and user database
 
 
 @dataclass(frozen=True, slots=True)
-class Trust:
+class LocalTrust:
     """Which users of this machine may be at the other end of our connections."""
 
     users: frozenset[int]
@@ -58,7 +58,7 @@ class Trust:
     everybody: bool = False
 
     @classmethod
-    def of(cls, text: str) -> "Trust":
+    def of(cls, text: str) -> "LocalTrust":
         """Root, ourselves, and whom `text` names: `alice,1001,@group`, or `any` for everybody.
 
         Raises `ConfigError` for a name that this machine does not know.
@@ -81,12 +81,12 @@ class Trust:
         return cls(frozenset(users), frozenset(groups), EVERYBODY in names)
 
     @classmethod
-    def of_environment(cls) -> "Trust":
+    def of_environment(cls) -> "LocalTrust":
         """As `of`, with the text of the variable `DFS_LOCAL_USERS`."""
         return cls.of(os.environ.get(VARIABLE, ""))
 
     @classmethod
-    def of_servers(cls, owner: int) -> "Trust":
+    def of_servers(cls, owner: int) -> "LocalTrust":
         """As a client of daemons has it: these may also be those of user `dfs`, or of `owner`."""
         try:
             daemons = pwd.getpwnam(ACCOUNT).pw_uid
@@ -94,7 +94,7 @@ class Trust:
             daemons = 0
         return cls.of_environment().also(daemons, owner)
 
-    def also(self, *users: int) -> "Trust":
+    def also(self, *users: int) -> "LocalTrust":
         """This and more users."""
         return replace(self, users=self.users.union(users))
 

@@ -3,7 +3,7 @@
 Where the kernel groups processes by session (sched(7), "autogroup"), each group gets an equal share
 and nice values count only inside one.  So a child has a session of its own, which alone halves the
 worst delays of its daemon, and the least weight among all groups.  On a busy machine that can be
-next to nothing, while commits may wait for a fold: a job that has waited for `PATIENCE` seconds
+next to nothing, while commits may wait for a fold: a job that has waited for `STARVATION_LIMIT` seconds
 gets the share of everybody else until it is done.  Both need no privileges.
 
 Elsewhere (in a control group that limits the processor, on other kernels) the child's nice value
@@ -14,10 +14,10 @@ import errno
 from pathlib import Path
 
 LOW, FAIR = 19, 0  # nice values of the group
-PATIENCE = 1.0  # seconds that a job waits for a processor, all in all
+STARVATION_LIMIT = 1.0  # seconds that a job waits for a processor, all in all
 
 
-class Leftovers:
+class CpuShare:
     """Sets the share of one child, which is in a session of its own."""
 
     __slots__ = ("_nice", "_pid", "_waited")
@@ -35,7 +35,7 @@ class Leftovers:
 
     def check(self) -> None:
         """Call about once a second while the job runs."""
-        self._set(FAIR if self._waits() - self._waited > PATIENCE else LOW)
+        self._set(FAIR if self._waits() - self._waited > STARVATION_LIMIT else LOW)
 
     def _waits(self) -> float:
         """Seconds for which the child was ready to run and did not, since it started."""

@@ -28,7 +28,7 @@ import trio
 from dfs.clock import Clock
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Buffer, Context, Deferred, Handler, Priority, Reply, Rpc
+from dfs.env import Buffer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
 from dfs.hashing import DIGEST_SIZE
 
@@ -358,7 +358,7 @@ class MapKeeper:
         for partition in partitions:
             changed = current.last_change(role, partition)
             if self.rule_stale(epoch, changed):
-                raise stale(current, epoch, changed)
+                raise stale_epoch_error(current, epoch, changed)
 
     def rule_stale(self, epoch: int, changed: int) -> bool:
         """A caller that does not know the last change of the homes counts the wrong ones."""
@@ -378,7 +378,7 @@ class MapKeeper:
         with the arguments.  Plain functions stay plain as long as nothing has to be awaited.
         """
 
-        def guarded(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Any:
+        def guarded(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
             if ctx.epoch > self.current.epoch:
                 return late(ctx, args, data)
             if self.forked or ctx.epoch < self.current.epoch:
@@ -396,9 +396,9 @@ class MapKeeper:
                 return self._follow(made, epoch)
             return _Admitted(self, made, epoch)
 
-        async def late(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+        async def late(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             await self.catch_up(ctx.epoch)
-            return await awaited(guarded(ctx, args, data))
+            return await await_reply(guarded(ctx, args, data))
 
         return guarded
 
@@ -418,7 +418,7 @@ class MapKeeper:
         return found
 
 
-async def awaited(made: Any) -> Reply:
+async def await_reply(made: Any) -> Reply:
     """Wait for what a handler returned, whatever it is: a reply, a `Deferred` or an awaitable."""
     if isinstance(made, Deferred):
         done = trio.Event()
@@ -461,7 +461,7 @@ class _Admitted:
         self._keeper._leave(self._epoch)
 
 
-def stale(current: ClusterMap, epoch: int, changed: int) -> StaleEpoch:
+def stale_epoch_error(current: ClusterMap, epoch: int, changed: int) -> StaleEpoch:
     """The refusal of a request of `epoch`, with the map that the caller lacks."""
     return StaleEpoch(
         f"epoch {epoch} is older than the last change of replica placement, in epoch {changed}:"

@@ -10,17 +10,17 @@ from typing import Any
 import trio
 
 from dfs.env import Priority
-from dfs.rpc.breaker import Breaker
+from dfs.rpc.breaker import CircuitBreaker
 from dfs.rpc.client import Link
-from dfs.rpc.credentials import Credential, Welcome, everybody
-from dfs.rpc.identity import Trust
+from dfs.rpc.credentials import Credential, RevocationCheck, never_revoked
+from dfs.rpc.identity import LocalTrust
 from dfs.rpc.timers import Timers
 from dfs.wire.connection import Connection
 
 BULK_SIZE = 64 << 10  # a request with more data than this is bulk whatever its priority
 
 
-class Pool:
+class LinkPool:
     """All links of an endpoint, by address."""
 
     def __init__(
@@ -31,9 +31,9 @@ class Pool:
         nursery: trio.Nursery,
         random: Random,
         counts: dict[str, int],
-        trust: Trust,
+        trust: LocalTrust,
         credential: Credential | None,
-        welcome: Welcome = everybody,
+        welcome: RevocationCheck = never_revoked,
     ) -> None:
         """Empty; the links' tasks run in `nursery`."""
         self._shared: dict[str, Any] = {
@@ -47,7 +47,7 @@ class Pool:
             "welcome": welcome,
         }
         self._random = random
-        self._breakers: dict[str, Breaker] = {}  # one for both links: the peer is the same
+        self._breakers: dict[str, CircuitBreaker] = {}  # one for both links: the peer is the same
         self._control: dict[str, Link] = {}
         self._bulk: dict[str, Link] = {}
 
@@ -59,7 +59,7 @@ class Pool:
         if link is None:
             breaker = self._breakers.get(address)
             if breaker is None:
-                breaker = self._breakers[address] = Breaker(self._random)
+                breaker = self._breakers[address] = CircuitBreaker(self._random)
             links[address] = link = Link(address, bulk=bulk, breaker=breaker, **self._shared)
         return link
 

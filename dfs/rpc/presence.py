@@ -1,4 +1,4 @@
-"""`Presence`: a daemon's part in the gossip.  It is seen, and fetches newer maps it hears of.
+"""`DaemonMembership`: a daemon's part in the gossip.  It is seen, and fetches newer maps it hears of.
 
 Only with a `MapKeeper`: a map that never changes needs no news.
 """
@@ -9,15 +9,15 @@ from collections.abc import Callable
 import trio
 
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.swimeffects import Snapshot
+from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env
 from dfs.errors import DfsError
-from dfs.rpc.gossip import Gossip, Info
+from dfs.rpc.gossip import DaemonLoad, GossipDriver
 from dfs.rpc.mapkeeper import MapKeeper
 
 
-class Presence(ABC):
-    """Connects `Gossip` with the map keeper; subclasses say whose changes of status matter."""
+class DaemonMembership(ABC):
+    """Connects `GossipDriver` with the map keeper; subclasses say whose changes of status matter."""
 
     def __init__(
         self,
@@ -36,12 +36,12 @@ class Presence(ABC):
         self._news = trio.Event()
         self._source = ("", 0)  # address and epoch of the newest map heard of
         self.last_error = ""
-        self.gossip = Gossip(env, number, role, keeper, boot=boot, info=self._info)
+        self.gossip = GossipDriver(env, number, role, keeper, boot=boot, info=self._info)
         self.gossip.on_epoch(self._heard)
         self.gossip.subscribe(self._status)
 
     async def run(self) -> None:
-        """Take part until cancelled; raises `Usurped` when another process has our identity."""
+        """Take part until cancelled; raises `DuplicateNodeError` when another process has our identity."""
         unsubscribe = self._keeper.subscribe(self._switched)
         try:
             async with trio.open_nursery() as nursery:
@@ -51,12 +51,12 @@ class Presence(ABC):
             unsubscribe()
 
     @abstractmethod
-    def _status(self, member: Snapshot, old: str, new: str) -> None:
+    def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
         """A member's status changed, or it started again."""
 
-    def _info(self) -> Info:
+    def _info(self) -> DaemonLoad:
         total, free = self._env.disk.usage()
-        return Info(total, free, self._load())
+        return DaemonLoad(total, free, self._load())
 
     def _switched(self, _old: ClusterMap, _new: ClusterMap) -> None:
         self.gossip.map_changed()

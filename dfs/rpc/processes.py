@@ -21,7 +21,7 @@ import trio
 
 from dfs.codec import MAX_SIZE, pack, unpack
 from dfs.errors import DfsError, InvalidArgument, from_wire
-from dfs.rpc.leftovers import Leftovers
+from dfs.rpc.leftovers import CpuShare
 from dfs.rpc.worker import LENGTH
 
 CHECK = 0.5  # seconds between looks at how a job gets on
@@ -127,7 +127,7 @@ class _Child:
             start_new_session=True,
         )
         self.rests_since = 0.0
-        self._share = Leftovers(self._process.pid)
+        self._share = CpuShare(self._process.pid)
         stdin, stdout = self._process.stdin, self._process.stdout
         if stdin is None or stdout is None:
             raise ValueError("a child has both pipes")

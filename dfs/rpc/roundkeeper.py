@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from dfs.codec import pack, unpack
-from dfs.env import Context, Disk, Handler, Priority, Reply, Rpc
+from dfs.env import Disk, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.errors import Corrupt, DfsError, NotFound, UnknownMethod
 
 log = logging.getLogger(__name__)
@@ -26,11 +26,11 @@ AGAIN = 1.0  # before the others are asked again, twice as long each time
 SELDOM = 30.0  # at most: in each round the collector tells those that are there
 
 
-class RoundKeeper:
+class GcCycleKeeper:
     """The newest round known here, 0 before the first one; `load` it before anything is stamped."""
 
     def __init__(self, disk: Disk, level: Callable[[], int] = lambda: 0) -> None:
-        """Know none; `level` tells how full the disk is (`dfs.limits.Level`)."""
+        """Know none; `level` tells how full the disk is (`dfs.limits.DiskLevel`)."""
         self._level = level
         self.now = 0
         self._told = 0  # the newest of which the collector itself told
@@ -113,7 +113,7 @@ class RoundKeeper:
     def handlers(self) -> dict[str, Handler]:
         """`gc.round`."""
 
-        async def hear(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def hear(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (await self.hear(args[0]), int(self._level())), b""
 
         return {"gc.round": hear}

@@ -1,4 +1,4 @@
-"""`SecureChannel`: a channel between machines, encrypted and with certificates of both ends.
+"""`TlsChannel`: a channel between machines, encrypted and with certificates of both ends.
 
 TLS 1.3 through memory buffers, so that many small frames leave in one record and one system call,
 and bulk arrives in large pieces.  An exception of `ssl` costs as much as a small message, so
@@ -27,7 +27,7 @@ class DoesNotEncrypt(Forbidden):
     """The other end answers in plain frames."""
 
 
-class SecureChannel(Channel):
+class TlsChannel(Channel):
     """See the module's docstring and `Channel`; call `handshake` first."""
 
     __slots__ = ("_incoming", "_more", "_outgoing", "_read", "_rest", "_write", "tls")

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.clock import Clock
-from dfs.env import Context, Deferred, Handler, Reply
+from dfs.env import Deferred, Handler, Reply, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -43,18 +43,26 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.grants import FOR_OPERATORS
-from dfs.rpc.audit import Audit
-from dfs.rpc.budget import Budget, Share
+from dfs.rpc.audit import AuditLog
+from dfs.rpc.budget import ConnectionShare, RequestBudget
 from dfs.rpc.client import FEW, first_error
-from dfs.rpc.credentials import FILE, OPERATOR, OPERATORS, USER, Credential, Peer, Welcome
-from dfs.rpc.identity import Trust, find_user, is_loopback
-from dfs.rpc.secure import HANDSHAKE, SecureChannel
+from dfs.rpc.credentials import (
+    FILE,
+    OPERATOR,
+    OPERATORS,
+    USER,
+    Credential,
+    PeerIdentity,
+    RevocationCheck,
+)
+from dfs.rpc.identity import LocalTrust, find_user, is_loopback
+from dfs.rpc.secure import HANDSHAKE, TlsChannel
 from dfs.rpc.transport import Channel, accept, explain, peek
-from dfs.rpc.turn import Turn
-from dfs.rpc.users import Users
-from dfs.wire.arguments import Sender
+from dfs.rpc.turn import MessageBatch
+from dfs.rpc.users import GrantCache
+from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import CHECKS, SENDERS
-from dfs.wire.connection import Connection, Event, State, encode_value
+from dfs.wire.connection import Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 
 if TYPE_CHECKING:
@@ -66,7 +74,7 @@ CONNECTION_LIMIT = 64 << 20  # bytes of large requests of one connection
 ADMIT_WAIT = 2.0  # seconds a large request waits for room
 HANDSHAKE_TIMEOUT = 10.0
 GREETING_LIMIT = 1024  # connections that have not greeted
-STANDSTILL = 60.0  # seconds without a byte that we have memory for
+STALL_TIMEOUT = 60.0  # seconds without a byte that we have memory for
 REPLY_LIMIT = 64 << 20  # bytes of answers queued before no more requests are read
 _WHERE = (
     f": use a user's cluster file (`dfs user add` writes one), copy {FILE} from the directory of"
@@ -77,7 +85,7 @@ TASK_LIMIT = 4096  # coroutine handlers running for one connection
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
 
 
-class Server:
+class RpcServer:
     """Handlers behind one listening socket."""
 
     def __init__(
@@ -85,16 +93,16 @@ class Server:
         handlers: Mapping[str, Handler],
         *,
         greet: Callable[[], Connection],
-        budget: Budget,
+        budget: RequestBudget,
         clock: Clock,
         counts: dict[str, int],
         methods: dict[str, list[float]],
-        turn: Turn,
-        trust: Trust,
+        turn: MessageBatch,
+        trust: LocalTrust,
         credential: Credential | None,
-        welcome: Welcome,
-        users: Users | None,
-        audit: Audit | None = None,
+        welcome: RevocationCheck,
+        users: GrantCache | None,
+        audit: AuditLog | None = None,
     ) -> None:
         """`greet` makes the server side of a new connection; `trust` says who of here may come in.
 
@@ -115,7 +123,7 @@ class Server:
         self.welcome = welcome
         self.users = users
         self.audit = audit
-        self._certified: dict[_Session, Peer] = {}
+        self._certified: dict[_Session, PeerIdentity] = {}
         self.plain: set[_Session] = set()  # from other machines, while that is still allowed
         self._greeting: dict[object, trio.CancelScope] = {}  # oldest first
 
@@ -133,7 +141,7 @@ class Server:
             self._greeting.pop(me, None)
 
     @contextmanager
-    def serving(self, session: "_Session", peer: Peer) -> Iterator[None]:
+    def serving(self, session: "_Session", peer: PeerIdentity) -> Iterator[None]:
         """While somebody with a certificate is connected."""
         self._certified[session] = peer
         try:
@@ -176,17 +184,17 @@ class _Session:
     )  # fmt: skip
 
     def __init__(
-        self, server: Server, nursery: trio.Nursery, sock: socket.socket, source: str
+        self, server: RpcServer, nursery: trio.Nursery, sock: socket.socket, source: str
     ) -> None:
         self._server = server
         self._nursery = nursery
         self._peer = source
         self._channel = Channel(sock, server.greet())
-        self._senders = Sender.ANYBODY  # as whom the peer may ask
+        self._senders = CallerRole.ANYBODY  # as whom the peer may ask
         self._grants: Grants | None = None  # what of that a user may
         self._who = ""  # who is at the other end, as far as that is proven
         self._unwelcome = ""  # why he may not any more
-        self._share = Share(CONNECTION_LIMIT)
+        self._share = ConnectionShare(CONNECTION_LIMIT)
         self._charge = 0  # bytes taken from the budget for the frame that is being received
         self._tasks = 0
         self._closed = False
@@ -208,9 +216,9 @@ class _Session:
                         stack.enter_context(server.serving(self, certified))
                     channel = self._channel
                     channel.on_progress = self._progress
-                    channel.send_timeout = STANDSTILL
+                    channel.send_timeout = STALL_TIMEOUT
                     events: list[Event] = []
-                    while channel.connection.state is State.GREETING:
+                    while channel.connection.state is ConnectionState.GREETING:
                         events = await channel.receive()
                 peer = channel.connection.peer
                 self._peer = f"{peer.name if peer else '?'}@{self._peer}"
@@ -238,7 +246,7 @@ class _Session:
             self._channel.flush()  # the GOODBYE, if there is one
             self._channel.close()
 
-    async def _identify(self) -> Peer | None:
+    async def _identify(self) -> PeerIdentity | None:
         """Find out who is at the other end, and have him refused if he may not come in.
 
         Returns who has a certificate.
@@ -246,10 +254,10 @@ class _Session:
         server, sock, connection = self._server, self._channel.sock, self._channel.connection
         credential = server.credential
         if credential is not None and await peek(sock) == HANDSHAKE:
-            channel = SecureChannel(sock, connection, credential.server, server=True)
+            channel = TlsChannel(sock, connection, credential.server, server=True)
             self._channel = channel
             await channel.handshake()
-            peer = Peer.of(channel.tls.getpeercert())
+            peer = PeerIdentity.of(channel.tls.getpeercert())
             self._who = str(peer)
             if peer.kind == USER and server.users is not None:
                 try:
@@ -281,7 +289,7 @@ class _Session:
             audit.refused(self._who, self._peer, method)
         if self._unwelcome:
             return Forbidden(self._unwelcome)
-        if Sender.STRANGER in self._senders:
+        if CallerRole.STRANGER in self._senders:
             return Forbidden(f"connections from other machines need a credential{_WHERE}")
         if self._grants is not None:
             user = self._who.rpartition("/")[0]  # which of his credentials that is helps nobody
@@ -290,7 +298,7 @@ class _Session:
             f"{method} is not permitted for {self._peer}: {why or 'it requires other permissions'}"
         )
 
-    def judge(self, peer: Peer) -> None:
+    def judge(self, peer: PeerIdentity) -> None:
         """Have somebody ask what his certificate allows, or next to nothing if he is unwelcome."""
         users, senders = self._server.users, peer.senders
         self._unwelcome, self._grants = self._server.welcome(peer), None
@@ -303,7 +311,7 @@ class _Session:
                 senders = OPERATORS if grants.admin else senders
             except Forbidden as e:
                 self._unwelcome = str(e)
-        self._senders = Sender.FORMER if self._unwelcome else senders
+        self._senders = CallerRole.FORMER if self._unwelcome else senders
 
     def end_if_unwelcome(self) -> None:
         """Whoever has another credential by now comes again with it."""
@@ -342,10 +350,10 @@ class _Session:
 
     async def _receive_more(self) -> list[Event]:
         """Of a large request."""
-        with trio.move_on_after(STANDSTILL):
+        with trio.move_on_after(STALL_TIMEOUT):
             return await self._channel.receive()
         raise DeadlineExceeded(
-            f"a request of {self._charge} bytes made no progress for {STANDSTILL:g} s"
+            f"a request of {self._charge} bytes made no progress for {STALL_TIMEOUT:g} s"
         )
 
     def _progress(self) -> None:
@@ -402,8 +410,8 @@ class _Session:
                 served = methods[method] = [0, 0, 0.0]
             served[0] += 1
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
-            context = Context(self._peer, epoch, deadline, priority, grants)
-            if senders is not Sender.ANYBODY and not SENDERS[method] & senders:
+            context = RequestContext(self._peer, epoch, deadline, priority, grants)
+            if senders is not CallerRole.ANYBODY and not SENDERS[method] & senders:
                 self._refuse(wanted, stream, priority, method, self._forbidden(method))
                 continue
             check = CHECKS.get(method)
@@ -520,7 +528,7 @@ class _Session:
                 (type(error).code if isinstance(error, DfsError) else 1, str(error), ())
             )
         connection = self._channel.connection
-        if connection.state is State.OPEN:
+        if connection.state is ConnectionState.OPEN:
             connection.send(ERROR, stream, meta, priority=priority)
 
 

@@ -15,7 +15,7 @@ from dfs.env import Rpc
 AVOIDED = 5.0  # seconds
 
 
-class Silence:
+class UnresponsiveNodes:
     """False when everybody answers, as far as is known."""
 
     __slots__ = ("_monotonic", "_until")
@@ -49,12 +49,12 @@ class Silence:
         return True
 
 
-_of_endpoints: "WeakKeyDictionary[Rpc, Silence]" = WeakKeyDictionary()
+_of_endpoints: "WeakKeyDictionary[Rpc, UnresponsiveNodes]" = WeakKeyDictionary()
 
 
-def silence_of(rpc: Rpc, clock: Clock) -> Silence:
+def unresponsive_nodes_of(rpc: Rpc, clock: Clock) -> UnresponsiveNodes:
     """The memory of an endpoint."""
     found = _of_endpoints.get(rpc)
     if found is None:
-        found = _of_endpoints[rpc] = Silence(clock.monotonic)
+        found = _of_endpoints[rpc] = UnresponsiveNodes(clock.monotonic)
     return found

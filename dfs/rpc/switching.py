@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from dfs import authority
-from dfs.env import Context, Disk, Handler, Reply, Rpc
+from dfs.env import Disk, Handler, Reply, RequestContext, Rpc
 from dfs.errors import AlreadyExists, ConfigError
 from dfs.rpc.credentials import FILE, LENIENT
 
@@ -19,14 +19,14 @@ _KEY = "credential.key"  # until its certificate comes
 def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
     """For a daemon over its data directory."""
 
-    async def key(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def key(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(FILE):
             raise AlreadyExists("this daemon already has a credential")
         private, public = await trio.to_thread.run_sync(authority.new_key)
         disk.write_atomic(_KEY, private)
         return (public,), b""
 
-    def adopt(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def adopt(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(FILE) or not disk.exists(_KEY):
             raise AlreadyExists(
                 "this daemon already has a credential, or no key was requested from it"
@@ -39,7 +39,7 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
         disk.unlink(_KEY)
         return (), b""
 
-    def keep(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def keep(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         if not disk.exists(FILE):
             raise ConfigError(
                 "a daemon without a credential cannot store the certificate authority"
@@ -47,10 +47,10 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
         disk.write_atomic(authority.FILE, args[0])
         return (), b""
 
-    def plain(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def plain(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (tuple(sorted(getattr(rpc, "plain", set)())),), b""
 
-    def strict(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def strict(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(LENIENT):
             disk.unlink(LENIENT)
         return (), b""

@@ -8,7 +8,7 @@ that the messages caused to be sent, and once for all of them.
 from collections.abc import Callable
 
 
-class Turn:
+class MessageBatch:
     """Collects functions while it is open, and calls them when it ends."""
 
     __slots__ = ("_fns", "_open")

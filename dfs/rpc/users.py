@@ -1,4 +1,4 @@
-"""`Users`: what a daemon knows of the users that are connected to it."""
+"""`GrantCache`: what a daemon knows of the users that are connected to it."""
 
 import logging
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from dfs.clock import Clock
 from dfs.cluster.map import ClusterMap
 from dfs.env import Rpc
 from dfs.errors import DfsError, Forbidden, Unreachable
-from dfs.grants import PREFIX, Grants, merged
+from dfs.grants import PREFIX, Grants, merge_siblings
 from dfs.ids import CLUSTER_SPACE
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ HEAD_START = 0.3  # seconds after which the next is asked as well: who comes wai
 UNKNOWN = "unknown user"  # in the details of an error: the node is there, others are not
 
 
-class Users:
+class GrantCache:
     """Records of users, read by quorum through any metadata node.
 
     While no quorum answers, what was known goes on: who was let in works on, others wait outside.
@@ -99,7 +99,7 @@ class Users:
                     with trio.move_on_after(HEAD_START):
                         await failed.wait()
         if found:
-            grants = merged(found[0])
+            grants = merge_siblings(found[0])
             return None if grants is None else replace(grants, user=name)
         for error in failures:
             log.info("cannot look up the grants of user %s: %s", name, error)

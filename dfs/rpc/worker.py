@@ -21,7 +21,7 @@ import trio
 from dfs import timeslice
 from dfs.codec import pack, unpack
 from dfs.errors import DfsError, leaves, to_wire
-from dfs.memory import give_back
+from dfs.memory import trim_heap
 
 LENGTH = struct.Struct("<I")
 PR_SET_PDEATHSIG = 1
@@ -44,7 +44,7 @@ def serve(jobs: BinaryIO, answers: BinaryIO) -> None:
         answers.write(LENGTH.pack(len(answer)) + answer)
         answers.flush()
         del answer
-        give_back()  # until the next job, which may be far away
+        trim_heap()  # until the next job, which may be far away
 
 
 def _answer(job: list[bytes]) -> tuple[bool, Any]:
@@ -77,7 +77,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # ^C is for the parent, which then ends us
     with contextlib.suppress(OSError):
         os.nice(NICE)
-    timeslice.wish(timeslice.USUAL)
+    timeslice.set_timeslice(timeslice.DEFAULT)
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     serve(sys.stdin.buffer, answers)

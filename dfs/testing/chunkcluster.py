@@ -6,11 +6,11 @@ from typing import Any
 
 import trio
 
-from dfs.chunkserver.segments import StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.clock import Clock
-from dfs.cluster.map import ClusterMap, Node, Params
+from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.env import Env
 from dfs.testing.disk import UNLIMITED, SimDisk
 from dfs.testing.network import SimNetwork
@@ -44,7 +44,7 @@ async def inline(fn: Callable[..., Any], *args: Any) -> Any:
 def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> ClusterMap:
     """A map of `count` nodes, `per_host` of them on each host, each host in a zone of its own."""
     nodes = tuple(
-        Node(
+        ClusterNode(
             number=i,
             node_id=bytes([i]) * 16,
             name=f"n{i}",
@@ -58,7 +58,9 @@ def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> Clu
         )
         for i in range(1, count + 1)
     )
-    return ClusterMap.create(b"c" * 16, nodes, params=Params(n=n, w=w, r=n + 1 - w, pw=w))
+    return ClusterMap.create(
+        b"c" * 16, nodes, params=ReplicationParams(n=n, w=w, r=n + 1 - w, pw=w)
+    )
 
 
 class ChunkCluster:
@@ -72,7 +74,7 @@ class ChunkCluster:
         nursery: trio.Nursery,
         count: int,
         *,
-        options: StoreOptions | None = None,
+        options: ChunkStoreOptions | None = None,
         capacity: int = UNLIMITED,
         node_class: type[ChunkNode] = ChunkNode,
         n: int = 3,
@@ -88,7 +90,7 @@ class ChunkCluster:
         self.disks = {i: SimDisk(random, capacity=capacity) for i in range(1, count + 1)}
         self.nodes: dict[int, ChunkNode] = {}
         self.node_class = node_class
-        self.options = options or StoreOptions(
+        self.options = options or ChunkStoreOptions(
             segment_size=1 << 20, reserve=0, hint_every=1 << 16, least_dead=1 << 16
         )
         self._scopes: dict[int, trio.CancelScope] = {}

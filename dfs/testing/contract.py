@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.env import Buffer, Buffers, Context, Deferred, Endpoint, Handler, Priority, Reply
+from dfs.env import Buffer, Buffers, Deferred, Endpoint, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     ConfigError,
     Corrupt,
@@ -25,7 +25,7 @@ from dfs.errors import (
 
 
 @dataclass
-class World:
+class EndpointPair:
     """Two endpoints that reach each other."""
 
     client: Endpoint
@@ -34,29 +34,29 @@ class World:
     nowhere: str  # an address at which nobody serves
 
 
-def _echo(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+def _echo(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     return args, data
 
 
-def _describe(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+def _describe(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     return (context.peer, context.epoch, context.deadline, context.priority), b""
 
 
-def _refuse(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+def _refuse(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     raise FsError("no such directory", 2)
 
 
-async def _later(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+async def _later(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     await trio.sleep(args[0])
     return (len(data), *args), data
 
 
-async def _refuse_later(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+async def _refuse_later(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     await trio.lowlevel.checkpoint()
     raise Corrupt("bad bytes", b"id", 7)
 
 
-def _deferred(context: Context, args: tuple[Any, ...], data: memoryview) -> Deferred:
+def _deferred(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Deferred:
     answer = Deferred()
     soon = trio.lowlevel.current_trio_token().run_sync_soon
     if args[0] == "now":
@@ -84,12 +84,12 @@ HANDLERS: dict[str, Handler] = {
 class RpcContract:
     """The tests."""
 
-    def world(self) -> AbstractAsyncContextManager[World]:
+    def world(self) -> AbstractAsyncContextManager[EndpointPair]:
         """Two fresh endpoints, started."""
         raise NotImplementedError
 
     async def start(
-        self, nursery: trio.Nursery, world: World, handlers: dict[str, Handler] = HANDLERS
+        self, nursery: trio.Nursery, world: EndpointPair, handlers: dict[str, Handler] = HANDLERS
     ) -> str:
         """Serve in the nursery; returns the address."""
 
@@ -283,7 +283,7 @@ class RpcContract:
         heard: list[tuple[Any, bytes]] = []
         done = trio.Event()
 
-        def hear(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+        def hear(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             heard.append((args, bytes(data)))
             if len(heard) == 5:
                 done.set()

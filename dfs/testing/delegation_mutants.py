@@ -4,8 +4,8 @@ from typing import Any
 
 from dfs.errors import DfsError
 from dfs.ids import SessionId
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import Delegated, Standing
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import Delegated, LeaseTimers
 from dfs.metadata.home.requests import Commit, Open, Request
 from dfs.volume import entries
 
@@ -29,21 +29,21 @@ MUTANTS = {
 }
 
 
-class _NoEpoch(HomeCore):
+class _NoEpoch(LeaderCore):
     def _rejection(self, session: Any, request: Commit, now: int) -> DfsError | None:
         if request.epoch:
             return None
         return super()._rejection(session, request, now)
 
 
-class _EpochKept(HomeCore):
+class _EpochKept(LeaderCore):
     def _start_batch(self, formed: Any, kind: int, now: int, body: Any, answers: Any) -> None:
         if kind == entries.DELEGATION and body[1:] == (0,):
             body = (self.epoch, 0)
         super()._start_batch(formed, kind, now, body, answers)
 
 
-class _SurvivesClose(HomeCore):
+class _SurvivesClose(LeaderCore):
     def _apply(self, seq: int, kind: int, stamp: int, body: tuple[Any, ...]) -> None:
         before = self.epoch, self.holder
         super()._apply(seq, kind, stamp, body)
@@ -51,13 +51,13 @@ class _SurvivesClose(HomeCore):
             self.epoch, self.holder = before
 
 
-class _CommitsPast(HomeCore):
+class _CommitsPast(LeaderCore):
     def _rejection(self, session: Any, request: Commit, now: int) -> DfsError | None:
         answer = super()._rejection(session, request, now)
         return None if isinstance(answer, Delegated) else answer
 
 
-class _OpensPast(HomeCore):
+class _OpensPast(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         holder = self.holder
         if isinstance(request, Open):
@@ -66,17 +66,17 @@ class _OpensPast(HomeCore):
         self.holder = holder
 
 
-class _Impatient(Standing):
+class _Impatient(LeaseTimers):
     def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
         return min(super().revoke_delay(holder, progress, now), 10.0 - self.idle_time(holder, now))
 
 
-class _Unbiased(Standing):
+class _Unbiased(LeaseTimers):
     def idle_time(self, sid: SessionId, now: float) -> float:
         return now - self._beats.get(sid, self.since - 100.0)
 
 
-CORES: dict[str, type[HomeCore]] = {
+CORES: dict[str, type[LeaderCore]] = {
     "no_epoch": _NoEpoch,
     "epoch_kept": _EpochKept,
     "survives_close": _SurvivesClose,
@@ -84,7 +84,7 @@ CORES: dict[str, type[HomeCore]] = {
     "opens_past": _OpensPast,
 }
 
-STANDINGS: dict[str, type[Standing]] = {
+STANDINGS: dict[str, type[LeaseTimers]] = {
     "hasty_revoke": _Impatient,
     "take_over_revokes": _Unbiased,
     "take_over_grants": _Unbiased,

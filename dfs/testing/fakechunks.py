@@ -5,7 +5,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.clock import Clock, SystemClock
 from dfs.env import Buffer
 from dfs.errors import DfsError, DiskFull, NotFound, Unreachable
@@ -36,7 +36,7 @@ class FakeChunks:
         self.store = store
         self.encrypts = False
         self._mine: set[bytes] = set()
-        self._prepared: WeakValueDictionary[bytes, Prepared] = WeakValueDictionary()
+        self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Nothing to do in the background."""
@@ -55,18 +55,18 @@ class FakeChunks:
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
-    async def prepare(self, data: Buffer | Sequence[Buffer]) -> Prepared:
+    async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
         """Name a chunk; it can be read by this client until its put has ended."""
         parts = [data] if isinstance(data, (bytes, bytearray, memoryview)) else data
         plain = b"".join(parts)
         if not 0 < len(plain) <= 4 << 20:
             raise DfsError(f"chunk of {len(plain)} bytes")
-        prepared = Prepared(digest(plain), [plain], [plain])
+        prepared = PreparedChunk(digest(plain), [plain], [plain])
         self._prepared[prepared.chunk_id] = prepared
         return prepared
 
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Store a prepared chunk; no round of the collector ever begins here."""
         await trio.sleep(self.store.delay)

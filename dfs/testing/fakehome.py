@@ -1,8 +1,8 @@
 """An in-memory cluster for tests of the client: one sequential home, dict blobs, dict chunks.
 
-`FakeHome` implements the `vol.*` and `jrnl.genesis` methods with a plain list as the journal and
+`FakeLeader` implements the `vol.*` and `jrnl.genesis` methods with a plain list as the journal and
 optimistic concurrency judged one request at a time.  It delegates volumes when it is told to
-(`FakeHome.delegates`), recalls the delegation when another session asks for anything, and revokes
+(`FakeLeader.delegates`), recalls the delegation when another session asks for anything, and revokes
 it when it is told to (`revoke`) or `revoke_after` seconds after the recall.  Every client gets its
 own `FakeRpc`, whose knobs make calls slow, unreachable, or executed without an answer; arguments
 and results go through `dfs.codec`, so that only what fits on the wire passes.
@@ -36,14 +36,14 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.hashing import digest
-from dfs.metadata.home.requests import check_commit, made_commit
-from dfs.metadata.home.sessions import Session
+from dfs.metadata.home.requests import check_commit, parse_commit
+from dfs.metadata.home.sessions import SessionRecord
 from dfs.testing.fakechunks import FakeChunks, FakeChunkStore
 from dfs.testing.fakevolume import FakeVolume, chunks_named
 from dfs.volume import effects as fx
 from dfs.volume import entries, tree
 from dfs.volume.validation import validate
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 HOMES = (1, 2, 3)
 ON_THE_WAY = 60 * 10**9  # ns that a commit may be old when it arrives
@@ -113,7 +113,7 @@ class FakeBlobs:
         return {h: self.stored[h] for h in wanted}
 
 
-class FakeHome:
+class FakeLeader:
     """The homes of all volumes, agreeing by being one object.
 
     `delegates`: whether `vol.delegate` grants at once to a session that is the volume's only one;
@@ -300,7 +300,7 @@ class FakeHome:
     ) -> Any:
         request = (sid, no, base, have, txns, oldest, epoch)
         check_commit(request)  # the limits of a real leader
-        made_commit(request)
+        parse_commit(request)
         if sid in v.sessions:
             old = epoch and (epoch, sid) != (v.epoch, v.holder)
             if old and no != v.sessions[sid][0]:
@@ -312,7 +312,7 @@ class FakeHome:
         if no != session[0]:
             verdicts = []
             accepted: list[Any] = []
-            own = Window(0)
+            own = ConflictWindow(0)
             for keys, groups, effects in txns:
                 validate(effects, system=v.system)
                 ok = bool(epoch) or not (
@@ -374,7 +374,7 @@ class FakeHome:
     async def _held(self, v: FakeVolume, sid: int, seq: int) -> Any:
         if self.older:
             raise UnknownMethod("vol.held")
-        sessions = [Session(each, s[2], s[3], "") for each, s in v.sessions.items()]
+        sessions = [SessionRecord(each, s[2], s[3], "") for each, s in v.sessions.items()]
 
         def silence(each: int) -> float:
             return 1e9 if each in self.silent else 0.0
@@ -403,7 +403,7 @@ class _Folding:
         self.root = root
         self.edits: dict[bytes, bytes | None] = {}
 
-    def node(self, name: bytes) -> tree.Node:
+    def node(self, name: bytes) -> tree.TreeNode:
         return tree.decode(self.blobs[name])
 
     def get(self, key: bytes) -> bytes | None:
@@ -428,7 +428,7 @@ class FakeRpc:
     `lose_request`, `lose_answer`: probabilities; a lost answer means that the request was executed.
     """
 
-    def __init__(self, home: FakeHome, name: str, random: Random | None = None) -> None:
+    def __init__(self, home: FakeLeader, name: str, random: Random | None = None) -> None:
         """A perfect network until a knob is turned."""
         self.home = home
         self.name = name

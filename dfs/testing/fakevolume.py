@@ -5,10 +5,10 @@ from typing import Any
 
 import trio
 
-from dfs.metadata.home.holdings import Holdings
+from dfs.metadata.home.holdings import OpenOrphanReports
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 
 def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
@@ -36,10 +36,10 @@ class FakeVolume:
         self.holder = 0
         self.wanted_at: float | None = None  # when the delegation was recalled
         self.told: tuple[int, int, bool] | None = None  # what its holder's last watch said
-        self.window = Window(0, 1 << 40)
+        self.window = ConflictWindow(0, 1 << 40)
         self.named: set[bytes] = set()  # chunks that some commit named
         self.deleted = False
-        self.holdings = Holdings()
+        self.holdings = OpenOrphanReports()
         self.news = trio.Event()
 
     @property

@@ -13,11 +13,17 @@ from typing import Any
 
 from dfs.cluster.swim import Message, member_key
 from dfs.cluster.swimcore import Swim
-from dfs.cluster.swimeffects import Changed, Info, OtherMap, Send, Usurped
+from dfs.cluster.swimeffects import (
+    DuplicateNodeSeen,
+    LocalVitals,
+    MemberChanged,
+    OtherMapSeen,
+    SendGossip,
+)
 from dfs.codec import pack, unpack
 from dfs.wire.frame import HEADER_SIZE
 
-OnChange = Callable[["Sim", "Process", Changed], None]
+OnChange = Callable[["GossipSimulation", "GossipProcess", MemberChanged], None]
 _METADATA = "metadata"
 
 
@@ -36,7 +42,7 @@ def address_of(number: int) -> str:
     return f"tcp://10.{number >> 8}.{number & 255}.1:7401"
 
 
-class Process:
+class GossipProcess:
     """One run of one member."""
 
     __slots__ = ("address", "core", "due", "inbox", "number", "paused", "running", "sent", "size")
@@ -54,7 +60,7 @@ class Process:
         self.size = 0  # bytes, with the frame's header
 
 
-class Sim:
+class GossipSimulation:
     """The world of a simulation."""
 
     def __init__(
@@ -74,54 +80,54 @@ class Sim:
         self.cut: set[tuple[int, int]] = set()  # only asked for membership, never iterated
         self.slow: dict[int, float] = {}  # by number: seconds more for what it sends or receives
         self.source = -1  # whose message is being handled; -1 = none
-        self.info = Info(1, bytes(32), 1 << 40, 1 << 39, 0.5)
-        self.infos: dict[int, Info] = {}  # by number, where it is not `info`
-        self.listening: dict[str, Process] = {}
+        self.info = LocalVitals(1, bytes(32), 1 << 40, 1 << 39, 0.5)
+        self.infos: dict[int, LocalVitals] = {}  # by number, where it is not `info`
+        self.listening: dict[str, GossipProcess] = {}
         self.boots: dict[int, int] = {}
-        self.other_maps: list[tuple[int, OtherMap]] = []
-        self.usurped: list[Process] = []
+        self.other_maps: list[tuple[int, OtherMapSeen]] = []
+        self.usurped: list[GossipProcess] = []
         self.record: list[Message] | None = None  # give it a list to keep what is sent
         self.delivered = 0
         self._core = core
         self._strict = strict
         self._on_change = on_change
-        self._heap: list[tuple[float, int, Process, Any, int]] = []
+        self._heap: list[tuple[float, int, GossipProcess, Any, int]] = []
         self._serial = 0
 
     # --------------------------------------------------------------------------------- members
 
     def start(
         self, number: int, seeds: Iterable[int], *, address: str = "", boot: int = 0
-    ) -> Process:
+    ) -> GossipProcess:
         """Start a process that knows the nodes `seeds`; its boot is one more than ever before."""
         boot = boot or self.boots.get(number, 0) + 1
         self.boots[number] = max(boot, self.boots.get(number, 0))
         address = address or address_of(number)
         random = Random(self.random.random())
         core = self._core(number, _METADATA, number.to_bytes(16, "big"), address, boot, random)
-        process = Process(number, address, core)
+        process = GossipProcess(number, address, core)
         self.listening[address] = process
         core.start(self.now)
         self._do(process, core.configure([seed_of(x) for x in seeds], (), self.now))
         self._turn(process)
         return process
 
-    def crash(self, process: Process) -> None:
+    def crash(self, process: GossipProcess) -> None:
         """End a process without a word."""
         process.running = False
         if self.listening.get(process.address) is process:
             del self.listening[process.address]
 
-    def leave(self, process: Process) -> None:
+    def leave(self, process: GossipProcess) -> None:
         """End a process that says good-bye."""
         self._do(process, process.core.leave())
         self.crash(process)
 
-    def pause(self, process: Process) -> None:
+    def pause(self, process: GossipProcess) -> None:
         """As SIGSTOP: what is sent to it waits."""
         process.paused = True
 
-    def resume(self, process: Process) -> None:
+    def resume(self, process: GossipProcess) -> None:
         """As SIGCONT: messages that waited come first, or its timers, by chance."""
         process.paused = False
         if not process.running:
@@ -134,12 +140,12 @@ class Sim:
                 self._receive(process, message)
         self._turn(process)
 
-    def processes(self) -> list[Process]:
+    def processes(self) -> list[GossipProcess]:
         """Those that run, by number."""
         found = [p for p in self.listening.values() if p.running]
         return sorted(found, key=lambda p: (p.number, p.address))
 
-    def deliver(self, process: Process, message: Message) -> None:
+    def deliver(self, process: GossipProcess, message: Message) -> None:
         """A message arrives now, whoever sent it whenever."""
         if process.running and not process.paused:
             self._do(process, process.core.handle(message, self.now))
@@ -162,18 +168,18 @@ class Sim:
                 self._arrive(process, message, source)
         self.now = end
 
-    def at(self, when: float, process: Process, message: Any, source: int) -> None:
+    def at(self, when: float, process: GossipProcess, message: Any, source: int) -> None:
         """An event in the heap."""
         self._serial += 1
         heappush(self._heap, (when, self._serial, process, message, source))
 
-    def _tick(self, process: Process) -> None:
+    def _tick(self, process: GossipProcess) -> None:
         core, now = process.core, self.now
         if now >= core.refresh_at:
             core.refresh(self.infos.get(process.number, self.info), now)
         self._do(process, core.tick(now))
 
-    def _turn(self, process: Process) -> None:
+    def _turn(self, process: GossipProcess) -> None:
         """Do what is due, and come back when something is."""
         core, now = process.core, self.now
         if not process.running:
@@ -187,7 +193,7 @@ class Sim:
             process.due = due
             self.at(due, process, None, 0)
 
-    def _arrive(self, process: Process, message: Any, source: int) -> None:
+    def _arrive(self, process: GossipProcess, message: Any, source: int) -> None:
         if not process.running or (source, process.number) in self.cut:
             return
         if process.paused:
@@ -199,25 +205,25 @@ class Sim:
         self.source = -1
         self._turn(process)
 
-    def _receive(self, process: Process, message: Any) -> None:
+    def _receive(self, process: GossipProcess, message: Any) -> None:
         if self._strict:
             message = unpack(message)
         self._do(process, process.core.handle(message, self.now))
 
-    def _do(self, process: Process, effects: list[Any]) -> None:
+    def _do(self, process: GossipProcess, effects: list[Any]) -> None:
         for effect in effects:
-            if type(effect) is Send:
+            if type(effect) is SendGossip:
                 self._send(process, effect)
-            elif type(effect) is Changed:
+            elif type(effect) is MemberChanged:
                 if self._on_change is not None:
                     self._on_change(self, process, effect)
-            elif type(effect) is Usurped:
+            elif type(effect) is DuplicateNodeSeen:
                 self.usurped.append(process)
                 self.crash(process)
             else:
                 self.other_maps.append((process.number, effect))
 
-    def _send(self, process: Process, effect: Send) -> None:
+    def _send(self, process: GossipProcess, effect: SendGossip) -> None:
         packed = pack(("swim", effect.message))
         if self.record is not None:
             self.record.append(effect.message)
@@ -238,7 +244,7 @@ class Sim:
                 self.at(self.now + low + (high - low) * random(), target, message, process.number)
 
 
-def everywhere(sim: Sim, number: int) -> dict[str, int]:
+def everywhere(sim: GossipSimulation, number: int) -> dict[str, int]:
     """What the running processes other than `number` hold it for: status -> how many."""
     found: dict[str, int] = {}
     key = key_of(number)

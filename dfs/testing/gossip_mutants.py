@@ -3,7 +3,7 @@
 `nobuddy` only costs time, which the directed tests of the core see and the scenario does not.
 """
 
-from dfs.cluster.swim import DEAD, Claim
+from dfs.cluster.swim import DEAD, MemberClaim
 from dfs.cluster.swimcore import Swim
 from dfs.cluster.swimtable import Member
 
@@ -26,7 +26,7 @@ MUTANTS = {
 
 
 class _NoRefute(Swim):
-    def rule_refuted(self, claim: Claim) -> int:
+    def rule_refuted(self, claim: MemberClaim) -> int:
         return self.me.incarnation
 
 
@@ -56,19 +56,19 @@ class _Mute(Swim):
 
 
 class _ForgetDead(Swim):
-    def _adopt(self, claim: Claim, raw: bytes, now: float, *, relay: bool) -> None:
+    def _adopt(self, claim: MemberClaim, raw: bytes, now: float, *, relay: bool) -> None:
         super()._adopt(claim, raw, now, relay=relay)
         if claim.status >= DEAD:
             self.table.forget(claim.key)
 
 
 class _Bootless(Swim):
-    def rule_outranks(self, new: Claim, old: Claim) -> bool:
+    def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
         return (new.incarnation, new.status) > (old.incarnation, old.status)
 
 
 class _Squatter(Swim):
-    def rule_usurps(self, claim: Claim) -> bool:
+    def rule_usurps(self, claim: MemberClaim) -> bool:
         return False
 
 

@@ -9,9 +9,9 @@ import trio
 
 from dfs.client.data.files import Files
 from dfs.client.session.committer import Committer
-from dfs.client.session.delegation import Batch, Delegation
+from dfs.client.session.delegation import LeaseBatch, WriteLease
 from dfs.client.session.freshness import Freshness
-from dfs.client.session.holder import Holder
+from dfs.client.session.holder import LeaseHolder
 from dfs.volume.view import LOCAL, View
 
 HOLDERS = {
@@ -30,11 +30,11 @@ Patch = tuple[Any, str, Callable[..., Any]]
 
 
 def _newest_first() -> list[Patch]:
-    def first(self: Delegation, view: View) -> Batch:
+    def first(self: WriteLease, view: View) -> LeaseBatch:
         self._close(view)
         return self.batches[-1]
 
-    return [(Delegation, "first", first)]
+    return [(WriteLease, "first", first)]
 
 
 def _early_sync() -> list[Patch]:
@@ -45,12 +45,12 @@ def _early_sync() -> list[Patch]:
 
 
 def _past_lease() -> list[Patch]:
-    def lease(self: Holder, asked_at: float, owner: int | None) -> None:
+    def lease(self: LeaseHolder, asked_at: float, owner: int | None) -> None:
         real(self, asked_at, owner)
         self._standing.freshness.limit = math.inf
 
-    real = Holder._lease
-    return [(Holder, "_lease", lease)]
+    real = LeaseHolder._lease
+    return [(LeaseHolder, "_lease", lease)]
 
 
 def _returned_first() -> list[Patch]:
@@ -92,13 +92,13 @@ def _data_kept() -> list[Patch]:
 
 
 def _late_values() -> list[Patch]:
-    def first(self: Delegation, view: View) -> Batch:
+    def first(self: WriteLease, view: View) -> LeaseBatch:
         batch = real(self, view)
         batch.close(view)
         return batch
 
-    real = Delegation.first
-    return [(Delegation, "first", first)]
+    real = WriteLease.first
+    return [(WriteLease, "first", first)]
 
 
 _MUTANTS: dict[str, Callable[[], list[Patch]]] = {

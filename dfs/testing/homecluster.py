@@ -8,10 +8,10 @@ from typing import Any
 import trio
 
 from dfs.clock import Clock, SystemClock
-from dfs.cluster.map import METADATA, ClusterMap, Node
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.codec import pack
 from dfs.errors import DfsError
-from dfs.metadata.home.checkpoint import Folder, inline_folder
+from dfs.metadata.home.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.network import SimNetwork
@@ -20,7 +20,7 @@ from dfs.volume import entries
 
 CLUSTER_ID = b"homes of volumes"
 SALT = b"salt of volumes."
-Hook = Callable[["SimNode"], None]
+Hook = Callable[["SimMetadataNode"], None]
 
 
 @cache
@@ -29,7 +29,7 @@ def _map_of(nodes: int) -> ClusterMap:
     return ClusterMap.create(
         CLUSTER_ID,
         [
-            Node(
+            ClusterNode(
                 number=number,
                 node_id=number.to_bytes(16, "big"),
                 name=f"node{number}",
@@ -44,10 +44,10 @@ def _map_of(nodes: int) -> ClusterMap:
     )
 
 
-class SimNode(SimHost):
-    """One metadata node of a `HomeCluster`."""
+class SimMetadataNode(SimHost):
+    """One metadata node of a `MetadataCluster`."""
 
-    def __init__(self, cluster: "HomeCluster", number: int) -> None:
+    def __init__(self, cluster: "MetadataCluster", number: int) -> None:
         """Not started."""
         super().__init__(cluster, number)
         self.cluster = cluster
@@ -68,7 +68,7 @@ class SimNode(SimHost):
     async def _start(self) -> None:
         cluster = self.cluster
         env, endpoint = self.make_env()
-        folder = cluster.folder or inline_folder(BlobClient(endpoint, cluster.map, cluster.clock))
+        folder = cluster.folder or inline_builder(BlobClient(endpoint, cluster.map, cluster.clock))
         self.node = MetadataNode(env, self.number, cluster.map, folder=folder)
         await cluster.nursery.start(self._run, self.node, self._scope)
         self.served = self.node
@@ -92,7 +92,7 @@ class SimNode(SimHost):
                 self.kill()  # it ends by itself so that somebody starts it again
 
 
-class HomeCluster:
+class MetadataCluster:
     """Some metadata nodes, all of them homes of everything when there are three."""
 
     def __init__(
@@ -103,7 +103,7 @@ class HomeCluster:
         *,
         nodes: int = 3,
         hook: Hook | None = None,
-        folder: Folder | None = None,
+        folder: TreeBuilder | None = None,
     ) -> None:
         """Nothing runs before `start`; `hook` sees every node that was started."""
         self.random = Random(seed)
@@ -112,7 +112,7 @@ class HomeCluster:
         self.clock: Clock = SystemClock()
         self.hook = hook
         self.folder = folder
-        self.nodes = {number: SimNode(self, number) for number in range(1, nodes + 1)}
+        self.nodes = {number: SimMetadataNode(self, number) for number in range(1, nodes + 1)}
         self._map = _map_of(nodes)
 
     def map(self) -> ClusterMap:
@@ -146,10 +146,10 @@ class HomeCluster:
         return found
 
 
-class HomeClient:
+class RawVolumeClient:
     """A raw client of `vol.*`: one endpoint and the homes in some order."""
 
-    def __init__(self, cluster: HomeCluster, name: str) -> None:
+    def __init__(self, cluster: MetadataCluster, name: str) -> None:
         """No session yet."""
         self.cluster = cluster
         self.name = name

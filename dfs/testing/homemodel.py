@@ -1,6 +1,6 @@
 """What a volume's journal must mean: a sequential file system and the checks against it.
 
-`Ledger` takes the chosen entries of a journal, one after the other, and what clients were told, and
+`JournalModel` takes the chosen entries of a journal, one after the other, and what clients were told, and
 raises `Violation` when the two cannot both be right: the entries are replayed as operations on a
 model file system, one at a time, and every answer must follow from some state on the way.
 """
@@ -204,18 +204,18 @@ _OPS: dict[str, Callable[..., Any]] = {
 }
 
 
-class Target(State):
+class ModelState(State):
     """A state that effects are applied to."""
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """See `dfs.volume.effects.Target`."""
+        """See `dfs.volume.effects.EffectTarget`."""
         if value is None:
             self.pop(key, None)
         else:
             self[key] = value
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        """See `dfs.volume.effects.Target`."""
+        """See `dfs.volume.effects.EffectTarget`."""
         for key in [k for k in self if start <= k < end]:
             del self[key]
 
@@ -245,7 +245,7 @@ def check_state(state: State) -> None:
 # ---------------------------------------------------------------------------------- the ledger
 
 
-class Ledger:
+class JournalModel:
     """One volume's chosen journal and everything its clients were told; see the module's docstring.
 
     Entry n leads to `states[n]`.  Operations are known by their ids: `submit` says which of them a
@@ -314,7 +314,7 @@ class Ledger:
         """Run the operations of one part of an entry on the model; the state after them."""
         self.check_final(sid, no, verdicts)
         wanted: list[Effect] = []
-        target = Target(state)
+        target = ModelState(state)
         for (op_id, op), ok in zip(self.requests[sid, no], verdicts, strict=True):
             result, _, _, want = run_op(target, op)
             if not ok or not want:
@@ -331,7 +331,7 @@ class Ledger:
             wanted += want
             apply(target, want)
         if self.blind:
-            target = Target(state)
+            target = ModelState(state)
             apply(target, effects)
         elif tuple(wanted) != effects:
             raise Violation("not serializable: other effects")
@@ -360,7 +360,7 @@ def whole(state: State, effect: Effect) -> Effect:
     """A PATCH that SETs as a PUT of the whole value."""
     if effect[0] != PATCH or effect[2][0][1] != SET:
         return effect
-    target = Target(state)
+    target = ModelState(state)
     apply(target, [effect])
     return (PUT, effect[1], target[effect[1]])
 

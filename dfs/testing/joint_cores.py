@@ -20,14 +20,14 @@ from random import Random
 
 from dfs.cluster.joint import (
     RULES,
-    Journal,
-    Progress,
-    Rules,
+    JournalReport,
+    MetadataProgress,
+    TransitionRules,
     bitmap,
     missing_for_phase_2,
     missing_for_stable,
 )
-from dfs.cluster.map import METADATA, ClusterMap, Node, Params
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode, ReplicationParams
 from dfs.cluster.node import Row
 from dfs.hashing import PARTITIONS, digest, partition_of
 
@@ -37,27 +37,27 @@ _ALL = bitmap(range(PARTITIONS))
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class TransitionShape:
     """Members before and after, and the quorums."""
 
     old: Row
     new: Row
-    params: Params
+    params: ReplicationParams
 
 
 SHAPES = {
-    "disjoint": Shape((1, 2, 3), (4, 5, 6), Params(3, 2, 2, 2)),
-    "overlapping": Shape((1, 2, 3), (2, 3, 4), Params(3, 2, 2, 2)),
-    "five": Shape((1, 2, 3, 4, 5), (3, 4, 5, 6, 7), Params(5, 3, 3, 3)),
-    "write-all": Shape((1, 2, 3), (4, 5, 6), Params(3, 3, 1, 3)),
-    "read-all": Shape((1, 2, 3), (3, 4, 5), Params(3, 1, 3, 1)),
-    "four": Shape((1, 2, 3, 4), (4, 5, 6, 7), Params(4, 3, 2, 3)),
+    "disjoint": TransitionShape((1, 2, 3), (4, 5, 6), ReplicationParams(3, 2, 2, 2)),
+    "overlapping": TransitionShape((1, 2, 3), (2, 3, 4), ReplicationParams(3, 2, 2, 2)),
+    "five": TransitionShape((1, 2, 3, 4, 5), (3, 4, 5, 6, 7), ReplicationParams(5, 3, 3, 3)),
+    "write-all": TransitionShape((1, 2, 3), (4, 5, 6), ReplicationParams(3, 3, 1, 3)),
+    "read-all": TransitionShape((1, 2, 3), (3, 4, 5), ReplicationParams(3, 1, 3, 1)),
+    "four": TransitionShape((1, 2, 3, 4), (4, 5, 6, 7), ReplicationParams(4, 3, 2, 3)),
 }
 
 
-def member(number: int) -> Node:
+def member(number: int) -> ClusterNode:
     """A node with both roles, alone in its zone."""
-    return Node(
+    return ClusterNode(
         number=number,
         node_id=digest(b"joint %d" % number)[:16],
         name=f"node{number}",
@@ -108,10 +108,12 @@ class _Replica:
     held: bool = True
 
 
-class World:
+class JointSimulation:
     """One trace.  `violations` counts by invariant; subclasses break one rule each."""
 
-    def __init__(self, rng: Random, shape: str, rules: Rules = RULES, *, deaths: int = 1) -> None:
+    def __init__(
+        self, rng: Random, shape: str, rules: TransitionRules = RULES, *, deaths: int = 1
+    ) -> None:
         """All at the map before the change; the journal may exist already."""
         self.rng = rng
         self.maps = epochs(shape)
@@ -126,7 +128,7 @@ class World:
         self.stamp = 0
         self.ops: list[_Op] = []
         self.pushes: list[tuple[int, int, int, int]] = []  # from, to, value, epoch of the sender
-        self.reports: dict[int, Progress] = {}
+        self.reports: dict[int, MetadataProgress] = {}
         self.dead: set[int] = set()
         # one dead member of A leaves N - 1: too few where W = 1 or R = 1 asks for all N
         self.deaths = deaths if self.params.r > 1 and self.params.w > 1 else 0
@@ -271,13 +273,13 @@ class World:
             self.reports[x] = self.report(x, complete=self.rng.random() < 0.8)
             self._advance()  # at the first moment that the rules allow
 
-    def report(self, x: int, *, complete: bool = True) -> Progress:
+    def report(self, x: int, *, complete: bool = True) -> MetadataProgress:
         """What node x would say now."""
         replica = self.replicas[x]
-        journals: tuple[Journal, ...] = ()
+        journals: tuple[JournalReport, ...] = ()
         if replica.version and complete:
             journals = ((VOLUME, replica.members, replica.version, replica.held),)
-        return Progress(
+        return MetadataProgress(
             self.maps[replica.epoch].epoch,
             dict.fromkeys(replica.pushed, _ALL),
             journals,

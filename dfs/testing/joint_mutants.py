@@ -2,175 +2,175 @@
 
 from collections.abc import Callable, Sequence
 
-from dfs.cluster.joint import RULES, Rules
+from dfs.cluster.joint import RULES, TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.node import Row
-from dfs.testing.joint_cores import PARTITION, World
+from dfs.testing.joint_cores import PARTITION, JointSimulation
 
 
-class _Fenced(Rules):
+class _Fenced(TransitionRules):
     def fenced(self, m: ClusterMap) -> int:
         return super().fenced(m) - 1
 
 
-class _Pushed(Rules):
+class _Pushed(TransitionRules):
     def pushed(self, m: ClusterMap) -> int:
         return super().pushed(m) - 1
 
 
-class _ReadFenced(Rules):
+class _ReadFenced(TransitionRules):
     def read_fenced(self, m: ClusterMap) -> int:
         return super().read_fenced(m) - 1
 
 
-class _NoReadFence(Rules):
+class _NoReadFence(TransitionRules):
     def read_fenced(self, m: ClusterMap) -> int:
         return 0
 
 
-class _Witnesses(Rules):
+class _Witnesses(TransitionRules):
     def witnesses(self, m: ClusterMap) -> int:
         return super().witnesses(m) - 1
 
 
-class _JournalMajority(Rules):
+class _JournalMajority(TransitionRules):
     def journal_majority(self, m: ClusterMap) -> int:
         return super().journal_majority(m) - 1
 
 
-class _Newest(Rules):
+class _Newest(TransitionRules):
     def newest(self, version: int, versions: Sequence[int]) -> bool:
         return True
 
 
-class _Holds(Rules):
+class _Holds(TransitionRules):
     def holds(self, held: bool) -> bool:
         return True
 
 
-class _Since(Rules):
+class _Since(TransitionRules):
     def since(self, m: ClusterMap, role: str, partition: int) -> int:
         return 0
 
 
-class _NoFence(World):
+class _NoFence(JointSimulation):
     def rule_refuses(self, write: bool) -> bool:
         return False
 
 
-class _NoWriteFence(World):
+class _NoWriteFence(JointSimulation):
     def rule_refuses(self, write: bool) -> bool:
         return not write
 
 
-class _NoReaderFence(World):
+class _NoReaderFence(JointSimulation):
     def rule_refuses(self, write: bool) -> bool:
         return write
 
 
-class _Begun(World):
+class _Begun(JointSimulation):
     def rule_last_change(self, m: ClusterMap) -> int:
         return min(m.last_change(METADATA, PARTITION), self.maps[1].epoch)
 
 
-class _NotBegun(World):
+class _NotBegun(JointSimulation):
     def rule_last_change(self, m: ClusterMap) -> int:
         last = m.last_change(METADATA, PARTITION)
         return 1 if last == self.maps[1].epoch else last
 
 
-class _EarlyPush(World):
+class _EarlyPush(JointSimulation):
     def rule_push_counts(self, epoch: int) -> bool:
         return True
 
 
-class _LateGenesis(World):
+class _LateGenesis(JointSimulation):
     def rule_genesis_fenced(self) -> bool:
         return False
 
 
-class _OnlyOld(World):
+class _OnlyOld(JointSimulation):
     def rule_write_sets(self, m: ClusterMap) -> tuple[Row, ...]:
         return m.write_sets(METADATA, PARTITION)[:1]
 
 
-class _OnlyNew(World):
+class _OnlyNew(JointSimulation):
     def rule_write_sets(self, m: ClusterMap) -> tuple[Row, ...]:
         return m.write_sets(METADATA, PARTITION)[-1:]
 
 
-class _EarlyRead(World):
+class _EarlyRead(JointSimulation):
     def rule_read_homes(self, m: ClusterMap) -> Row:
         return m.replicas(METADATA, PARTITION)
 
 
-class _LateRead(World):
+class _LateRead(JointSimulation):
     def rule_read_homes(self, m: ClusterMap) -> Row:
         return m.old_replicas(METADATA, PARTITION) or m.replicas(METADATA, PARTITION)
 
 
 # name -> (what is broken, world, rules, shapes in which it must be seen, invariant that sees it)
-Mutant = tuple[str, Callable[..., World], Rules, tuple[str, ...], str]
+Mutant = tuple[str, Callable[..., JointSimulation], TransitionRules, tuple[str, ...], str]
 MUTANTS: dict[str, Mutant] = {
     "fenced": (
         "one member of A too few is fenced",
-        World,
+        JointSimulation,
         _Fenced(),
         ("disjoint", "five"),
         "write lost",
     ),
     "pushed": (
         "pushes reach one member of B too few",
-        World,
+        JointSimulation,
         _Pushed(),
         ("disjoint",),
         "write lost",
     ),
     "readfenced": (
         "one reader's fence too few",
-        World,
+        JointSimulation,
         _ReadFenced(),
         ("disjoint", "write-all"),
         "stale read",
     ),
     "noreadfence": (
         "phase 2 is left at once",
-        World,
+        JointSimulation,
         _NoReadFence(),
         ("disjoint", "five"),
         "stale read",
     ),
     "witnesses": (
         "one list of journals too few",
-        World,
+        JointSimulation,
         _Witnesses(),
         ("disjoint", "write-all"),
         "journal lost",
     ),
     "majority": (
         "one new home of a journal too few",
-        World,
+        JointSimulation,
         _JournalMajority(),
         ("disjoint", "four"),
         "journal lost",
     ),
     "newest": (
         "any config with the right members counts",
-        World,
+        JointSimulation,
         _Newest(),
         ("disjoint", "five"),
         "journal lost",
     ),
     "holds": (
         "a chosen config is enough",
-        World,
+        JointSimulation,
         _Holds(),
         ("disjoint", "overlapping"),
         "journal lost",
     ),
     "since": (
         "reports of nodes that are not fenced count",
-        World,
+        JointSimulation,
         _Since(),
         ("disjoint", "five"),
         "stale read",

@@ -1,6 +1,6 @@
 """Replicas of journals under a random scheduler: no tasks, no disk, no clock, thousands of faults.
 
-Each `dfs.testing.journal_node.Node` drives the real replica.  The scheduler delivers, delays,
+Each `dfs.testing.journal_node.JournalSimNode` drives the real replica.  The scheduler delivers, delays,
 drops, duplicates and reorders their messages, crashes nodes at any record they write, cuts the
 power, parts the network, changes the membership, lets nodes lose their state, trims; clients and an
 operator follow stale maps.  Then the faults stop, old members are wiped, and everything must
@@ -19,14 +19,14 @@ from typing import Any
 from dfs.errors import Corrupt
 from dfs.metadata.journal.state import ENTRY, NO_HASH, chain, config_of, replay
 from dfs.testing.journal_mutants import replica_class
-from dfs.testing.journal_node import Node, ViolationError, genesis, operation
+from dfs.testing.journal_node import JournalSimNode, JournalViolation, genesis, operation
 
 STEP = 0.01  # seconds of a node's clock per step of the scheduler
 STEPS = 1200
 CALM_ROUNDS = 120
 
 
-class World:
+class JournalSimulation:
     """Journals, nodes, network, clients and operator of one schedule."""
 
     def __init__(self, seed: int, mutant: str | None) -> None:
@@ -63,7 +63,9 @@ class World:
         self.config_at: dict[tuple[int, int], int] = {}
         first = genesis(self.new)
         record = (ENTRY, 1, (0, 0), NO_HASH, first, True)
-        self.nodes = {(j, i): Node(self, j, i, [record]) for j in self.journals for i in self.new}
+        self.nodes = {
+            (j, i): JournalSimNode(self, j, i, [record]) for j in self.journals for i in self.new
+        }
 
     # -------------------------------------------------------------------------------- properties
 
@@ -71,7 +73,7 @@ class World:
         """Somebody calls this entry chosen."""
         history = self.history[journal]
         if history.setdefault(seq, payload) != payload:
-            raise ViolationError(f"agreement: two entries are chosen at seq {seq}")
+            raise JournalViolation(f"agreement: two entries are chosen at seq {seq}")
         heads = self.heads[journal]
         if seq not in heads and seq - 1 in heads:
             heads[seq] = chain(heads[seq - 1], seq, payload)
@@ -80,12 +82,12 @@ class World:
             self.config_at[journal, found[1]] = seq
             self.storm = self.now + self.random.randrange(10, 80) * STEP
 
-    def answer(self, node: Node, number: int, place: int) -> None:
+    def answer(self, node: JournalSimNode, number: int, place: int) -> None:
         """A node answers a client; some answers get lost."""
         if not self.calm and self.random.random() < 0.15:
             return
         if self.results.setdefault(number, (self.now, place))[1] != place:
-            raise ViolationError(f"operation {number} was answered twice, differently")
+            raise JournalViolation(f"operation {number} was answered twice, differently")
         self.answered[node.journal].append(place)
 
     def moved(self, item: Any, members: tuple[int, ...]) -> None:
@@ -99,18 +101,18 @@ class World:
             nodes = [self.nodes[j, i] for i in self.new if (j, i) in self.nodes]
             for node in nodes:
                 if node.replica.state.head != self.heads[j][node.replica.state.chosen]:
-                    raise ViolationError(f"node {node.me} has another chain")
+                    raise JournalViolation(f"node {node.me} has another chain")
             best = max(nodes, key=lambda n: n.replica.state.chosen)
             mine = []
             for number, (ended, place) in self.results.items():
                 if number % len(self.journals) == j:
                     mine.append((self.operations[number][0], ended, place))
                     if best.places.get(number) != place:
-                        raise ViolationError(f"acknowledged operation {number} is lost")
+                        raise JournalViolation(f"acknowledged operation {number} is lost")
             if len({m[2] for m in mine}) < len(mine):
-                raise ViolationError("two operations have one place")
+                raise JournalViolation("two operations have one place")
             if any(a[1] < b[0] and a[2] > b[2] for a in mine for b in mine):
-                raise ViolationError("real-time order")
+                raise JournalViolation("real-time order")
 
     # -------------------------------------------------------------------------------- the others
 
@@ -149,12 +151,12 @@ class World:
             self.retire |= set(self.old) - set(self.new)
             self.old = self.new
 
-    def _holds(self, node: Node, seq: int) -> bool:
+    def _holds(self, node: JournalSimNode, seq: int) -> bool:
         """Whether the node would know after a power loss that the entry is chosen."""
         try:
             return replay(node.records[: node.durable]).chosen >= seq
         except Corrupt as e:
-            raise ViolationError(f"the log of node {node.me}: {e}") from e
+            raise JournalViolation(f"the log of node {node.me}: {e}") from e
 
     def _plan(self) -> None:
         random = self.random
@@ -182,7 +184,7 @@ class World:
         self.changes += 1
         for j in self.journals:
             for i in self.young:
-                self.nodes[j, i] = Node(self, j, i, [])
+                self.nodes[j, i] = JournalSimNode(self, j, i, [])
 
     def wipe(self, me: int) -> None:
         """A node is gone for ever, maybe with its messages."""
@@ -203,7 +205,7 @@ class World:
         self.wipe(me)
         if self.mutant == "vote":
             for j in self.journals:
-                self.nodes[j, me] = Node(self, j, me, [])
+                self.nodes[j, me] = JournalSimNode(self, j, me, [])
 
     def deliver(self, message: tuple[int, int, int, Any]) -> None:
         """A message arrives."""
@@ -219,7 +221,7 @@ class World:
     # ---------------------------------------------------------------------------------- schedule
 
     def run(self, steps: int = STEPS) -> None:
-        """Faults, then calm; raises `ViolationError`."""
+        """Faults, then calm; raises `JournalViolation`."""
         random = self.random
         p_new, p_again = random.choice((0.01, 0.03, 0.06)), random.choice((0.02, 0.06, 0.12))
         p_crash, p_operator = random.choice((0.002, 0.02)), random.choice((0.02, 0.06))
@@ -322,7 +324,7 @@ class World:
             if done and not (self.lost & set(self.new) and self.mutant != "vote"):
                 return
         unanswered = len(self.operations) - len(self.results)
-        raise ViolationError(
+        raise JournalViolation(
             f"liveness: {unanswered} operations unanswered, "
             f"membership change {'done' if self.old == self.new else 'unfinished'}"
         )
@@ -343,11 +345,11 @@ class World:
                 self.deliver(net.pop())
 
 
-def run_cores(seed: int, mutant: str | None = None, steps: int = STEPS) -> World:
-    """One schedule; raises `ViolationError`."""
-    world = World(seed, mutant)
+def run_cores(seed: int, mutant: str | None = None, steps: int = STEPS) -> JournalSimulation:
+    """One schedule; raises `JournalViolation`."""
+    world = JournalSimulation(seed, mutant)
     world.run(steps)
     return world
 
 
-__all__ = ["ViolationError", "World", "genesis", "operation", "run_cores"]
+__all__ = ["JournalSimulation", "JournalViolation", "genesis", "operation", "run_cores"]

@@ -7,11 +7,11 @@ the scenarios read the name for those.
 from collections.abc import Collection
 
 from dfs.metadata.journal.acceptor import Acceptor
-from dfs.metadata.journal.confirmer import Confirmer
+from dfs.metadata.journal.confirmer import LeadershipConfirmer
 from dfs.metadata.journal.messages import ACCEPT, PREPARE, REPLY, SEND, Ticket
 from dfs.metadata.journal.proposer import Proposer
-from dfs.metadata.journal.quorum import Quorum
-from dfs.metadata.journal.replica import Replica
+from dfs.metadata.journal.quorum import JournalQuorum
+from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.state import Ballot, config_of
 
 MUTANTS = {
@@ -64,7 +64,7 @@ class _Later(Proposer):
         self._next()
 
 
-class _Alpha(Quorum):
+class _Alpha(JournalQuorum):
     def rule_deciders(self) -> tuple[int, ...]:
         members: tuple[int, ...] = ()
         for at, (seq, _, later) in enumerate(self.state.configs):
@@ -73,7 +73,7 @@ class _Alpha(Quorum):
         return members
 
 
-class _AtOnce(Quorum):
+class _AtOnce(JournalQuorum):
     def rule_voters(self, payload: bytes) -> tuple[int, ...]:
         found = config_of(payload)
         return found[2] if found else self.asked
@@ -93,7 +93,7 @@ class _NoCatchUp(Acceptor):
         return super().rule_on_top(seq, prev_hash)
 
 
-class _Anybody(Quorum):
+class _Anybody(JournalQuorum):
     def rule_majority(self, who: Collection[int], members: tuple[int, ...]) -> bool:
         return len(who) > len(members) // 2
 
@@ -115,7 +115,7 @@ class _AskAnybody(Proposer):
         self.step.out.extend((SEND, m, message) for m in self._strangers())
 
 
-class _OldSize(Quorum):
+class _OldSize(JournalQuorum):
     def rule_majority(self, who: Collection[int], members: tuple[int, ...]) -> bool:
         configs = self.state.configs
         n = len(configs[-2][2]) if len(configs) > 1 else len(members)
@@ -143,13 +143,13 @@ class _NoRecover(Proposer):
         return None
 
 
-class _StaleRounds(Confirmer):
+class _StaleRounds(LeadershipConfirmer):
     def rule_too_late(self, ticket: Ticket) -> None:
         self.waiting.append(ticket)
 
 
 class _StaleConfirm(Proposer):
-    confirmer_class: type[Confirmer] = _StaleRounds
+    confirmer_class: type[LeadershipConfirmer] = _StaleRounds
 
 
 class _YesMan(Acceptor):
@@ -157,14 +157,14 @@ class _YesMan(Acceptor):
         return True
 
 
-class _SelfRounds(Confirmer):
+class _SelfRounds(LeadershipConfirmer):
     def _check(self) -> None:
         self.answered = set(self.quorum.asked)
         super()._check()
 
 
 class _SelfConfirm(Proposer):
-    confirmer_class: type[Confirmer] = _SelfRounds
+    confirmer_class: type[LeadershipConfirmer] = _SelfRounds
 
 
 class _Undisturbed(Proposer):
@@ -172,7 +172,7 @@ class _Undisturbed(Proposer):
         return False
 
 
-BROKEN: dict[str, tuple[type[Quorum | Acceptor | Proposer], ...]] = {
+BROKEN: dict[str, tuple[type[JournalQuorum | Acceptor | Proposer], ...]] = {
     "noprep": (_NoPrepare,),
     "later": (_Later,),
     "alpha": (_Alpha,),
@@ -191,16 +191,16 @@ BROKEN: dict[str, tuple[type[Quorum | Acceptor | Proposer], ...]] = {
 }
 
 
-def replica_class(mutant: str | None) -> type[Replica]:
+def replica_class(mutant: str | None) -> type[PaxosReplica]:
     """The replica with that fault; the correct one when the fault is not in the replica."""
     if mutant not in BROKEN:
-        return Replica
+        return PaxosReplica
 
-    class Broken(Replica):
+    class Broken(PaxosReplica):
         pass
 
     for role in BROKEN[mutant]:
-        if issubclass(role, Quorum):
+        if issubclass(role, JournalQuorum):
             Broken.quorum_class = role
         elif issubclass(role, Acceptor):
             Broken.acceptor_class = role

@@ -1,6 +1,6 @@
 """One replica of a journal on a list of records of which a prefix is durable, and the least home.
 
-A `Node` carries out the effects of the real `metadata.journal.replica.Replica` for the random
+A `JournalSimNode` carries out the effects of the real `metadata.journal.replica.PaxosReplica` for the random
 scheduler of `dfs.testing.journal_cores`, which is its `world`.
 """
 
@@ -14,10 +14,10 @@ from dfs.metadata.journal.state import ENTRY, NO_BALLOT, Record, config_of, repl
 from dfs.volume import entries
 
 if TYPE_CHECKING:
-    from dfs.testing.journal_cores import World
+    from dfs.testing.journal_cores import JournalSimulation
 
 
-class ViolationError(Exception):
+class JournalViolation(Exception):
     """A property does not hold; the message says which."""
 
 
@@ -35,10 +35,12 @@ class Crashed(Exception):
     """The node died while it wrote."""
 
 
-class Node:
+class JournalSimNode:
     """One replica with its durable records; effects go to `world`."""
 
-    def __init__(self, world: "World", journal: int, me: int, records: list[Record]) -> None:
+    def __init__(
+        self, world: "JournalSimulation", journal: int, me: int, records: list[Record]
+    ) -> None:
         """Start on records that are all durable."""
         self.world = world
         self.journal = journal
@@ -58,7 +60,7 @@ class Node:
         try:
             state = replay(self.records)
         except Corrupt as e:
-            raise ViolationError(f"recovery of node {self.me}: {e}") from e
+            raise JournalViolation(f"recovery of node {self.me}: {e}") from e
         if self.world.mutant == "forgetful":
             state.promised = NO_BALLOT
         self.places: dict[int, int] = {}  # operation -> its first seq
@@ -78,7 +80,7 @@ class Node:
         for record in reversed(self.records):
             if record[0] == ENTRY and record[1] == seq:
                 return record[3], record[4]
-        raise ViolationError(f"node {self.me} lost entry {seq}")
+        raise JournalViolation(f"node {self.me} lost entry {seq}")
 
     def crash(self, keep: int | None = None) -> None:
         """Lose what is not durable, but for a prefix of it."""
@@ -144,7 +146,7 @@ class Node:
             elif kind == OUTCOME:
                 self.outcome(effect[1], effect[2])
             elif kind == ALARM:
-                raise ViolationError(f"node {self.me} raised the alarm: {effect[1]}")
+                raise JournalViolation(f"node {self.me} raised the alarm: {effect[1]}")
 
     def note(self, seq: int, payload: bytes) -> None:
         """Apply an entry: an operation counts where it stands first."""
@@ -212,7 +214,7 @@ class Node:
                 self.todo = []
         elif what == "confirm":
             if not failed and self.replica.state.chosen < value:
-                raise ViolationError(
+                raise JournalViolation(
                     f"node {self.me} confirmed at {self.replica.state.chosen}, {value} was answered"
                 )
         else:

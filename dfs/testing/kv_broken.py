@@ -7,47 +7,47 @@ at the end.
 from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import Any
 
-from dfs.cluster.joint import Rules
+from dfs.cluster.joint import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, StaleEpoch
-from dfs.metadata.digests import REGISTERS, Change, Digests, Op, value_digest
+from dfs.metadata.digests import REGISTERS, Change, Op, PartitionDigests, value_digest
 from dfs.metadata.registers import coordinator, operation, quorum, versions
 from dfs.metadata.registers import rows as registers
 from dfs.metadata.registers.actors import Actors
-from dfs.metadata.registers.coordinator import Coordinator
-from dfs.metadata.registers.operation import Operation
-from dfs.metadata.registers.quorum import Plan, Quota
-from dfs.metadata.registers.regained import Regained
-from dfs.metadata.registers.rows import Registers
+from dfs.metadata.registers.coordinator import KvCoordinator
+from dfs.metadata.registers.operation import KvOperation
+from dfs.metadata.registers.quorum import QuorumPlan, Requirement
+from dfs.metadata.registers.regained import RegainedPartitions
+from dfs.metadata.registers.rows import KvReplica
 from dfs.metadata.registers.versions import Register, Vector
 from dfs.metadata.sync import steps, tombstones
 from dfs.metadata.sync.antientropy import AntiEntropy, members
-from dfs.metadata.sync.hints import Hints
+from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
 
 
-class _Keeps(Regained):
+class _Keeps(RegainedPartitions):
     def take(self, touched: Iterable[int]) -> list[int]:
         self.cleared(list(self.pending))
         return []
 
 
-class _MixesOld(Registers):
+class _MixesOld(KvReplica):
     def rule_unjudged(self, now_us: int, partition: int, own: Any) -> bool:
         return False
 
 
-class _KeepsOld(Registers):
-    regained_class: type[Regained] = _Keeps
+class _KeepsOld(KvReplica):
+    regained_class: type[RegainedPartitions] = _Keeps
 
 
-class _AnyEpoch(Registers):
+class _AnyEpoch(KvReplica):
     def rule_stale(self, epoch: int, changed: int) -> bool:
         return False
 
 
-class _AnyWrite(Registers):
+class _AnyWrite(KvReplica):
     reading = True
 
     def _one(self, now_us: int, epoch: int, request: Any, *rest: Any) -> Any:
@@ -61,7 +61,7 @@ class _AnyWrite(Registers):
         return self.reading and epoch < changed
 
 
-class _AnyRead(Registers):
+class _AnyRead(KvReplica):
     writing = False
 
     def _one(self, now_us: int, epoch: int, request: Any, *rest: Any) -> Any:
@@ -75,21 +75,21 @@ class _AnyRead(Registers):
         return self.writing and epoch < changed
 
 
-class _NoRepair(Operation):
+class _NoRepair(KvOperation):
     __slots__ = ()
 
     def _weak(self) -> bool:
         return True
 
 
-class _Repair1(Operation):
+class _Repair1(KvOperation):
     __slots__ = ()
 
     def _durable(self) -> bool:
         return bool(self.acked) if not self.mints else super()._durable()
 
 
-class _RepairPW(Operation):
+class _RepairPW(KvOperation):
     __slots__ = ()
 
     def _durable(self) -> bool:
@@ -98,7 +98,7 @@ class _RepairPW(Operation):
         return _any_copy(self.plan.writes, self.acked, self.hinted)
 
 
-class _M3(Operation):
+class _M3(KvOperation):
     __slots__ = ()
 
     def _on_failure(self, now: float, node: int, kind: str, target: int, error: DfsError) -> None:
@@ -108,32 +108,32 @@ class _M3(Operation):
             super()._on_failure(now, node, kind, target, error)
 
 
-class _MintB(Coordinator):
-    def _plan_for(self, partition: int, options: Any) -> Plan:
+class _MintB(KvCoordinator):
+    def _plan_for(self, partition: int, options: Any) -> QuorumPlan:
         plan = self.plan(partition, options)
         return plan if self.number in plan.writers else super()._plan_for(partition, options)
 
 
-class _Forgetful(Coordinator):
+class _Forgetful(KvCoordinator):
     def start_put(self, now: float, token: Any, *rest: Any) -> Any:
         self._memory.clear()
         return super().start_put(now, token, *rest)
 
 
-class _MintAgain(Coordinator):
-    def finish(self, operation: Operation, result: Any) -> None:
+class _MintAgain(KvCoordinator):
+    def finish(self, operation: KvOperation, result: Any) -> None:
         super().finish(operation, result)
         known = self._memory.get(operation.options.request)
         if known is not None and not known.register and isinstance(result, Exception):
             del self._memory[operation.options.request]
 
 
-class _NoMap(Coordinator):
-    def changed_since(self, operation: Operation) -> bool:
+class _NoMap(KvCoordinator):
+    def changed_since(self, operation: KvOperation) -> bool:
         return False
 
 
-class _Fence1(Rules):
+class _Fence1(TransitionRules):
     def fenced(self, m: ClusterMap) -> int:
         return super().fenced(m) - 1
 
@@ -141,17 +141,17 @@ class _Fence1(Rules):
         return 0
 
 
-class _Push1(Rules):
+class _Push1(TransitionRules):
     def pushed(self, m: ClusterMap) -> int:
         return super().pushed(m) - 1
 
 
-class _ReadFence1(Rules):
+class _ReadFence1(TransitionRules):
     def read_fenced(self, m: ClusterMap) -> int:
         return 0
 
 
-class _AnyReport(Rules):
+class _AnyReport(TransitionRules):
     def since(self, m: ClusterMap, role: str, partition: int) -> int:
         return 0
 
@@ -175,11 +175,11 @@ class _PushWaiting(AntiEntropy):
         return True
 
 
-class _OldHints(Hints):
+class _OldHints(HintStore):
     ttl = 1 << 62
 
 
-class _HintSender(Hints):
+class _HintSender(HintStore):
     def deliver(self, target: int, now: int) -> Any:
         return super().deliver(target, 0)
 
@@ -187,7 +187,7 @@ class _HintSender(Hints):
         return super().expire(0)
 
 
-class _HintReceiver(Hints):
+class _HintReceiver(HintStore):
     def handle(self, sender: int, epoch: int, items: Any, now: int) -> Any:
         return super().handle(sender, epoch, items, 0)
 
@@ -256,8 +256,8 @@ class _PurgeEarly(Tombstones):
 
     def _confirm(self, cluster: Any, partition: int, items: Any, now: int) -> Any:
         doomed = [(row, value_digest(REGISTERS, row, value)) for row, value in items]
-        yield steps.Rest(0)
-        return tombstones.Batch(partition, cluster.epoch, now, doomed)
+        yield steps.Pause(0)
+        return tombstones.PurgeBatch(partition, cluster.epoch, now, doomed)
 
     def _purge(self, cluster: ClusterMap, batch: Any) -> Generator[Any, Any, int]:
         gone = yield steps.Purge(batch.rows)
@@ -279,7 +279,7 @@ class _PurgeMoving(Tombstones):
         pass
 
 
-class _NoDigest(Digests):
+class _NoDigest(PartitionDigests):
     def ops(self, changes: Sequence[Change]) -> list[Op]:
         return super().ops(changes[1:] if len(changes) > 1 else changes[:0])
 
@@ -326,16 +326,16 @@ def _put_all(
     return _put(register, versions.join(register[0], context), actor, hlc, value)
 
 
-def _fewer(quotas: tuple[Quota, ...], holders: Any, hinted: Any) -> bool:
+def _fewer(quotas: tuple[Requirement, ...], holders: Any, hinted: Any) -> bool:
     less = tuple((row, max(1, total - 1), max(0, homes - 1)) for row, total, homes in quotas)
     return quorum.satisfied(less, holders, hinted)
 
 
-def _any_copy(quotas: tuple[Quota, ...], holders: Any, hinted: Any) -> bool:
+def _any_copy(quotas: tuple[Requirement, ...], holders: Any, hinted: Any) -> bool:
     return quorum.satisfied(tuple((row, total, 0) for row, total, _ in quotas), holders, hinted)
 
 
-class _FewerReads(Plan):
+class _FewerReads(QuorumPlan):
     __slots__ = ()
 
     def __init__(self, *args: Any) -> None:
@@ -343,7 +343,7 @@ class _FewerReads(Plan):
         self.reads = tuple((row, max(1, r - 1), max(0, pr - 1)) for row, r, pr in self.reads)
 
 
-class _NoPR(Plan):
+class _NoPR(QuorumPlan):
     __slots__ = ()
 
     def __init__(self, *args: Any) -> None:
@@ -351,7 +351,7 @@ class _NoPR(Plan):
         self.reads = tuple((row, r, 0) for row, r, _ in self.reads)
 
 
-class _WriteA(Plan):
+class _WriteA(QuorumPlan):
     __slots__ = ()
 
     def __init__(self, *args: Any) -> None:
@@ -360,7 +360,7 @@ class _WriteA(Plan):
         self.writers = self.writes[0][0]
 
 
-class _WriteB(Plan):
+class _WriteB(QuorumPlan):
     __slots__ = ()
 
     def __init__(self, *args: Any) -> None:
@@ -368,7 +368,7 @@ class _WriteB(Plan):
         self.writes = self.writes[-1:]
 
 
-class _ReadB(Plan):
+class _ReadB(QuorumPlan):
     __slots__ = ()
 
     def __init__(self, cluster_map: ClusterMap, me: int, partition: int, *rest: Any) -> None:
@@ -456,17 +456,17 @@ CLASSES: dict[str, dict[str, Any]] = {
 PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "w-1": (operation, "satisfied", _fewer),
     "nopw": (operation, "satisfied", _any_copy),
-    "r-1": (coordinator, "Plan", _FewerReads),
-    "writea": (coordinator, "Plan", _WriteA),
-    "writeb": (coordinator, "Plan", _WriteB),
-    "readb": (coordinator, "Plan", _ReadB),
+    "r-1": (coordinator, "QuorumPlan", _FewerReads),
+    "writea": (coordinator, "QuorumPlan", _WriteA),
+    "writeb": (coordinator, "QuorumPlan", _WriteB),
+    "readb": (coordinator, "QuorumPlan", _ReadB),
     "mergenewer": (versions, "merge", _merge_newer),
     "mergesees": (versions, "merge", _merge_sees),
     "limitmerge": (versions, "merge", _merge_three),
     "nodot": (versions, "put", _put_nodot),
     "nocontext": (versions, "put", _put_nothing),
     "allcontext": (versions, "put", _put_all),
-    "nopr": (coordinator, "Plan", _NoPR),
+    "nopr": (coordinator, "QuorumPlan", _NoPR),
     "mintb": (registers, "Actors", _MintsInB),
     "sameactor": (registers, "Actors", _SameActor),
     "oldclock": (registers, "Actors", _OldClock),

@@ -1,6 +1,6 @@
 """What has to hold in the register simulation: during a schedule, and at its end.
 
-Each check raises `ViolationError`, whose text begins with the name of what does not hold:
+Each check raises `KvViolation`, whose text begins with the name of what does not hold:
 
     copies      an acknowledged write is durable on W nodes of every set of homes, PW of them homes
     fresh       no quorum that would answer a read misses an acknowledged write
@@ -20,16 +20,18 @@ from dfs.metadata.digests import REGISTERS, recompute
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.quorum import majority
 from dfs.metadata.sync.antientropy import members
-from dfs.testing.kv_clients import Operation
+from dfs.testing.kv_clients import KvSimOperation
 from dfs.testing.kv_network import LIMIT
-from dfs.testing.kv_oracle import Dot, ViolationError
-from dfs.testing.kv_shell import Shell
+from dfs.testing.kv_oracle import Dot, KvViolation
+from dfs.testing.kv_shell import KvRequestServer
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_cores import World
+    from dfs.testing.kv_cores import KvSimulation
 
 
-def check_copies(world: "World", process: Shell, operation: Operation) -> None:
+def check_copies(
+    world: "KvSimulation", process: KvRequestServer, operation: KvSimOperation
+) -> None:
     """An acknowledged write is durable on as many nodes of every set of homes as it has to be."""
     write = operation.write
     if write is None or write.counted:
@@ -47,13 +49,15 @@ def check_copies(world: "World", process: Shell, operation: Operation) -> None:
             hinted = len(dot.hints - set(members_))
             best = max(best, (held, hinted))
         if best[0] < homes or best[0] + best[1] < total:
-            raise ViolationError(
+            raise KvViolation(
                 f"copies: write {write.number} was acknowledged with {best} copies on homes "
                 f"{members_} and as hints, {total} and {homes} on homes are needed"
             )
 
 
-def _left(world: "World", process: Shell, row: bytes, dot: Dot, number: int) -> bool:
+def _left(
+    world: "KvSimulation", process: KvRequestServer, row: bytes, dot: Dot, number: int
+) -> bool:
     """Whether a node had a copy, and let go of it by homes this coordinator has not heard of.
 
     Nothing tells a coordinator with an old map that a home which acknowledged is one no more.
@@ -67,7 +71,7 @@ def _left(world: "World", process: Shell, row: bytes, dot: Dot, number: int) -> 
     return world.chain.at(epoch).last_change(METADATA, partition) > process.map.epoch
 
 
-def check_quorums(world: "World", row: bytes) -> None:
+def check_quorums(world: "KvSimulation", row: bytes) -> None:
     """No quorum that would answer a read now, by a map of any epoch, may miss what is known.
 
     Stronger than to wait for a read that does: what matters is whether one could.
@@ -79,7 +83,7 @@ def check_quorums(world: "World", row: bytes) -> None:
         able = [n for n in homes if _serves(world, n, epoch, partition)]
         missed = world.oracle.missed(row, able, majority(len(homes)))
         if missed:
-            raise ViolationError(
+            raise KvViolation(
                 f"fresh: {row!r}: quorums of {able} of epoch {epoch} (newest "
                 f"{world.committed}) do not know writes {missed:b}"
             )
@@ -88,10 +92,10 @@ def check_quorums(world: "World", row: bytes) -> None:
         for n in able:
             data = world.nodes[n].store.get(row)
             if data and (back := world.oracle.risen(row, data)):
-                raise ViolationError(f"dead: {row!r} is back at node {n}: writes {back:b}")
+                raise KvViolation(f"dead: {row!r} is back at node {n}: writes {back:b}")
 
 
-def _serves(world: "World", number: int, epoch: int, partition: int) -> bool:
+def _serves(world: "KvSimulation", number: int, epoch: int, partition: int) -> bool:
     """Whether a node would answer a read of that epoch, once it runs and is reached."""
     node = world.nodes.get(number)
     if node is None or node.restored:
@@ -115,7 +119,7 @@ def _serves(world: "World", number: int, epoch: int, partition: int) -> bool:
     return there or not digests.rows_of(node.store, REGISTERS, partition)[0]
 
 
-def differing(world: "World") -> str:
+def differing(world: "KvSimulation") -> str:
     """What keeps the homes from being alike, in words; "" if they are."""
     m = world.chain.at(world.committed)
     for row in world.rows:
@@ -129,7 +133,7 @@ def differing(world: "World") -> str:
     return ""
 
 
-def verify(world: "World") -> None:
+def verify(world: "KvSimulation") -> None:
     """All that holds at the end, when nothing is under way: values, digests, actors, answers."""
     m = world.chain.at(world.committed)
     for row in world.rows:
@@ -139,14 +143,14 @@ def verify(world: "World") -> None:
         register = world.oracle.decode(data) if data else versions.EMPTY
         world.oracle.final(row, register)
         if data and versions.encode(register) != data:
-            raise ViolationError(f"canonical: {row!r} has other bytes than its value")
+            raise KvViolation(f"canonical: {row!r} has other bytes than its value")
         totals = set()
         for n in homes:
             process = world.nodes[n].process
             if process is not None:
                 totals.add(tuple(process.digests.buckets(REGISTERS, partition)))
         if len(totals) > 1:
-            raise ViolationError(f"digests: partition {partition} differs while its rows agree")
+            raise KvViolation(f"digests: partition {partition} differs while its rows agree")
         _check_actors(world, partition, register)
         _check_merges(world, row)
     for node in world.nodes.values():
@@ -157,11 +161,11 @@ def verify(world: "World") -> None:
                     next(steps)
             except StopIteration as e:
                 if e.value:
-                    raise ViolationError(f"digests: those of node {node.number} drifted") from None
+                    raise KvViolation(f"digests: those of node {node.number} drifted") from None
     _read_all(world)
 
 
-def _check_actors(world: "World", partition: int, register: versions.Register) -> None:
+def _check_actors(world: "KvSimulation", partition: int, register: versions.Register) -> None:
     """No more actors than homes there were, and than nodes that forgot what they had been."""
     renewed = world.renewals
     for node in world.nodes.values():
@@ -171,12 +175,12 @@ def _check_actors(world: "World", partition: int, register: versions.Register) -
     if len(register[0]) > bound or not {a for a, _ in register[0]} <= world.names.get(
         partition, set()
     ):
-        raise ViolationError(
+        raise KvViolation(
             f"actors: {len(register[0])} in a register of partition {partition}, bound {bound}"
         )
 
 
-def _check_merges(world: "World", row: bytes) -> None:
+def _check_merges(world: "KvSimulation", row: bytes) -> None:
     """Whatever registers of a row there ever were merge to the same bytes in any order."""
     seen = world.oracle.seen_registers(row, 12)
     results = set()
@@ -188,10 +192,10 @@ def _check_merges(world: "World", row: bytes) -> None:
             merged = versions.merge(merged, world.oracle.decode(data))
         results.add(versions.encode(merged))
     if len(results) > 1:
-        raise ViolationError(f"merge: the order in which copies of {row!r} meet matters")
+        raise KvViolation(f"merge: the order in which copies of {row!r} meet matters")
 
 
-def _read_all(world: "World") -> None:
+def _read_all(world: "KvSimulation") -> None:
     """At the end every quorum read succeeds and knows all."""
     client = world.clients[0]
     wanted = len(world.rows)
@@ -199,4 +203,4 @@ def _read_all(world: "World") -> None:
         client.last_read(row)
     world.scheduler.run(world.scheduler.now + 30.0, LIMIT * 3)
     if client.read_back != wanted:
-        raise ViolationError(f"liveness: {client.read_back} of {wanted} reads succeeded")
+        raise KvViolation(f"liveness: {client.read_back} of {wanted} reads succeeded")

@@ -17,10 +17,10 @@ from dfs.errors import (
 )
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.quorum import majority
-from dfs.testing.kv_oracle import Floor, Seen, ViolationError, Write
+from dfs.testing.kv_oracle import KvViolation, ReadFloor, RecordedWrite, Seen
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_cores import World
+    from dfs.testing.kv_cores import KvSimulation
 
 STRICT = (None, "quorum", "all", "each-zone")
 EXPECTED = (
@@ -36,15 +36,15 @@ EXPECTED = (
 
 
 @dataclass(slots=True)
-class Operation:
+class KvSimOperation:
     """A get (no `write`), put or delete of one client."""
 
     row: bytes
     options: dict[str, Any]
-    write: Write | None
+    write: RecordedWrite | None
     context: bytes | None
     patience: float
-    floor: Floor
+    floor: ReadFloor
     strict: bool
     tries: int = 0
     tried: dict[int, None] = field(default_factory=dict)
@@ -74,15 +74,15 @@ class Operation:
         return found
 
 
-class Client:
+class KvSimClient:
     """One session: an operation at a time."""
 
-    def __init__(self, world: "World", number: int) -> None:
+    def __init__(self, world: "KvSimulation", number: int) -> None:
         """Nothing asked yet."""
         self.world = world
         self.number = number
         self.count = 0
-        self.current: tuple[Any, Operation] | None = None
+        self.current: tuple[Any, KvSimOperation] | None = None
         self.contexts: dict[bytes, tuple[bytes, Seen]] = {}
         self.stopped = False
         self.paused = False
@@ -127,7 +127,7 @@ class Client:
         strict = options.get("level") in STRICT and not options.keys() & {"pw", "pr", "eventual"}
         patience = random.choice((0.05, 0.5, 1.0) if theme.impatient else (1.0, 4.0, 10.0))
         oracle = world.oracle
-        write: Write | None = None
+        write: RecordedWrite | None = None
         context: bytes | None = b""
         kind = random.random()
         if kind < 0.55:
@@ -144,9 +144,11 @@ class Client:
                 write.must = 0
             options["request"] = b"%08d%08d" % (self.number, self.count)
             world.writes[options["request"]] = write
-        self._submit(Operation(row, options, write, context, patience, oracle.floor(row), strict))
+        self._submit(
+            KvSimOperation(row, options, write, context, patience, oracle.floor(row), strict)
+        )
 
-    def _submit(self, operation: Operation) -> None:
+    def _submit(self, operation: KvSimOperation) -> None:
         token = (self.number, self.count)
         self.count += 1
         self.world.operations[token] = operation
@@ -160,12 +162,14 @@ class Client:
         options = {"level": "quorum", "request": request}
         self.world.writes[request] = write
         floor = self.world.oracle.floor(row)
-        self._submit(Operation(row, options, write, None, 4.0, floor, True))
+        self._submit(KvSimOperation(row, options, write, None, 4.0, floor, True))
 
     def last_read(self, row: bytes) -> None:
         """A quorum read at the end, whatever else is going on here."""
         floor = self.world.oracle.floor(row)
-        operation = Operation(row, {"level": "quorum"}, None, b"", 10.0, floor, True, last=True)
+        operation = KvSimOperation(
+            row, {"level": "quorum"}, None, b"", 10.0, floor, True, last=True
+        )
         token = (self.number, self.count)
         self.count += 1
         self.world.operations[token] = operation
@@ -203,7 +207,7 @@ class Client:
         if operation.tries == tries:
             self._again(operation)
 
-    def _again(self, operation: Operation, to: int | None = None) -> None:
+    def _again(self, operation: KvSimOperation, to: int | None = None) -> None:
         if operation.tries < 4 and self.world.random.random() < 0.8:
             self._send(to)
         else:
@@ -222,9 +226,9 @@ class Client:
             return
         if isinstance(result, DfsError):
             if not isinstance(result, EXPECTED):
-                raise ViolationError(f"answers: {result!r}") from result
+                raise KvViolation(f"answers: {result!r}") from result
             if operation.last:
-                raise ViolationError(f"liveness: a read without faults fails: {result!r}")
+                raise KvViolation(f"liveness: a read without faults fails: {result!r}")
             if isinstance(result, NotHome) and result.details:
                 homes = [n for n in result.details if isinstance(n, int)]
                 if homes:

@@ -1,6 +1,6 @@
 """Registers under a random scheduler: no tasks, no disks, no clocks, thousands of faults.
 
-Each `dfs.testing.kv_node.Node` drives the real coordinator, replica, anti-entropy, hints, purging
+Each `dfs.testing.kv_node.KvSimNode` drives the real coordinator, replica, anti-entropy, hints, purging
 and digests; the map is a chain of real maps whose transitions advance by the real thresholds on
 real reports.  Clients put, delete and get a few keys, resend, and follow contexts; faults of every
 kind (`dfs.testing.kv_faults`) go on meanwhile; then they stop and everything must be equal, durable
@@ -25,15 +25,15 @@ from dfs.metadata.registers.rows import row_of
 from dfs.metadata.sync import antientropy, rejoin
 from dfs.metadata.sync.antientropy import members
 from dfs.testing.kv_checks import check_copies, check_quorums, differing, verify
-from dfs.testing.kv_clients import Client, Operation
+from dfs.testing.kv_clients import KvSimClient, KvSimOperation
 from dfs.testing.kv_faults import fault, purge_cycle
 from dfs.testing.kv_maps import CHAINS, PARTITIONS, chain, keys_of
 from dfs.testing.kv_mutants import Classes
-from dfs.testing.kv_network import LIMIT, Network, Scheduler, Weather
-from dfs.testing.kv_node import Node, Process
-from dfs.testing.kv_oracle import Oracle, ViolationError, Write
-from dfs.testing.kv_shell import Shell
-from dfs.testing.kv_themes import Theme
+from dfs.testing.kv_network import LIMIT, KvSimNetwork, NetworkConditions, Scheduler
+from dfs.testing.kv_node import KvSimNode, KvSimProcess
+from dfs.testing.kv_oracle import KvOracle, KvViolation, RecordedWrite
+from dfs.testing.kv_shell import KvRequestServer
+from dfs.testing.kv_themes import FaultProfile
 
 ROUNDS = 60  # of repair without faults
 
@@ -52,7 +52,7 @@ def small_world() -> Iterator[None]:
             m.PARTITIONS = count
 
 
-class World:
+class KvSimulation:
     """Nodes, network, clients, operator and weather of one schedule."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
@@ -62,11 +62,11 @@ class World:
         self.mutant = mutant
         self.classes = Classes(mutant)
         self.partitions = PARTITIONS
-        self.theme = theme = Theme.random(random)
+        self.theme = theme = FaultProfile.random(random)
         self.chain = chain(seed % CHAINS)
         self.scheduler = Scheduler(random)
-        self.network = Network(self.scheduler, Weather.random(random), self.deliver)
-        self.oracle = Oracle()
+        self.network = KvSimNetwork(self.scheduler, NetworkConditions.random(random), self.deliver)
+        self.oracle = KvOracle()
         self.calm = False
         self.sync_time = random.choice((0.5, 2.0) if theme.impatient else (0.001, 0.02, 0.2))
         self.p_crash_at_write = random.choice((0.0, 0.0, 0.003, 0.02))
@@ -77,7 +77,9 @@ class World:
         self.rows = self._choose_rows()
         self.touched = tuple(dict.fromkeys(int.from_bytes(row[1:3], "big") for row in self.rows))
         first = self.chain.at(1)
-        self.nodes = {n.number: Node(self, n.number, first) for n in first.nodes if n.metadata_addr}
+        self.nodes = {
+            n.number: KvSimNode(self, n.number, first) for n in first.nodes if n.metadata_addr
+        }
         for node in self.nodes.values():
             node.start()
         self.laggards = random.sample(sorted(self.nodes), theme.laggards)
@@ -87,9 +89,9 @@ class World:
         self.handoffs = dict.fromkeys(self.touched, 0)  # times that a node came to be a home
         self.renewals = 0  # of nodes that are gone
         self.purged = 0
-        self.clients = [Client(self, i) for i in range(random.choice((2, 3, 5)))]
-        self.operations: dict[Any, Operation] = {}
-        self.writes: dict[bytes, Write] = {}  # by request id
+        self.clients = [KvSimClient(self, i) for i in range(random.choice((2, 3, 5)))]
+        self.operations: dict[Any, KvSimOperation] = {}
+        self.writes: dict[bytes, RecordedWrite] = {}  # by request id
         self.ended = self.failed = self.changes = self.crashes = self.restores = 0
 
     def _choose_rows(self) -> list[bytes]:
@@ -177,7 +179,7 @@ class World:
         for m in self.chain.maps:
             if m.digest == data[-32:]:
                 return m
-        raise ViolationError("maps: a map that nobody made")
+        raise KvViolation("maps: a map that nobody made")
 
     def crash_at_write(self) -> bool:
         """Whether a node dies at this very write."""
@@ -192,35 +194,35 @@ class World:
 
     # -------------------------------------------------------------------------------- operations
 
-    def minted(self, process: Shell, write: bytes, context: bytes, reply: Any) -> None:
+    def minted(self, process: KvRequestServer, write: bytes, context: bytes, reply: Any) -> None:
         """A replica minted a dot for the write of that request id."""
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
         actor = process.registers.actors.actor(partition)
         homes = process.map.read_replicas(METADATA, partition)
         if actor is None or process.number not in homes:
-            raise ViolationError(f"actors: node {process.number} minted and is none of {homes}")
+            raise KvViolation(f"actors: node {process.number} minted and is none of {homes}")
         self.names.setdefault(partition, set()).add(actor)
         if write in process.wrote and self.scheduler.now - process.asked[write] < MEMORY_AGE - 1.0:
-            raise ViolationError(f"resend: write {found.number} was minted twice by one node")
+            raise KvViolation(f"resend: write {found.number} was minted twice by one node")
         process.wrote[write] = None
         if found.sees:
             self.oracle.seen(found, versions.decode_context(context))
         hlc = dict(self.oracle.decode(reply[0])[0])[actor]
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
-    def done(self, process: Shell, token: Any, result: Any, deadline: float) -> None:
+    def done(self, process: KvRequestServer, token: Any, result: Any, deadline: float) -> None:
         """A coordinator has an answer."""
         operation = self.operations[token[0]]
         if self.scheduler.now > deadline + 0.1 and not process.late:
-            raise ViolationError(
+            raise KvViolation(
                 f"answers: operation {token} ended {self.scheduler.now - deadline} s late"
             )
         if operation.write is not None and not isinstance(result, DfsError):
             check_copies(self, process, operation)
         self.answer(process, token, result)
 
-    def answer(self, process: Shell, token: Any, result: Any) -> None:
+    def answer(self, process: KvRequestServer, token: Any, result: Any) -> None:
         """Tell the client, whom the message may never reach."""
         self.network.send(process.number, -1 - token[0][0], (token, result))
 
@@ -242,7 +244,7 @@ class World:
     # ------------------------------------------------------------------------------------ faults
 
     def run(self) -> None:
-        """Faults, then calm; raises `ViolationError`."""
+        """Faults, then calm; raises `KvViolation`."""
         with self.classes.patched(), small_world():
             random = self.random
             for client in self.clients:
@@ -261,7 +263,7 @@ class World:
                     self.check_quorums(row)
             self.settle()
 
-    def leaders(self) -> list[tuple[int, Process]]:
+    def leaders(self) -> list[tuple[int, KvSimProcess]]:
         """First homes that run: (partition, process)."""
         m = self.chain.at(self.committed)
         found = []
@@ -381,7 +383,7 @@ class World:
         present = [n.number for n in m.nodes if n.metadata_addr]
         for number in present:
             if number not in self.nodes:
-                self.nodes[number] = Node(self, number, m)
+                self.nodes[number] = KvSimNode(self, number, m)
                 self.nodes[number].start()
         for number in [n for n in self.nodes if n not in present]:
             process = self.nodes[number].process
@@ -416,7 +418,7 @@ class World:
         self.scheduler.run(self.scheduler.now + 70.0, LIMIT * 2)
         for node in self.nodes.values():
             if node.process is not None and node.process.tokens:
-                raise ViolationError(f"answers: {list(node.process.tokens)} never ended")
+                raise KvViolation(f"answers: {list(node.process.tokens)} never ended")
         self.jump(7200.0)  # rows from clocks that are ahead count as fresh until then
         for _ in range(ROUNDS):
             self._repair_round()
@@ -428,7 +430,7 @@ class World:
                 self.operator()
                 why = f"phase {self.chain.at(self.committed).phase(METADATA)} is not left"
         else:
-            raise ViolationError(f"converged: {why}")
+            raise KvViolation(f"converged: {why}")
         verify(self)
 
     def _repair_round(self) -> None:
@@ -450,13 +452,13 @@ class World:
         self.scheduler.run(self.scheduler.now + 31.0, LIMIT * 3)
 
 
-def run_cores(seed: int, mutant: str | None = None) -> World:
-    """One schedule; raises `ViolationError`."""
-    world = World.__new__(World)
+def run_cores(seed: int, mutant: str | None = None) -> KvSimulation:
+    """One schedule; raises `KvViolation`."""
+    world = KvSimulation.__new__(KvSimulation)
     with Classes(mutant).patched(), small_world():
         world.__init__(seed, mutant)  # type: ignore[misc]  # nodes start in the small world
     world.run()
     return world
 
 
-__all__ = ["NotHome", "ViolationError", "World", "run_cores"]
+__all__ = ["KvSimulation", "KvViolation", "NotHome", "run_cores"]

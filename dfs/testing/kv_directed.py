@@ -1,6 +1,6 @@
 """What random schedules of registers meet too seldom, step by step, by the rule that it is about.
 
-Each runs on the nodes of `dfs.testing.kv_cores` (`dfs.testing.kv_stage`), raises `ViolationError`
+Each runs on the nodes of `dfs.testing.kv_cores` (`dfs.testing.kv_stage`), raises `KvViolation`
 with the broken rule and ends well with the real ones.  Their assertions say that the schedule did
 what it is meant to.
 """
@@ -8,7 +8,7 @@ what it is meant to.
 from collections.abc import Callable
 
 from dfs.testing import trusting
-from dfs.testing.kv_oracle import ViolationError
+from dfs.testing.kv_oracle import KvViolation
 from dfs.testing.kv_stage import stage
 
 Schedule = Callable[[str | None], None]
@@ -57,7 +57,7 @@ def stale_coordinator(mutant: str | None) -> None:
         assert s.advance()
         s.tell((0, 1, 5, 3, 4))
         if not s.ask(2, b"value", b""):
-            raise ViolationError("liveness: a write fails although only the map has changed")
+            raise KvViolation("liveness: a write fails although only the map has changed")
         s.check_quorums(s.row)
 
 

@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING
 
 from dfs.cluster.map import METADATA
 from dfs.testing.kv_network import LIMIT
-from dfs.testing.kv_node import Node
+from dfs.testing.kv_node import KvSimNode
 from dfs.testing.kv_shell import HOUR
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_cores import World
+    from dfs.testing.kv_cores import KvSimulation
 
 
-def fault(world: "World", kind: str) -> None:
+def fault(world: "KvSimulation", kind: str) -> None:
     """One fault of that kind, somewhere; kinds that are none of these do nothing."""
     random = world.random
     numbers = list(world.nodes)
@@ -51,7 +51,7 @@ def fault(world: "World", kind: str) -> None:
         world.jump(random.choice((600.0, 4 * HOUR, 30 * HOUR, 80 * HOUR)))
 
 
-def purge_cycle(world: "World") -> None:
+def purge_cycle(world: "KvSimulation") -> None:
     """A day and five hours, in which tombstones may go."""
     random = world.random
     quiet = random.random() < 0.8
@@ -96,7 +96,7 @@ def purge_cycle(world: "World") -> None:
     world.some_repair()
 
 
-def _delete_all(world: "World") -> None:
+def _delete_all(world: "KvSimulation") -> None:
     """Clients delete every row that they can."""
     world.scheduler.run(world.scheduler.now + 11.0, LIMIT)
     rows = list(world.rows)
@@ -107,7 +107,7 @@ def _delete_all(world: "World") -> None:
         world.scheduler.run(world.scheduler.now + 2.0, LIMIT)
 
 
-def _restore(world: "World", node: Node) -> None:
+def _restore(world: "KvSimulation", node: KvSimNode) -> None:
     """An old state comes back, or is kept for later."""
     if node.backup is None:
         if not node.store.dirty:

@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.node import Node, Params
+from dfs.cluster.node import ClusterNode, ReplicationParams
 from dfs.hashing import digest, partition_of
 
 CHAINS = 24
@@ -39,9 +39,9 @@ def node_id(number: int) -> bytes:
     return digest(b"node %d" % number)[:16]
 
 
-def member(number: int, *, weight: float = 1.0) -> Node:
+def member(number: int, *, weight: float = 1.0) -> ClusterNode:
     """A metadata node; its zone follows its number."""
-    return Node(
+    return ClusterNode(
         number,
         node_id(number),
         f"n{number}",
@@ -55,9 +55,11 @@ def member(number: int, *, weight: float = 1.0) -> Node:
     )
 
 
-def _chunkserver(number: int) -> Node:
+def _chunkserver(number: int) -> ClusterNode:
     name = f"c{number}"
-    return Node(number, node_id(number), name, name, "", name, "", f"tcp://{name}:1", 0.0, 1.0)
+    return ClusterNode(
+        number, node_id(number), name, name, "", name, "", f"tcp://{name}:1", 0.0, 1.0
+    )
 
 
 _STORES = tuple(_chunkserver(i) for i in _CHUNKSERVERS)
@@ -69,7 +71,7 @@ def chain(number: int) -> Chain:
     random = Random(number)
     size = SIZES[number]
     n = 5 if size >= 7 and number % 2 else min(3, size)
-    params = Params(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)
+    params = ReplicationParams(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)
     weights = dict.fromkeys(range(size), 1.0)
     fresh = size
     maps = [ClusterMap.create(bytes(16), [*_members(weights), *_STORES], params=params)]
@@ -112,7 +114,7 @@ def chain(number: int) -> Chain:
     return Chain(tuple(maps), tuple(kinds), *_temperatures(maps))
 
 
-def _members(weights: dict[int, float]) -> list[Node]:
+def _members(weights: dict[int, float]) -> list[ClusterNode]:
     return [member(i, weight=w) for i, w in sorted(weights.items())]
 
 

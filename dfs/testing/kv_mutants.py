@@ -7,12 +7,12 @@ are read by name in `dfs.testing.kv_shell` and `kv_writer`.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dfs.cluster.joint import RULES, Rules
-from dfs.metadata.digests import Digests
-from dfs.metadata.registers.coordinator import Coordinator
-from dfs.metadata.registers.rows import Registers
+from dfs.cluster.joint import RULES, TransitionRules
+from dfs.metadata.digests import PartitionDigests
+from dfs.metadata.registers.coordinator import KvCoordinator
+from dfs.metadata.registers.rows import KvReplica
 from dfs.metadata.sync.antientropy import AntiEntropy
-from dfs.metadata.sync.hints import Hints
+from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.tombstones import Tombstones
 from dfs.testing import trusting
@@ -78,19 +78,19 @@ class Classes:
     def __init__(self, mutant: str | None) -> None:
         """Choose by name; None: all real."""
         found = CLASSES.get(mutant or "", {})
-        self.registers: type[Registers] = found.get("registers", Registers)
-        self.coordinator: type[Coordinator] = found.get("coordinator", Coordinator)
+        self.registers: type[KvReplica] = found.get("registers", KvReplica)
+        self.coordinator: type[KvCoordinator] = found.get("coordinator", KvCoordinator)
         if "operation" in found:
 
-            class Broken(Coordinator):
+            class Broken(KvCoordinator):
                 operation_class = found["operation"]
 
             self.coordinator = Broken
-        self.digests: type[Digests] = found.get("digests", Digests)
-        self.hints: type[Hints] = found.get("hints", Hints)
+        self.digests: type[PartitionDigests] = found.get("digests", PartitionDigests)
+        self.hints: type[HintStore] = found.get("hints", HintStore)
         self.antientropy: type[AntiEntropy] = found.get("antientropy", AntiEntropy)
         self.tombstones: type[Tombstones] = found.get("tombstones", Tombstones)
-        self.rules: Rules = found.get("rules", RULES)
+        self.rules: TransitionRules = found.get("rules", RULES)
         self.pull_first: type[PullFirst] = found.get("pull_first", PullFirst)
         self._patch = PATCHES.get(mutant or "")
 

@@ -16,7 +16,7 @@ LIMIT = 60_000  # events of a schedule
 
 
 @dataclass(slots=True)
-class Weather:
+class NetworkConditions:
     """How bad the network of a schedule is."""
 
     drop: float = 0.0
@@ -26,7 +26,7 @@ class Weather:
     latest: float = 5.0
 
     @classmethod
-    def random(cls, random: Random) -> "Weather":
+    def random(cls, random: Random) -> "NetworkConditions":
         """The weather of a schedule."""
         return cls(
             drop=random.choice((0.0, 0.01, 0.05, 0.2)),
@@ -71,11 +71,14 @@ class Scheduler:
         self.now += seconds
 
 
-class Network:
+class KvSimNetwork:
     """Carries messages between numbered nodes; clients have negative numbers."""
 
     def __init__(
-        self, scheduler: Scheduler, weather: Weather, deliver: Callable[[int, int, Any], None]
+        self,
+        scheduler: Scheduler,
+        weather: NetworkConditions,
+        deliver: Callable[[int, int, Any], None],
     ) -> None:
         """`deliver(source, target, message)` is called when one arrives."""
         self.scheduler = scheduler

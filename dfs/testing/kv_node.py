@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from dfs.cluster.joint import Progress, bitmap
+from dfs.cluster.joint import MetadataProgress, bitmap
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.hashing import digest
@@ -14,26 +14,26 @@ from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing import trusting
-from dfs.testing.kv_shell import Callback, Shell
+from dfs.testing.kv_shell import Callback, KvRequestServer
 from dfs.testing.kv_store import DictStore
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_cores import World
+    from dfs.testing.kv_cores import KvSimulation
 
 BASE_US = 1_700_000_000_000_000  # what clocks show at time 0 of a schedule
 
 
-class Node:
+class KvSimNode:
     """A data directory, and the process on it while there is one."""
 
-    def __init__(self, world: "World", number: int, cluster_map: ClusterMap) -> None:
+    def __init__(self, world: "KvSimulation", number: int, cluster_map: ClusterMap) -> None:
         """A fresh disk; not started."""
         self.world = world
         self.number = number
         self.store = DictStore()
         self.saved_map = cluster_map
         self.skew = world.random.uniform(-1800.0, 1800.0)
-        self.process: Process | None = None
+        self.process: KvSimProcess | None = None
         self.backup: tuple[dict[bytes, bytes], ClusterMap] | None = None
         self.batches = 0  # written so far
         self.restored = False
@@ -50,7 +50,7 @@ class Node:
         if self.process is None:
             if self.world.mutant != trusting.NAME:
                 self.store.write_again()
-            self.process = Process(self)
+            self.process = KvSimProcess(self)
 
     def end(self) -> None:
         """Lose power, or end because a sync failed, in turns."""
@@ -92,7 +92,7 @@ class Node:
             self.world.forgot(self.number)
 
 
-class Process(Shell):
+class KvSimProcess(KvRequestServer):
     """What a crash destroys, and the work that a node does without being asked."""
 
     # -------------------------------------------------------------------------------- background
@@ -202,13 +202,13 @@ class Process(Shell):
         """Names the transition under way: the epoch in which it began."""
         return self.map.epoch - (self.map.phase(METADATA) - 1)
 
-    def report(self) -> Progress:
+    def report(self) -> MetadataProgress:
         """What this node vouches for."""
         node = self.node
         pushed = {}
         if self.map.phase(METADATA) and node.pushed_in == self._transition():
             pushed = {b: bitmap(ps) for b, ps in node.pushed.items()}
-        return Progress(self.map.epoch, pushed)
+        return MetadataProgress(self.map.epoch, pushed)
 
     def discard(self) -> None:
         """An ex-home lets go of what it is no home of, in a stable map."""

@@ -28,12 +28,12 @@ from dfs.metadata.registers.versions import Register, Vector
 Seen = tuple[int, int]  # writes that may have been seen, and that certainly were
 
 
-class ViolationError(AssertionError):
+class KvViolation(AssertionError):
     """An invariant does not hold."""
 
 
 @dataclass(slots=True)
-class Write:
+class RecordedWrite:
     """A put or delete of a client; resends are the same write."""
 
     number: int
@@ -53,7 +53,7 @@ class Write:
 class Dot:
     """One minted dot."""
 
-    write: Write
+    write: RecordedWrite
     batch: tuple[int, int] = (-1, 0)  # node and number of the batch it was made in
     exposed: bool = False
     homes: set[int] = field(default_factory=set)  # nodes whose row has durably held it
@@ -63,44 +63,44 @@ class Dot:
 
 
 @dataclass(slots=True)
-class History:
+class RowHistory:
     """All that happened to one row."""
 
     dots: dict[tuple[bytes, int], Dot] = field(default_factory=dict)
-    writes: dict[int, Write] = field(default_factory=dict)
+    writes: dict[int, RecordedWrite] = field(default_factory=dict)
     known: int = 0  # writes that every strict read from now on must know
     dead: int = 0  # writes that no strict read may return from now on
     purged: int = 0  # writes that all replicas agreed to forget
     doubled: int = 0  # writes that were resent to a second coordinator, and so happened twice
 
 
-class Oracle:
+class KvOracle:
     """See the module's docstring."""
 
     def __init__(self) -> None:
         """Nothing was written."""
-        self.rows: dict[bytes, History] = {}
-        self.values: dict[bytes, Write] = {}
+        self.rows: dict[bytes, RowHistory] = {}
+        self.values: dict[bytes, RecordedWrite] = {}
         self._judged: dict[tuple[bytes, bytes], None] = {}  # in order
         self._count = 0
         self.decoded: dict[bytes, Register] = {}
 
     # ------------------------------------------------------------------------------- bookkeeping
 
-    def history(self, row: bytes) -> History:
+    def history(self, row: bytes) -> RowHistory:
         """Of a row, made when it is first asked for."""
         found = self.rows.get(row)
         if found is None:
-            found = self.rows[row] = History()
+            found = self.rows[row] = RowHistory()
         return found
 
-    def write(self, row: bytes, value: bytes | None, saw: "Seen | None") -> Write:
+    def write(self, row: bytes, value: bytes | None, saw: "Seen | None") -> RecordedWrite:
         """A client is about to write; `saw` None: whatever its coordinator sees."""
         history = self.history(row)
         number = self._count
         self._count += 1
         may, sure = saw or (0, 0)
-        write = Write(number, row, value, may, sure, sure)
+        write = RecordedWrite(number, row, value, may, sure, sure)
         if saw is None:
             write.sees = True
             write.must = history.known
@@ -117,19 +117,19 @@ class Oracle:
         return found
 
     def minted(
-        self, write: Write, actor: bytes, hlc: int, batch: tuple[int, int] = (-1, 0)
+        self, write: RecordedWrite, actor: bytes, hlc: int, batch: tuple[int, int] = (-1, 0)
     ) -> None:
         """A replica made a dot for a write; it may still be lost without a trace."""
         history = self.history(write.row)
         known = history.dots.get((actor, hlc))
         if known is not None and known.exposed and known.write is not write:
-            raise ViolationError(f"unique: the dot {actor.hex()}:{hlc} names two writes")
+            raise KvViolation(f"unique: the dot {actor.hex()}:{hlc} names two writes")
         history.dots[actor, hlc] = Dot(write, batch)
         if write.dots:
             history.doubled |= 1 << write.number
         write.dots.add((actor, hlc))
 
-    def seen(self, write: Write, vector: Vector) -> None:
+    def seen(self, write: RecordedWrite, vector: Vector) -> None:
         """What the coordinator of a write without a context read for it."""
         history = self.history(write.row)
         seen = [d.write for d in self.seen_by(history, vector) if d.write is not write]
@@ -137,7 +137,7 @@ class Oracle:
         write.saw |= may
         write.sure = write.sure & sure if write.dots else sure
 
-    def seen_by(self, history: History, vector: Vector) -> list[Dot]:
+    def seen_by(self, history: RowHistory, vector: Vector) -> list[Dot]:
         """The exposed dots that a vector covers."""
         newest = dict(vector)
         return [
@@ -146,7 +146,7 @@ class Oracle:
             if hlc <= newest.get(actor, 0) and d.exposed
         ]
 
-    def past(self, writes: Iterable[Write]) -> "Seen":
+    def past(self, writes: Iterable[RecordedWrite]) -> "Seen":
         """The bits of writes and of everything that they may have seen, and certainly saw."""
         may = sure = 0
         for w in writes:
@@ -179,16 +179,16 @@ class Oracle:
             gone = dot.exposed and name not in here and not superseded & bit
             # a resend that read what the first attempt wrote replaces it
             if gone and dot.write.value is not None and not dot.write.dots & here:
-                raise ViolationError(
+                raise KvViolation(
                     f"covered: a register has seen write {dot.write.number} of {row!r} and "
                     "lost its value"
                 )
         for actor, hlc, value in register[1]:
             dot_here = history.dots.get((actor, hlc))
             if dot_here is None or dot_here.write.value != value:
-                raise ViolationError(f"unique: {row!r} holds a value nobody wrote under that dot")
+                raise KvViolation(f"unique: {row!r} holds a value nobody wrote under that dot")
 
-    def _expose(self, history: History, dot: Dot) -> None:
+    def _expose(self, history: RowHistory, dot: Dot) -> None:
         """A dot is out, and with it those of its batch: they are durable together or not at all."""
         if dot.exposed:
             return
@@ -250,7 +250,7 @@ class Oracle:
         history = self.history(row)
         register = self.decode(data)
         if register[1]:
-            raise ViolationError(f"purge: {row!r} still has values and was purged")
+            raise KvViolation(f"purge: {row!r} still has values and was purged")
         history.purged |= self.past(d.write for d in self.seen_by(history, register[0]))[0]
 
     def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> "Seen":
@@ -260,28 +260,30 @@ class Oracle:
         for value in values:
             write = self.values.get(value)
             if write is None or write.row != row:
-                raise ViolationError(f"{row!r} returned a value that nobody wrote to it")
+                raise KvViolation(f"{row!r} returned a value that nobody wrote to it")
             writes.append(write)
         writes += [d.write for d in self.seen_by(history, vector) if d.write.value is None]
         return self.past(writes)
 
-    def read(self, row: bytes, values: Iterable[bytes], vector: Vector, began: "Floor") -> "Seen":
+    def read(
+        self, row: bytes, values: Iterable[bytes], vector: Vector, began: "ReadFloor"
+    ) -> "Seen":
         """A strict read ended: nothing it should know is missing, nothing dead is back."""
         values = tuple(values)
         history = self.history(row)
         may, past = self.returned(row, values, vector)
         missing = began.known & ~may & ~history.purged
         if missing:
-            raise ViolationError(f"fresh: a read of {row!r} missed writes {_numbers(missing)}")
+            raise KvViolation(f"fresh: a read of {row!r} missed writes {_numbers(missing)}")
         live = sum(1 << self.values[v].number for v in set(values))
         back = live & began.dead & ~history.doubled
         if back:
-            raise ViolationError(f"dead: {row!r} shows writes {_numbers(back)} again")
+            raise KvViolation(f"dead: {row!r} shows writes {_numbers(back)} again")
         history.known |= past
         history.dead |= past & ~live
         return may, past
 
-    def acked(self, write: Write, *, strict: bool) -> None:
+    def acked(self, write: RecordedWrite, *, strict: bool) -> None:
         """A client knows that its write happened."""
         write.acked = True
         history = self.history(write.row)
@@ -290,15 +292,15 @@ class Oracle:
             history.known |= 1 << write.number | write.sure
             history.dead |= write.sure
             if write.must & ~write.saw & ~history.purged:
-                raise ViolationError(
+                raise KvViolation(
                     f"fresh: write {write.number} was to supersede what is there, and missed "
                     f"{_numbers(write.must & ~write.saw)}"
                 )
 
-    def floor(self, row: bytes) -> "Floor":
+    def floor(self, row: bytes) -> "ReadFloor":
         """What a read that begins now has to know."""
         history = self.history(row)
-        return Floor(history.known, history.dead)
+        return ReadFloor(history.known, history.dead)
 
     def seen_registers(self, row: bytes, count: int) -> list[bytes]:
         """Some registers that the row had on its way, the latest ones."""
@@ -317,15 +319,15 @@ class Oracle:
             bit = 1 << write.number
             owed = write.strict and write.value is not None and not superseded & bit
             if owed and not write.dots & here:
-                raise ViolationError(f"kept: the acknowledged write {write.number} is lost")
+                raise KvViolation(f"kept: the acknowledged write {write.number} is lost")
         live = {self.values[v].number for _, _, v in register[1]}
         back = [n for n in sorted(live) if history.dead & ~history.doubled & 1 << n]
         if back:
-            raise ViolationError(f"dead: {row!r} ends with writes {back} back")
+            raise KvViolation(f"dead: {row!r} ends with writes {back} back")
 
 
 @dataclass(frozen=True, slots=True)
-class Floor:
+class ReadFloor:
     """What was known and dead when a read began."""
 
     known: int

@@ -1,6 +1,6 @@
 """A process of the register simulation: the real state machines in a shell of events, not tasks.
 
-The shell carries out what `Coordinator`, `Registers` and the generators of anti-entropy, hints and
+The shell carries out what `KvCoordinator`, `KvReplica` and the generators of anti-entropy, hints and
 purging ask for, and decides nothing: requests for the writer (`dfs.testing.kv_writer`), and to
 other nodes, that are answered, lost or given up on; a durable map; recovery after a crash.
 """
@@ -17,14 +17,14 @@ from dfs.metadata.digests import REGISTERS
 from dfs.metadata.registers import rows as registers
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.coordinator import ATTEMPT, DONE, OFFER, SEND
-from dfs.metadata.registers.quorum import Options
+from dfs.metadata.registers.quorum import QuorumOptions
 from dfs.metadata.sync import hints as hintfile
 from dfs.metadata.sync import steps
 from dfs.testing.kv_store import Op
-from dfs.testing.kv_writer import Writer
+from dfs.testing.kv_writer import KvSimWriter
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_node import Node
+    from dfs.testing.kv_node import KvSimNode
 
 Callback = Callable[[Any], None]
 SUSPECTED = 5.0  # seconds for which a node that did not answer counts as down
@@ -36,7 +36,7 @@ LATE = ("sync.push", "hints.deliver")  # what looks at its age itself, and may b
 class _HintsNow:
     """The hints as a replica sees them, which does not know what time it is."""
 
-    def __init__(self, node: "Node", hints: hintfile.Hints) -> None:
+    def __init__(self, node: "KvSimNode", hints: hintfile.HintStore) -> None:
         self.node = node
         self.hints = hints
 
@@ -47,10 +47,10 @@ class _HintsNow:
         return self.hints.find(row)
 
 
-class Shell:
-    """What a crash destroys, and how it serves others; see `dfs.testing.kv_node.Process`."""
+class KvRequestServer:
+    """What a crash destroys, and how it serves others; see `dfs.testing.kv_node.KvSimProcess`."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: "KvSimNode") -> None:
         """Recover from the disk."""
         world = node.world
         self.node, self.world, self.number = node, world, node.number
@@ -94,7 +94,7 @@ class Shell:
         self.suspects: dict[int, float] = {}
         self.calls: dict[int, Callback] = {}
         self.answered: dict[tuple[int, int], Any] = {}
-        self.writer = Writer(self)
+        self.writer = KvSimWriter(self)
         self.enqueue = self.writer.enqueue
         self.outgoing: dict[int, list[tuple[int, Any, Any]]] = {}
         self.outgoing_since = 0.0
@@ -186,7 +186,7 @@ class Shell:
         self.coordinator.wall_us = self.node.wall_us()
         deadline = now + operation.patience
         try:
-            options = Options(operation.options)
+            options = QuorumOptions(operation.options)
             self.tokens[token] = deadline
             if operation.write is None:
                 out = self.coordinator.start_get(now, token, operation.row, options, deadline)
@@ -396,15 +396,15 @@ class Shell:
             self._merge(effect, go_on)
         elif isinstance(effect, steps.Purge):
             self._purge(effect, go_on)
-        elif isinstance(effect, steps.Settle):
+        elif isinstance(effect, steps.ReplaceRows):
             requests = [(registers.SETTLE, *item) for item in effect.items]
             self._all(requests, go_on, go_on)
-        elif isinstance(effect, steps.Write):
+        elif isinstance(effect, steps.WriteLocal):
             self.enqueue(("o", effect.ops), go_on)
-        elif isinstance(effect, steps.Correct):
+        elif isinstance(effect, steps.CorrectDigests):
             table, partition, errors = effect.table, effect.partition, effect.errors
             self.enqueue(("o", lambda: self.digests.correct(table, partition, errors or {})), go_on)
-        elif isinstance(effect, steps.Rest):
+        elif isinstance(effect, steps.Pause):
             self.world.scheduler.after(0.001, lambda: go_on(None))
         else:
             raise TypeError(f"no such effect: {effect!r}")

@@ -12,37 +12,37 @@ from typing import Any
 from dfs.cluster.joint import missing_for_phase_2, missing_for_stable
 from dfs.cluster.map import METADATA
 from dfs.metadata.registers.rows import row_of
-from dfs.testing.kv_clients import Client, Operation
-from dfs.testing.kv_cores import World, small_world
+from dfs.testing.kv_clients import KvSimClient, KvSimOperation
+from dfs.testing.kv_cores import KvSimulation, small_world
 from dfs.testing.kv_maps import keys_of
 from dfs.testing.kv_mutants import Classes
-from dfs.testing.kv_network import LIMIT, Weather
-from dfs.testing.kv_node import Process
+from dfs.testing.kv_network import LIMIT, NetworkConditions
+from dfs.testing.kv_node import KvSimProcess
 from dfs.testing.kv_shell import HOUR
-from dfs.testing.kv_themes import Theme
+from dfs.testing.kv_themes import FaultProfile
 
 
-class Stage(World):
+class KvStage(KvSimulation):
     """One row in the partition of a chain whose homes change most."""
 
     def __init__(self, number: int, mutant: str | None = None) -> None:
         """Chain `number`, all nodes up, nothing written."""
         super().__init__(number, mutant)
-        self.theme = Theme(faults={})
-        self.network.weather = Weather()
+        self.theme = FaultProfile(faults={})
+        self.network.weather = NetworkConditions()
         self.sync_time, self.p_crash_at_write = 0.001, 0.0
         self.laggards, self.pace = [], {}
         self.partition = self.chain.hot[0]
         self.row = row_of(0, keys_of(self.partition, 1)[0])
         self.rows, self.touched = [self.row], (self.partition,)
         self.handoffs = {self.partition: 0}
-        self.clients = [Client(self, 0)]
+        self.clients = [KvSimClient(self, 0)]
         self.clients[0].pause()
         self.held: list[tuple[int, int, Any]] = []
         for node in self.nodes.values():
             node.skew = 0.0
 
-    def process(self, number: int) -> Process:
+    def process(self, number: int) -> KvSimProcess:
         """The running process of a node."""
         process = self.nodes[number].process
         assert process is not None  # directed schedules know who runs
@@ -72,7 +72,7 @@ class Stage(World):
         """Read at level quorum; whether it was answered, with what it must know."""
         floor = self.oracle.floor(self.row)
         return self._ask(
-            via, Operation(self.row, {"level": "quorum"}, None, b"", 4.0, floor, True, tries=9)
+            via, KvSimOperation(self.row, {"level": "quorum"}, None, b"", 4.0, floor, True, tries=9)
         )
 
     def ask(self, via: int, value: bytes | None, context: bytes | None = None) -> bool:
@@ -83,10 +83,10 @@ class Stage(World):
         options = {"level": "quorum", "request": request}
         self.writes[request] = write
         floor = self.oracle.floor(self.row)
-        operation = Operation(self.row, options, write, context, 4.0, floor, True, tries=9)
+        operation = KvSimOperation(self.row, options, write, context, 4.0, floor, True, tries=9)
         return self._ask(via, operation)
 
-    def _ask(self, via: int, operation: Operation) -> bool:
+    def _ask(self, via: int, operation: KvSimOperation) -> bool:
         client = self.clients[0]
         token = (0, client.count)
         client.count += 1
@@ -210,10 +210,10 @@ class Stage(World):
 
 
 @contextmanager
-def stage(number: int, mutant: str | None = None) -> Iterator[Stage]:
+def stage(number: int, mutant: str | None = None) -> Iterator[KvStage]:
     """A stage on a chain of maps, with a broken rule or none; ends with calm and all checks."""
     with Classes(mutant).patched(), small_world():
-        made = Stage(number, mutant)
+        made = KvStage(number, mutant)
         yield made
         made.back()
         made.settle()

@@ -15,7 +15,7 @@ FAULTS = {
 
 
 @dataclass(slots=True)
-class Theme:
+class FaultProfile:
     """The choices of a seed."""
 
     moves: float = 0.0  # probability of a change of homes per step; 0 = never
@@ -34,7 +34,7 @@ class Theme:
     faults: dict[str, float] = field(default_factory=dict)
 
     @classmethod
-    def random(cls, random: Random) -> "Theme":
+    def random(cls, random: Random) -> "FaultProfile":
         """Choose."""
         theme = cls()
         if random.random() < 0.65:

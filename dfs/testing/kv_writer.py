@@ -12,15 +12,15 @@ from dfs.metadata.sync import hints as hintfile
 from dfs.testing.kv_store import Op
 
 if TYPE_CHECKING:
-    from dfs.testing.kv_shell import Shell
+    from dfs.testing.kv_shell import KvRequestServer
 
 Callback = Callable[[Any], None]
 
 
-class Writer:
+class KvSimWriter:
     """Group commit of one process."""
 
-    def __init__(self, process: "Shell") -> None:
+    def __init__(self, process: "KvRequestServer") -> None:
         """Nothing is in line."""
         self.process = process
         self.node, self.world = process.node, process.world

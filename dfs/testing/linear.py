@@ -34,7 +34,7 @@ What = tuple[Any, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Operation:
+class RecordedCall:
     """One call: who, what, what it returned, and when.
 
     `what` is one of ("create" | "mkdir", name, token), ("unlink" | "rmdir" | "lookup", name) and
@@ -72,7 +72,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class LinearizabilityResult:
     """Outcome: what cannot have happened, in words; and how much was looked at."""
 
     violations: tuple[str, ...]
@@ -132,11 +132,11 @@ def _sorted(have: dict[bytes, tuple[int, int]]) -> State:
 
 
 def result_of(error: int | None) -> str:
-    """`Operation.result` of an errno, or of none."""
+    """`RecordedCall.result` of an errno, or of none."""
     return OK if error is None else errno.errorcode.get(error, str(error))
 
 
-def check(history: Iterable[Operation], *, limit: int = LIMIT) -> Verdict:
+def check(history: Iterable[RecordedCall], *, limit: int = LIMIT) -> LinearizabilityResult:
     """Whether a history, which begins without names, is linearizable; `limit` bounds the search."""
     violations: list[str] = []
     undecided = 0
@@ -148,10 +148,10 @@ def check(history: Iterable[Operation], *, limit: int = LIMIT) -> Verdict:
             undecided += 1
         elif not found:
             violations.append(search.explain())
-    return Verdict(tuple(violations), undecided, len(parts))
+    return LinearizabilityResult(tuple(violations), undecided, len(parts))
 
 
-def partitions(history: Iterable[Operation]) -> list[list[Operation]]:
+def partitions(history: Iterable[RecordedCall]) -> list[list[RecordedCall]]:
     """Operations by the names that renames connect, each part in order of the calls."""
     above: dict[bytes, bytes] = {}
 
@@ -164,7 +164,7 @@ def partitions(history: Iterable[Operation]) -> list[list[Operation]]:
     ordered = sorted(history, key=lambda op: (op.called, op.returned))
     for op in ordered:
         above[top(op.names[-1])] = top(op.names[0])
-    parts: dict[bytes, list[Operation]] = {}
+    parts: dict[bytes, list[RecordedCall]] = {}
     for op in ordered:
         parts.setdefault(top(op.names[0]), []).append(op)
     return list(parts.values())
@@ -173,7 +173,7 @@ def partitions(history: Iterable[Operation]) -> list[list[Operation]]:
 class _Search:
     """The search of one partition.  A set of operations is a number with a bit for each."""
 
-    def __init__(self, part: Sequence[Operation], limit: int) -> None:
+    def __init__(self, part: Sequence[RecordedCall], limit: int) -> None:
         self.part = part
         self.limit = limit
         self.certain = sum(1 << i for i, op in enumerate(part) if op.result is not UNKNOWN)
@@ -264,7 +264,7 @@ class _Search:
                 return False
         return True
 
-    def _these(self, some: int) -> list[Operation]:
+    def _these(self, some: int) -> list[RecordedCall]:
         return [op for i, op in enumerate(self.part) if some >> i & 1]
 
     def explain(self) -> str:

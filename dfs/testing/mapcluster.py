@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, cast
 import trio
 
 from dfs.clock import Clock, SystemClock
-from dfs.cluster.map import ClusterMap, Node
+from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import DfsError, StaleEpoch
-from dfs.metadata.collect.report import Report
-from dfs.metadata.home.checkpoint import inline_folder
-from dfs.metadata.journal.host import Journal, JournalHost
-from dfs.metadata.journal.state import State
+from dfs.metadata.collect.report import GcReport
+from dfs.metadata.home.checkpoint import inline_builder
+from dfs.metadata.journal.host import JournalHandle, JournalHost
+from dfs.metadata.journal.state import RecoveredState
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
@@ -33,9 +33,9 @@ SALT = b"salt of volumes."
 RING = 256 << 10  # bytes; small, so that intent logs are written round
 
 
-def member(number: int) -> Node:
+def member(number: int) -> ClusterNode:
     """The metadata node of that number."""
-    return Node(
+    return ClusterNode(
         number=number,
         node_id=number.to_bytes(16, "big"),
         name=f"node{number}",
@@ -47,9 +47,9 @@ def member(number: int) -> Node:
     )
 
 
-def _chunks(number: int) -> Node:
+def _chunks(number: int) -> ClusterNode:
     address = f"tcp://chunks{number}:1"
-    return Node(number, b"chunks" + bytes([number]) * 10, f"chunks{number}", "z", "r",
+    return ClusterNode(number, b"chunks" + bytes([number]) * 10, f"chunks{number}", "z", "r",
                 f"chunks{number}", "", address)  # fmt: skip
 
 
@@ -62,26 +62,26 @@ def first_map(count: int) -> ClusterMap:
 
 async def _collects_nothing(_urgent: bool, _dry: bool) -> dict[str, Any]:
     """There are no chunkservers; `dfs.testing.scenario_collect` has collectors."""
-    return Report().as_dict()
+    return GcReport().as_dict()
 
 
-class _Watched(Journal):
+class _Watched(JournalHandle):
     """Reports each entry at the moment it is chosen here."""
 
-    def __init__(self, host: "JournalHost", volume: bytes, state: State) -> None:
+    def __init__(self, host: "JournalHost", volume: bytes, state: RecoveredState) -> None:
         super().__init__(host, volume, state)
         watch = cast("_WatchedHost", host).watch
         self.subscribe(lambda seq, payload: watch(volume, seq, payload))
 
 
 class _WatchedHost(JournalHost):
-    journal_class: type[Journal] = _Watched
+    journal_class: type[JournalHandle] = _Watched
 
     def watch(self, volume: bytes, seq: int, payload: bytes) -> None:
         raise NotImplementedError
 
 
-class Machine(SimHost):
+class MapClusterHost(SimHost):
     """One metadata node of a `MapCluster`, and the map it keeps."""
 
     node_class: type[MetadataNode] = MetadataNode
@@ -112,7 +112,7 @@ class Machine(SimHost):
         )
         keeper.subscribe(lambda _old, new: cluster.observe_map(new, self.number))
         cluster.observe_map(initial, self.number)
-        folder = inline_folder(BlobClient(endpoint, keeper, cluster.clock))
+        folder = inline_builder(BlobClient(endpoint, keeper, cluster.clock))
         self.node = node = self.node_class(
             env, self.number, keeper, folder=folder, collect=_collects_nothing, ring=RING
         )
@@ -157,7 +157,7 @@ class Machine(SimHost):
 class MapCluster:
     """The machines by number, and what was observed: one chain of maps, one of each journal."""
 
-    machine_class: type[Machine] = Machine
+    machine_class: type[MapClusterHost] = MapClusterHost
 
     def __init__(
         self, seed: int, network: SimNetwork, nursery: trio.Nursery, *, nodes: int = 3
@@ -178,7 +178,7 @@ class MapCluster:
         for machine in self.machines.values():
             await machine.start()
 
-    async def add_machine(self, number: int) -> Machine:
+    async def add_machine(self, number: int) -> MapClusterHost:
         """Format and start a machine of the newest map, which must have it."""
         machine = self.machines[number] = self.machine_class(self, number, self.newest)
         await machine.start()
@@ -202,7 +202,7 @@ class MapCluster:
         if self.entries.setdefault(volume, {}).setdefault(seq, payload) != payload:
             raise Violation(f"two entries {seq} of volume {volume!r} were chosen")
 
-    def live(self) -> list[Machine]:
+    def live(self) -> list[MapClusterHost]:
         """Machines that run."""
         return [m for m in self.machines.values() if m.up]
 

@@ -30,7 +30,7 @@ from outcome import Error, Value
 
 from dfs.clock import Clock
 from dfs.codec import pack, unpack
-from dfs.env import Buffer, Buffers, Context, Deferred, Handler, Priority, Reply
+from dfs.env import Buffer, Buffers, Deferred, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -237,7 +237,7 @@ class SimNetwork:
                 other._peer_gone(gone)
 
 
-def _unknown(context: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+def _unknown(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
     raise UnknownMethod("the server knows no such method; is it of another version?")
 
 
@@ -458,7 +458,9 @@ class SimEndpoint:
         method, args = unpack(meta)
         handler = handlers.get(method)
         grants = source.grants
-        context = Context(source.name, epoch, self.clock.monotonic() + left, priority, grants)
+        context = RequestContext(
+            source.name, epoch, self.clock.monotonic() + left, priority, grants
+        )
         try:
             if method in CHECKS:
                 CHECKS[method](args)

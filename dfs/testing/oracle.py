@@ -16,7 +16,7 @@ def _fail(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
-class Node:
+class ModelInode:
     """One inode."""
 
     def __init__(self, kind: int, mode: int, uid: int = 0, gid: int = 0) -> None:
@@ -28,8 +28,8 @@ class Node:
         self.names = 0
         self.data = bytearray()
         self.target = b""
-        self.entries: dict[bytes, Node] = {}
-        self.parent: Node | None = None
+        self.entries: dict[bytes, ModelInode] = {}
+        self.parent: ModelInode | None = None
         self.removed = False  # a directory that was removed
 
     @property
@@ -47,12 +47,12 @@ class Node:
         return len(self.target) if self.kind == LNK else len(self.data)
 
 
-class Oracle:
+class PosixModel:
     """The tree, and the rules."""
 
     def __init__(self) -> None:
         """An empty root directory."""
-        self.root = Node(DIR, 0o755)
+        self.root = ModelInode(DIR, 0o755)
         self.root.parent = self.root
 
     @staticmethod
@@ -61,13 +61,13 @@ class Oracle:
             raise _fail(errno.ENAMETOOLONG)
 
     @staticmethod
-    def _dir(node: Node) -> None:
+    def _dir(node: ModelInode) -> None:
         if node.removed:
             raise _fail(errno.ENOENT)
         if node.kind != DIR:
             raise _fail(errno.ENOTDIR)
 
-    def lookup(self, parent: Node, name: bytes) -> Node:
+    def lookup(self, parent: ModelInode, name: bytes) -> ModelInode:
         """The node of a name."""
         self._name(name)
         self._dir(parent)
@@ -76,8 +76,8 @@ class Oracle:
         return parent.entries[name]
 
     def make(
-        self, parent: Node, name: bytes, kind: int, mode: int, uid: int = 0, gid: int = 0
-    ) -> Node:
+        self, parent: ModelInode, name: bytes, kind: int, mode: int, uid: int = 0, gid: int = 0
+    ) -> ModelInode:
         """create, mkdir, symlink, mknod."""
         self._name(name)
         self._dir(parent)
@@ -87,22 +87,22 @@ class Oracle:
             gid = parent.gid
             if kind == DIR:
                 mode |= 0o2000
-        node = Node(kind, mode, uid, gid)
+        node = ModelInode(kind, mode, uid, gid)
         self._attach(parent, name, node)
         return node
 
-    def _attach(self, parent: Node, name: bytes, node: Node) -> None:
+    def _attach(self, parent: ModelInode, name: bytes, node: ModelInode) -> None:
         parent.entries[name] = node
         node.names += 1
         if node.kind == DIR:
             node.parent = parent
 
-    def _detach(self, parent: Node, name: bytes) -> Node:
+    def _detach(self, parent: ModelInode, name: bytes) -> ModelInode:
         node = parent.entries.pop(name)
         node.names -= 1
         return node
 
-    def link(self, node: Node, parent: Node, name: bytes) -> Node:
+    def link(self, node: ModelInode, parent: ModelInode, name: bytes) -> ModelInode:
         """One more name."""
         self._name(name)
         self._dir(parent)
@@ -115,13 +115,13 @@ class Oracle:
         self._attach(parent, name, node)
         return node
 
-    def unlink(self, parent: Node, name: bytes) -> None:
+    def unlink(self, parent: ModelInode, name: bytes) -> None:
         """One name less."""
         if self.lookup(parent, name).kind == DIR:
             raise _fail(errno.EISDIR)
         self._detach(parent, name)
 
-    def rmdir(self, parent: Node, name: bytes) -> None:
+    def rmdir(self, parent: ModelInode, name: bytes) -> None:
         """Remove an empty directory."""
         node = self.lookup(parent, name)
         if node.kind != DIR:
@@ -130,7 +130,7 @@ class Oracle:
             raise _fail(errno.ENOTEMPTY)
         self._detach(parent, name).removed = True
 
-    def _above(self, node: Node) -> list[Node]:
+    def _above(self, node: ModelInode) -> list[ModelInode]:
         found = [node]
         while node is not self.root and node.parent is not None:
             node = node.parent
@@ -138,7 +138,12 @@ class Oracle:
         return found
 
     def rename(
-        self, parent: Node, name: bytes, new_parent: Node, new_name: bytes, flags: int = 0
+        self,
+        parent: ModelInode,
+        name: bytes,
+        new_parent: ModelInode,
+        new_name: bytes,
+        flags: int = 0,
     ) -> None:
         """renameat2(2)."""
         self._name(name)
@@ -175,7 +180,7 @@ class Oracle:
     # ------------------------------------------------------------------ files
 
     @staticmethod
-    def write(node: Node, offset: int, data: bytes) -> int:
+    def write(node: ModelInode, offset: int, data: bytes) -> int:
         """pwrite(2)."""
         if data:
             if len(node.data) < offset:
@@ -187,12 +192,12 @@ class Oracle:
         return len(data)
 
     @staticmethod
-    def read(node: Node, offset: int, length: int) -> bytes:
+    def read(node: ModelInode, offset: int, length: int) -> bytes:
         """pread(2)."""
         return bytes(node.data[offset : offset + length])
 
     @staticmethod
-    def truncate(node: Node, size: int) -> None:
+    def truncate(node: ModelInode, size: int) -> None:
         """truncate(2)."""
         if node.kind == DIR:
             raise _fail(errno.EISDIR)
@@ -205,7 +210,7 @@ class Oracle:
         node.mode &= ~0o4000
 
     @staticmethod
-    def chown(node: Node, uid: int, gid: int) -> None:
+    def chown(node: ModelInode, uid: int, gid: int) -> None:
         """chown(2)."""
         node.uid, node.gid = uid, gid
         if node.kind != DIR:

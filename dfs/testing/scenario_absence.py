@@ -11,7 +11,15 @@ from dataclasses import replace
 from functools import cache
 from random import Random
 
-from dfs.cluster.absence import OUT_AFTER, Past, Rules, Sight, View, decide, with_out
+from dfs.cluster.absence import (
+    OUT_AFTER,
+    MarkOutRules,
+    Observation,
+    OutageHistory,
+    VoterView,
+    decide,
+    with_out,
+)
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.testing.chunkcluster import cluster_map
 
@@ -34,52 +42,52 @@ def first_map(count: int) -> ClusterMap:
     return ClusterMap.create(m.cluster_id, nodes, params=m.params)
 
 
-class _Hasty(Rules):
+class _Hasty(MarkOutRules):
     def due(self, seconds: float, after: float) -> bool:
         return seconds >= after / 3
 
 
-class _OneVoice(Rules):
+class _OneVoice(MarkOutRules):
     def majority(self, m: ClusterMap) -> int:
         return 1
 
 
-class _AnyNumber(Rules):
+class _AnyNumber(MarkOutRules):
     def most(self, members: int) -> int:
         return members
 
 
-class _NoCalm(Past):
+class _NoCalm(OutageHistory):
     def calm(self, role: str, now: float) -> float:
         return DAY
 
 
-class _NoSwitch(Rules):
+class _NoSwitch(MarkOutRules):
     def whole(self, members: int) -> bool:
         return False
 
 
-class _NoMoment(Rules):
+class _NoMoment(MarkOutRules):
     def moment(self, after: float) -> float:
         return 0.0
 
 
-class _NoPatience(Rules):
+class _NoPatience(MarkOutRules):
     def steady(self, after: float, times: int) -> float:
         return STEP
 
 
-class _Forever(Rules):
+class _Forever(MarkOutRules):
     def steady(self, after: float, times: int) -> float:
         return 10 * DAY
 
 
-class _Never(Rules):
+class _Never(MarkOutRules):
     def due(self, seconds: float, after: float) -> bool:
         return False
 
 
-BROKEN: Mapping[str, tuple[str, Rules]] = {
+BROKEN: Mapping[str, tuple[str, MarkOutRules]] = {
     "hasty": ("others take over before the time is up", _Hasty()),
     "onevoice": ("one voter is believed", _OneVoice()),
     "anynumber": ("any number of nodes may be lost at once", _AnyNumber()),
@@ -94,10 +102,12 @@ MUTANTS = {name: words for name, (words, _) in BROKEN.items()} | {
 }
 
 
-class World:
+class AbsenceWorld:
     """The nodes as they are, as voters see them, and the map."""
 
-    def __init__(self, random: Random, count: int, rules: Rules, past: type[Past]) -> None:
+    def __init__(
+        self, random: Random, count: int, rules: MarkOutRules, past: type[OutageHistory]
+    ) -> None:
         """All are up."""
         self.random = random
         self.rules = rules
@@ -211,15 +221,15 @@ class World:
 
     # --------------------------------------------------------------------------------- the cluster
 
-    def view(self, voter: int) -> View:
+    def view(self, voter: int) -> VoterView:
         """How a voter sees everybody else."""
         found = {}
         for number in self.numbers:
             since = self.wrong.get((voter, number), self.gone.get(number))
             sight = (
-                Sight("alive", self.now - self.back[number])
+                Observation("alive", self.now - self.back[number])
                 if since is None
-                else Sight("dead", self.now - since)
+                else Observation("dead", self.now - since)
             )
             if number != voter:
                 found.update({(number, role): sight for role in ROLES})
@@ -262,9 +272,11 @@ class World:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Violations of one schedule; empty is good."""
-    rules = BROKEN[mutant][1] if mutant is not None and mutant in BROKEN else Rules()
+    rules = BROKEN[mutant][1] if mutant is not None and mutant in BROKEN else MarkOutRules()
     count = SIZES[seed % len(SIZES)]
-    world = World(Random(seed), count, rules, _NoCalm if mutant == "nocalm" else Past)
+    world = AbsenceWorld(
+        Random(seed), count, rules, _NoCalm if mutant == "nocalm" else OutageHistory
+    )
     for trouble in world.troubles():
         trouble()
         world.pass_time(world.random.uniform(HOUR, 3 * HOUR))

@@ -24,10 +24,10 @@ from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 
 if TYPE_CHECKING:
-    from dfs.client.session.sent import Sent
+    from dfs.client.session.sent import CommitTrace
 
 NAME = "appends"
 VOLUME = "v"
@@ -80,7 +80,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _Log:
 
 async def _main(seed: int, log: _Log) -> None:
     random = Random(seed)
-    async with make_world(random) as world:
+    async with make_whole_cluster(random) as world:
         await world.create_volume(VOLUME)
         async with world.filesystem(world.connect("operator"), VOLUME) as fs:
             _, handle = await fs.create(ROOT_INO, b"log", 0o644)
@@ -110,7 +110,7 @@ async def _main(seed: int, log: _Log) -> None:
             log.violations.append(f"liveness: after the faults the volume is not usable: {e}")
 
 
-async def _weather(world: World) -> None:
+async def _weather(world: WholeCluster) -> None:
     random, network = world.random, world.network
     while True:
         await trio.sleep(random.uniform(0.5, 3))
@@ -125,7 +125,7 @@ async def _weather(world: World) -> None:
             network.heal()
 
 
-async def _client(world: World, name: str, log: _Log) -> None:
+async def _client(world: WholeCluster, name: str, log: _Log) -> None:
     random = Random(world.random.random())
     lines = log.lines.setdefault(name, [])
     while True:
@@ -157,7 +157,7 @@ async def _write(
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    async def again(_self: Session, _sent: "Sent") -> bool:
+    async def again(_self: Session, _sent: "CommitTrace") -> bool:
         return False
 
     def fixed(_size: int, tail: int, _before: Any) -> int:
@@ -165,7 +165,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
 
     where, name, broken = {
         "again": (Session, "outcome", again),
-        "fixed": (commits, "place", fixed),
+        "fixed": (commits, "append_offset", fixed),
     }.get(mutant or "", (_Log, "judge", _Log.judge))
     kept = getattr(where, name)
     setattr(where, name, broken)

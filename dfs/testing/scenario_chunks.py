@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.chunks import format as chunks
-from dfs.chunkserver.segments import Segments, StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.reader import ChunkReader
-from dfs.cluster.chunkhomes import homes_of, quorum
+from dfs.cluster.chunkhomes import quorum, replicas_of
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Env, Rpc
 from dfs.errors import DfsError, StoreFailed
@@ -58,33 +58,33 @@ DELETE_AGE = 30.0  # no request of a writer is under way any more
 # -------------------------------------------------------------------------------------- mutants
 
 
-class _NoSync(Segments):
+class _NoSync(SegmentStore):
     async def sync(self) -> None:
         """Acknowledge without touching the disk."""
         await trio.lowlevel.checkpoint()
 
 
-class _Resurrect(Segments):
+class _Resurrect(SegmentStore):
     """Forgets every verdict."""
 
     @classmethod
-    async def open(cls, env: Env, options: StoreOptions | None = None) -> Segments:
-        return await super().open(env, replace(options or StoreOptions(), remember=0))
+    async def open(cls, env: Env, options: ChunkStoreOptions | None = None) -> SegmentStore:
+        return await super().open(env, replace(options or ChunkStoreOptions(), remember=0))
 
 
 class _NoSyncNode(ChunkNode):
-    store_class: type[Segments] = _NoSync
+    store_class: type[SegmentStore] = _NoSync
 
 
 class _ResurrectNode(ChunkNode):
-    store_class: type[Segments] = _Resurrect
+    store_class: type[SegmentStore] = _Resurrect
 
 
 class _TrustingNode(ChunkNode):
     async def _verify(
         self, chunk_id: bytes, data: memoryview
-    ) -> tuple[chunks.Header, memoryview | None]:
-        return chunks.Header.parse(data), None
+    ) -> tuple[chunks.ChunkHeader, memoryview | None]:
+        return chunks.ChunkHeader.parse(data), None
 
 
 class _IgnoresBoot(ChunkClient):
@@ -101,7 +101,7 @@ class _FewerAcks(ChunkClient):
 
 class _TrustingReader(ChunkReader):
     async def _verified(self, answer: Buffer, chunk_id: bytes, offset: int, length: int) -> Any:
-        header = chunks.Header.parse(answer)
+        header = chunks.ChunkHeader.parse(answer)
         skip = header.size + offset % chunks.BLOCK
         return bytes(answer[skip : skip + length])
 
@@ -423,7 +423,7 @@ class _Scenario:
             await self.condemn_again()
         await trio.sleep(450)
         for chunk_id in self.acked:
-            homes = set(homes_of(self.cluster.map, chunk_id))
+            homes = set(replicas_of(self.cluster.map, chunk_id))
             missing = homes - await self.good_copies(chunk_id)
             if missing and len(homes) == 1 and any(i == chunk_id for _, i in self.damaged):
                 with suppress(DfsError):  # no other copy can heal it, but it is no wrong one

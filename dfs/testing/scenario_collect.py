@@ -21,25 +21,25 @@ import trio
 
 from dfs.chunkserver.service import ChunkNode
 from dfs.client import states
-from dfs.client.chunks.dedup import DedupChunks
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.dedup import DedupChunkClient
+from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.client.registry import create_volume, open_registry, open_volume_by_name
 from dfs.client.rollback import roll_back
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
-from dfs.client.session.standing import Standing
+from dfs.client.session.standing import SessionState
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.metadata.collect.counting import references
-from dfs.metadata.collect.counts import CHUNK, Counts, Waiting
-from dfs.metadata.collect.round import Round, Server
+from dfs.metadata.collect.counts import CHUNK, Garbage, RefCounts
+from dfs.metadata.collect.round import GcCycle, GcServer
 from dfs.metadata.home import core
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 from dfs.volume.node import decode
 
 NAME = "collect"
@@ -92,7 +92,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _History:
 
 async def _main(seed: int, history: _History) -> None:
     random = Random(seed)
-    async with make_world(random, machines=4) as world:
+    async with make_whole_cluster(random, machines=4) as world:
         policy = random.choice(("none", "10s:1m 1m:10m"))
         await create_volume(world.connect("operator"), VOLUME, {"history": policy})
         files: dict[bytes, bytes | None] = {}
@@ -116,13 +116,13 @@ async def _main(seed: int, history: _History) -> None:
 # ---------------------------------------------------------------------------------------- clients
 
 
-class _SlowChunks(DedupChunks):
+class _SlowChunks(DedupChunkClient):
     """Asks first whether a chunk is there, and lets its commit wait."""
 
     pauses: Random
 
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         stamp = await super().put_prepared(prepared, durable=durable, least=least)
         if not least:  # else it has been slow enough
@@ -131,7 +131,7 @@ class _SlowChunks(DedupChunks):
 
 
 async def _client(
-    world: World,
+    world: WholeCluster,
     name: str,
     payloads: list[bytes],
     files: dict[bytes, bytes | None],
@@ -185,7 +185,7 @@ async def _step(
         files[path] = data
 
 
-async def _keep(world: World, files: dict[bytes, bytes | None], history: _History) -> None:
+async def _keep(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
     """Snapshots of now come and go, and clones; and the volume goes back to one now and then.
 
     Right after that the snapshot is deleted.
@@ -225,7 +225,7 @@ async def _keep(world: World, files: dict[bytes, bytes | None], history: _Histor
 # ----------------------------------------------------------------------------------------- faults
 
 
-async def _weather(world: World) -> None:
+async def _weather(world: WholeCluster) -> None:
     """Machines die, or are cut off, one at a time."""
     random, network = world.random, world.network
     while True:
@@ -242,7 +242,7 @@ async def _weather(world: World) -> None:
             network.heal()
 
 
-class _Round(Round):
+class _Round(GcCycle):
     """Of a cluster without users: they would only change what is random here.
 
     It may stand still between what it decides and the deletion, so that clients get in between.
@@ -251,7 +251,7 @@ class _Round(Round):
     pause = 0.0
 
     async def _delete(
-        self, kind: int, rows: Sequence[Waiting], ready: set[Server], number: int
+        self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int
     ) -> set[bytes]:
         if rows and kind == CHUNK:
             await trio.sleep(self.pause)
@@ -261,10 +261,10 @@ class _Round(Round):
         """There are none."""
 
 
-async def _collect(world: World, history: _History) -> None:
+async def _collect(world: WholeCluster, history: _History) -> None:
     """Round after round, by one collector or another."""
     random = world.random
-    tables = [Counts(":memory:") for _ in range(2)]
+    tables = [RefCounts(":memory:") for _ in range(2)]
     at = 0
     while True:
         await trio.sleep(random.uniform(1, 15))
@@ -286,7 +286,7 @@ async def _collect(world: World, history: _History) -> None:
 # --------------------------------------------------------------------------------------- judgement
 
 
-async def _below_quorum(world: World, cluster: Cluster, history: _History) -> list[str]:
+async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History) -> list[str]:
     """Chunks that a tree names and fewer than W disks have; a machine that is down may have any."""
     try:
         kept = await _kept(cluster)
@@ -313,7 +313,7 @@ async def _kept(cluster: Cluster, volume: str = VOLUME) -> dict[str, bytes]:
     async with open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=3) as session:
         found = await session.read(partial(_HISTORY, volume_id=info.volume_id))
         found += await session.read(partial(states.snapshots, volume_id=info.volume_id))
-    newest = (await mark(cluster, info.volume_id, deadline=3)).root
+    newest = (await force_checkpoint(cluster, info.volume_id, deadline=3)).root
     kept = {f"state {s.name or s.seq}": s.root for s in found}
     return {"the newest tree": newest} | kept
 
@@ -329,7 +329,7 @@ async def _chunks_of(cluster: Cluster, root: bytes) -> set[bytes]:
     return found
 
 
-async def _judge(world: World, files: dict[bytes, bytes | None], history: _History) -> None:
+async def _judge(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
     found, cluster = history.violations, world.connect("judge")
     try:
         for volume in (VOLUME, *history.clones):
@@ -338,7 +338,7 @@ async def _judge(world: World, files: dict[bytes, bytes | None], history: _Histo
         async with world.filesystem(cluster, VOLUME) as fs:
             for path, data in sorted(files.items()):
                 found += await _wrong(fs, path, data)
-        table = Counts(":memory:")
+        table = RefCounts(":memory:")
         for _ in range(5):
             await _Round(cluster, table, urgent=True).run()
             await trio.sleep(1)
@@ -377,10 +377,10 @@ def _broken(mutant: str | None) -> Iterator[None]:
     """Replace one rule for the length of the block."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "late_commit": [
-            (core, "round_of", lambda _stamp: 1 << 60),
-            (Standing, "least_stamp", 0),
+            (core, "gc_cycle_of", lambda _stamp: 1 << 60),
+            (SessionState, "least_stamp", 0),
         ],
-        "this_round": [(Round, "SPARED", -1)],
+        "this_round": [(GcCycle, "SPARED", -1)],
         "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
         "no_states": [(states, "history", lambda txn, volume_id: [])],
     }

@@ -1,7 +1,7 @@
 """Random schedules for the delegation: the schedules of `scenario_home` with holders among them.
 
 Clients fall silent, ask for the delegation, answer operations from their own view while they have
-it, commit behind, return it when they are told to, stop, crash.  Homes run the real `HomeCore` and
+it, commit behind, return it when they are told to, stop, crash.  Homes run the real `LeaderCore` and
 the real rules of `metadata.home.delegation`; how they wait and who asks when is modelled here.
 Every client and home has a clock that runs up to 5 % fast or slow.
 
@@ -19,13 +19,13 @@ from typing import Any
 
 from dfs.errors import Fenced
 from dfs.metadata.home.batches import Answer
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import Delegated, Standing
-from dfs.metadata.home.requests import Commit, Delegate, Request, Return, Revoke
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import Delegated, LeaseTimers
+from dfs.metadata.home.requests import Commit, GrantLease, Request, ReturnLease, RevokeLease
 from dfs.metadata.home.tail import kind_of
 from dfs.testing.delegation_mutants import CORES, MUTANTS, STANDINGS
-from dfs.testing.homemodel import Op, Target, Violation, invent, judged, run_op
-from dfs.testing.scenario_home import Client, Home, World
+from dfs.testing.homemodel import ModelState, Op, Violation, invent, judged, run_op
+from dfs.testing.scenario_home import LeaderWorld, ModelClient, ModelReplica
 from dfs.volume import entries
 from dfs.volume.effects import apply
 
@@ -39,7 +39,7 @@ LEASE = 12.0  # seconds after it asked that a holder serves
 FRESH = 10.0  # seconds after it asked that a view answers; more than clients have, to meet more
 
 
-class Holder(Client):
+class ModelLeaseHolder(ModelClient):
     """A client that may have the delegation."""
 
     def restart(self) -> None:
@@ -54,21 +54,21 @@ class Holder(Client):
         self.quiet = 0  # until when it asks for nothing
         self.cut = 0  # until when no home hears it
         self.stranded = 0  # until when only the home that it asks does
-        self.state = Target()  # its own view
+        self.state = ModelState()  # its own view
         self.pending: list[tuple[int, Op]] = []  # acknowledged, not yet sent
         self.sent: list[tuple[int, Op]] = []  # by the request under way
 
 
-class DelegationWorld(World):
+class LeaseWorld(LeaderWorld):
     """One schedule; see the module's docstring."""
 
-    client_type: type[Client] = Holder
+    client_type: type[ModelClient] = ModelLeaseHolder
     take_overs = 0.0003
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Everything is drawn from `seed`."""
         self.rates = [1 + Random(f"{seed}/{i}").uniform(-DRIFT, DRIFT) for i in range(8)]
-        self.standings: dict[int, Standing] = {}
+        self.standings: dict[int, LeaseTimers] = {}
         self.apart: dict[int, int] = {}  # home -> until when it hears of no other home
         self.epoch = self.holder = 0  # by the chosen journal
         self.epochs: dict[tuple[int, int], int] = {}  # request -> epoch it names
@@ -84,25 +84,25 @@ class DelegationWorld(World):
 
     # -------------------------------------------------------------------------------- clocks
 
-    def clock(self, client: Client) -> float:
+    def clock(self, client: ModelClient) -> float:
         """What a client's clock says, in seconds."""
         return self.time * SECONDS * self.rates[client.number]
 
-    def now(self, home: Home) -> float:
+    def now(self, home: ModelReplica) -> float:
         """What a home's clock says, in seconds."""
         return self.time * SECONDS * self.rates[4 + self.homes.index(home)]
 
     # ------------------------------------------------------------------------------- journal
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
-    def takeover(self, home: Home) -> None:
+    def takeover(self, home: ModelReplica) -> None:
         """A home wins the ballot: it has heard of nobody."""
         super().takeover(home)
         i = self.homes.index(home)
-        self.standings[i] = STANDINGS.get(self.mutant or "", Standing)(self.now(home))
+        self.standings[i] = STANDINGS.get(self.mutant or "", LeaseTimers)(self.now(home))
 
     def choose(self, payload: bytes) -> None:
         """An entry is chosen: it must be the holder's, and its operations next in line."""
@@ -141,20 +141,20 @@ class DelegationWorld(World):
         if kind_of(payload) != entries.DELEGATION or self.random.random() < 0.1:
             super().accept()
 
-    def absorb(self, home: Home, core: HomeCore, payload: bytes) -> None:
+    def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
         """The proposer learns of its entry."""
         before = core.epoch
         super().absorb(home, core, payload)
         if core.epoch != before:
             self.standing(home).lease_changed(self.now(home))
 
-    def standing(self, home: Home) -> Standing:
+    def standing(self, home: ModelReplica) -> LeaseTimers:
         """What a home remembers."""
         return self.standings[self.homes.index(home)]
 
     # --------------------------------------------------------------------------------- homes
 
-    def strand(self, client: Holder) -> None:
+    def strand(self, client: ModelLeaseHolder) -> None:
         """The owner of the ballot and a holder are cut off from everybody else, who go on."""
         owner = next((i for i, h in enumerate(self.homes) if h.ballot == self.promised), None)
         if owner is None or self.homes[owner].core is None:
@@ -164,34 +164,38 @@ class DelegationWorld(World):
         client.guess = owner
         self.mail = [item for item in self.mail if item[0] != ~client.number]
         for other in self.clients:
-            if isinstance(other, Holder) and other is not client:
+            if isinstance(other, ModelLeaseHolder) and other is not client:
                 other.quiet = other.stopped = 0
         self.homes[owner].confirms.clear()
         self.takeover(self.homes[(owner + self.random.choice((1, 2))) % 3])
 
-    def stranded(self, home: Home) -> bool:
+    def stranded(self, home: ModelReplica) -> bool:
         """Whether a home has lost the ballot and cannot hear of it."""
         lost = home.ballot != self.promised
         return lost and self.apart.get(self.homes.index(home), 0) > self.time
 
-    def notices(self, home: Home) -> bool:
+    def notices(self, home: ModelReplica) -> bool:
         """Whether a home that lost the ballot hears of it now."""
         return not self.stranded(home) and super().notices(home)
 
-    def confirm(self, home: Home, what: tuple[str, Any], *, skip: bool = False) -> None:
+    def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
         """No majority answers a home that is cut off."""
         if skip or not self.stranded(home):
             super().confirm(home, what, skip=skip)
 
-    def home_message(self, home: Home, m: dict[str, Any]) -> None:
+    def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
         """A message arrives; homes rarely take the ballot: that starts all silences anew."""
         client = self.clients[m["client"]]
-        if self.stranded(home) and isinstance(client, Holder) and client.stranded <= self.time:
+        if (
+            self.stranded(home)
+            and isinstance(client, ModelLeaseHolder)
+            and client.stranded <= self.time
+        ):
             return
         if home.core is not None or self.random.random() < 0.05:
             super().home_message(home, m)
 
-    def serve(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """A message arrives at a home that believes that it owns the ballot."""
         now, standing, sid = self.now(home), self.standing(home), m["sid"]
         m = {**m, "mark": core.batches_proposed}
@@ -203,19 +207,19 @@ class DelegationWorld(World):
             elif self.mutant == "grant_at_once" or (
                 not core.claimant and not standing.grant_delay(sid, core.sessions, now)
             ):
-                request: Request = Delegate(sid)
+                request: Request = GrantLease(sid)
                 request.token = m
                 core.submit(request)
             else:
                 self.send(~m["client"], {**m, "k": "later"})
         elif m["k"] == "return":
-            request = Return(sid, m["epoch"])
+            request = ReturnLease(sid, m["epoch"])
             request.token = m
             core.submit(request)
         else:
             super().serve(home, core, m)
 
-    def turn(self, home: Home) -> None:
+    def turn(self, home: ModelReplica) -> None:
         """A home does one piece of its work, or revokes."""
         core = home.core
         if core is not None and core.holder:
@@ -227,12 +231,12 @@ class DelegationWorld(World):
                 and due <= 0
                 and not core.is_being_fenced(core.holder)
             ):
-                core.submit(Revoke(core.epoch))
+                core.submit(RevokeLease(core.epoch))
         for _ in range(3):  # who owns nothing has nothing to do
             owners = [h for h in self.homes if h.core is not None]
             super().turn(self.random.choice(owners or self.homes))
 
-    def blocked(self, home: Home, core: HomeCore, sid: int, past: str) -> bool:
+    def blocked(self, home: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
         """Whether a session must not be told about now; it asks again, and its wish counts."""
         claimant = core.holder if self.mutant == "unclaimed" else core.claimant
         if claimant not in (0, sid):
@@ -240,17 +244,17 @@ class DelegationWorld(World):
             return self.mutant != past
         return core.is_being_fenced(sid)
 
-    def want(self, home: Home, core: HomeCore) -> None:
+    def want(self, home: ModelReplica, core: LeaderCore) -> None:
         """Another session needs the volume."""
         if core.holder:
             session = core.sessions.get(core.holder)
             self.standing(home).begin_recall(session.no if session else 0, self.now(home))
 
-    def state(self, home: Home, core: HomeCore) -> tuple[int, int, bool]:
+    def state(self, home: ModelReplica, core: LeaderCore) -> tuple[int, int, bool]:
         """What an answer says of the delegation."""
         return core.epoch, core.holder, self.standing(home).recalled_at is not None
 
-    def watched(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """Answer a watch, or the delegate request of a session that has it."""
         sid = m["sid"]
         if sid not in core.sessions:
@@ -268,7 +272,7 @@ class DelegationWorld(World):
         """Send an answer about now; it must hold what a holder acknowledged before the question."""
         asked = m["asked"] / SECONDS / self.rates[m["client"]]
         for client in self.clients:
-            if isinstance(client, Holder) and client.sid == self.holder != m["sid"]:
+            if isinstance(client, ModelLeaseHolder) and client.sid == self.holder != m["sid"]:
                 for op_id, _ in client.pending + client.sent:
                     at, seq_of = self.acks[op_id][0], self.ledger.applied.get(op_id)
                     if client.epoch == self.epoch and at < asked - 1 and seq_of is None:
@@ -276,7 +280,7 @@ class DelegationWorld(World):
         about = {key: m[key] for key in ("sid", "no", "asked")}
         self.send(~m["client"], {**about, **more, "k": kind, "seq": seq, "state": state})
 
-    def answer(self, home: Home, request: Request, answer: Answer) -> None:
+    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
         """Turn an outcome of the core into a message."""
         core, m = home.core, request.token
         if core is None or m is None or isinstance(answer, Fenced):
@@ -290,12 +294,12 @@ class DelegationWorld(World):
                 self.confirm(home, ("told", (request, answer)))
             else:
                 self.tell(home, core, request, answer)
-        elif isinstance(request, Delegate) and isinstance(answer, int):
+        elif isinstance(request, GrantLease) and isinstance(answer, int):
             if self.blocked(home, core, request.sid, ""):
                 self.reply(request, {"k": "busy"})
             else:
                 self.speak(m, "granted", core.seq, self.state(home, core))
-        elif isinstance(request, Return):
+        elif isinstance(request, ReturnLease):
             self.reply(request, {"k": "returned", "seq": core.seq, "epoch": request.epoch})
         elif type(request).__name__ == "Open" and isinstance(answer, int):
             if self.blocked(home, core, answer, "opens_past"):
@@ -306,7 +310,7 @@ class DelegationWorld(World):
         else:
             super().answer(home, request, answer)
 
-    def tell(self, home: Home, core: HomeCore, request: Commit, answer: Answer) -> None:
+    def tell(self, home: ModelReplica, core: LeaderCore, request: Commit, answer: Answer) -> None:
         """Answer a commit, unless its session is about to lose the delegation."""
         told = True in answer[1] or core.is_being_fenced(request.sid)
         if told and self.blocked(home, core, request.sid, "memory_past"):
@@ -316,7 +320,7 @@ class DelegationWorld(World):
         message = {"k": "done", "seq": answer[0], "verdicts": answer[1]}
         self.reply(request, {**message, "state": self.state(home, core)})
 
-    def confirmed(self, home: Home, kind: str, what: Any) -> None:
+    def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
         """A majority confirmed the ballot."""
         if kind == "told" and home.core is not None:
             self.tell(home, home.core, *what)
@@ -325,13 +329,13 @@ class DelegationWorld(World):
 
     # ------------------------------------------------------------------------------- clients
 
-    def client_turn(self, client: Client) -> None:
+    def client_turn(self, client: ModelClient) -> None:
         """A client does something, and most of the time only some of them do."""
         r = self.random
-        if not isinstance(client, Holder):
+        if not isinstance(client, ModelLeaseHolder):
             raise TypeError
         if client.quiet > self.time or client.stopped > self.time:
-            awake = [c for c in self.clients if isinstance(c, Holder)]
+            awake = [c for c in self.clients if isinstance(c, ModelLeaseHolder)]
             awake = [c for c in awake if max(c.quiet, c.stopped) <= self.time]
             if not awake:
                 return
@@ -351,12 +355,12 @@ class DelegationWorld(World):
         else:
             super().client_turn(client)
 
-    def ask(self, client: Client, kind: str, **message: Any) -> None:
+    def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
         """Send a request, unless the client is cut off."""
-        if not isinstance(client, Holder) or client.cut <= self.time:
+        if not isinstance(client, ModelLeaseHolder) or client.cut <= self.time:
             super().ask(client, kind, **message)
 
-    def hold(self, client: Holder) -> None:
+    def hold(self, client: ModelLeaseHolder) -> None:
         """Turn of a client that has the delegation, or asks for it."""
         r = self.random
         if r.random() < 0.01:
@@ -402,12 +406,17 @@ class DelegationWorld(World):
             client.recalled = True  # it serves no more
             self.ask(client, "return", no=-1, epoch=client.epoch)
 
-    def answer_here(self, client: Holder) -> None:
+    def answer_here(self, client: ModelLeaseHolder) -> None:
         """Run an operation on the client's own view and acknowledge it."""
         if (self.epoch, self.holder) != (client.epoch, client.sid):
             raise Violation("a holder served after it had lost the delegation")
         for other in self.clients:
-            if not isinstance(other, Holder) or other is client or not other.sid or other.epoch:
+            if (
+                not isinstance(other, ModelLeaseHolder)
+                or other is client
+                or not other.sid
+                or other.epoch
+            ):
                 continue
             if self.clock(other) < other.heard + FRESH:
                 raise Violation("a view is fresh although another session has the delegation")
@@ -424,11 +433,11 @@ class DelegationWorld(World):
             self.acks[self.ids] = (self.time, client.sid, number)
             client.pending.append((self.ids, op))
 
-    def flush(self, client: Holder) -> None:
+    def flush(self, client: ModelLeaseHolder) -> None:
         """Make one request of what comes first."""
         count = self.random.randint(1, len(client.pending))
         client.sent, client.pending = client.pending[:count], client.pending[count:]
-        state = Target(self.ledger.states[client.seq])
+        state = ModelState(self.ledger.states[client.seq])
         txns = []
         for _, op in client.sent:
             effects = run_op(state, op)[3]
@@ -440,9 +449,9 @@ class DelegationWorld(World):
         epoch, base = client.epoch, client.seq
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
-    def client_message(self, client: Client, m: dict[str, Any]) -> None:
+    def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
         """An answer arrives at a client."""
-        if not isinstance(client, Holder):
+        if not isinstance(client, ModelLeaseHolder):
             raise TypeError
         if client.stopped > self.time:
             return
@@ -466,7 +475,7 @@ class DelegationWorld(World):
             client.epoch, client.asking = m["state"][0], 0.0
             client.recalled, client.question = m["state"][2], 0
             client.seq = max(client.seq, m["seq"])
-            client.state = Target(self.ledger.states[client.seq])
+            client.state = ModelState(self.ledger.states[client.seq])
             client.ops.clear()
         if "state" in m and kind != "opened":
             self.heard(client, m)
@@ -489,7 +498,7 @@ class DelegationWorld(World):
         if kind not in ("later", "granted"):
             super().client_message(client, m)
 
-    def heard(self, client: Holder, m: dict[str, Any]) -> None:
+    def heard(self, client: ModelLeaseHolder, m: dict[str, Any]) -> None:
         """Note what an answer says of the delegation, and when its question was asked."""
         epoch, holder, wanted = m["state"]
         if not client.epoch:
@@ -504,7 +513,7 @@ class DelegationWorld(World):
         elif epoch > client.epoch and client.sid not in self.dead and not client.recalled:
             raise Violation("a holder lost the delegation without losing its session")
 
-    def returned(self, client: Holder, m: dict[str, Any]) -> None:
+    def returned(self, client: ModelLeaseHolder, m: dict[str, Any]) -> None:
         """The delegation of an epoch is given back, or was not held any more.
 
         A client returns one epoch until *that* is answered, and asks for no delegation before.  An
@@ -516,19 +525,19 @@ class DelegationWorld(World):
         if m["epoch"] == client.epoch:
             if client.pending or client.request:
                 raise Violation("a live session lost what it had acknowledged")
-            client.epoch, client.recalled, client.state = 0, False, Target()
+            client.epoch, client.recalled, client.state = 0, False, ModelState()
             client.seq = max(client.seq, m["seq"])
         elif m["epoch"] == client.stray:
             client.stray = 0
 
-    def fenced(self, client: Holder) -> None:
+    def fenced(self, client: ModelLeaseHolder) -> None:
         """The session is over: what was acknowledged and not sent can never get in."""
         if client.sid not in self.dead:
             raise Violation("a live session was ended")
         self.lose_pending(client)
         client.restart()
 
-    def lose_pending(self, client: Holder) -> None:
+    def lose_pending(self, client: ModelLeaseHolder) -> None:
         """What was acknowledged and not sent is lost: it must never get in."""
         self.counts["lost"] += bool(client.pending)
         self.ledger.failed.update(op_id for op_id, _ in client.pending)
@@ -536,9 +545,9 @@ class DelegationWorld(World):
 
 def play(
     seed: int, *, mutant: str | None = None, steps: int = STEPS
-) -> tuple[DelegationWorld, list[str]]:
+) -> tuple[LeaseWorld, list[str]]:
     """Run one schedule; the world at its end and what was violated."""
-    world = DelegationWorld(seed, mutant)
+    world = LeaseWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 

@@ -27,13 +27,13 @@ from dfs.errors import DfsError
 from dfs.ids import ROOT_INO
 from dfs.metadata.collect import endings
 from dfs.metadata.home import checkpointer
-from dfs.metadata.home.volume import VolumeHome
+from dfs.metadata.home.volume import VolumeReplica
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.messages import PREPARE
 from dfs.metadata.node import MetadataNode
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 from dfs.volume import entries
 from dfs.volume.items import DIR, Inode, inode_key
 from dfs.volume.view import Txn
@@ -54,7 +54,7 @@ MUTANTS = {
 
 
 @dataclass
-class History:
+class DeletionTrace:
     """What a run came to."""
 
     violations: list[str] = field(default_factory=list)
@@ -74,16 +74,16 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     return trace(seed, mutant=mutant).violations
 
 
-def trace(seed: int, *, mutant: str | None = None) -> History:
+def trace(seed: int, *, mutant: str | None = None) -> DeletionTrace:
     """Run one seed; returns what was done, too."""
-    history = History()
+    history = DeletionTrace()
     with _broken(mutant):
         run_seeded(_main, seed, history, seed=seed)
     return history
 
 
-async def _main(seed: int, history: History) -> None:
-    async with make_world(Random(seed), machines=MACHINES) as world:
+async def _main(seed: int, history: DeletionTrace) -> None:
+    async with make_whole_cluster(Random(seed), machines=MACHINES) as world:
         with trio.move_on_after(SECONDS):
             async with trio.open_nursery() as nursery:
                 for number in range(2):
@@ -102,7 +102,7 @@ async def _main(seed: int, history: History) -> None:
 # ----------------------------------------------------------------------------------------- actors
 
 
-async def _user(world: World, name: str, history: History) -> None:
+async def _user(world: WholeCluster, name: str, history: DeletionTrace) -> None:
     """Make a volume, write into it, and delete it or not."""
     random = Random(world.random.random())
     number = 0
@@ -128,7 +128,7 @@ def _write(txn: Txn, ino: int) -> None:
     txn.put(inode_key(ino), Inode(DIR, 0o755).encode())
 
 
-async def _ghost(world: World, history: History) -> None:
+async def _ghost(world: WholeCluster, history: DeletionTrace) -> None:
     """Repeat what was sent about volumes that are gone."""
     random = Random(world.random.random())
     while True:
@@ -138,20 +138,26 @@ async def _ghost(world: World, history: History) -> None:
             await random.choice((_genesis, _prepare, _open))(world, info, random, history)
 
 
-async def _genesis(world: World, info: VolumeInfo, random: Random, history: History) -> None:
+async def _genesis(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
     homes = world.map.volume_replicas(info.volume_id)
     entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
     await _send(world, random.choice(homes), "jrnl.genesis", (info.volume_id, entry), history)
 
 
-async def _prepare(world: World, info: VolumeInfo, random: Random, history: History) -> None:
+async def _prepare(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
     homes = list(world.map.volume_replicas(info.volume_id))
     random.shuffle(homes)
     message = PREPARE, (random.randrange(1, 9), homes[1]), 0
     await _send(world, homes[0], "jrnl", (info.volume_id, homes[1], message), history)
 
 
-async def _open(world: World, info: VolumeInfo, random: Random, history: History) -> None:
+async def _open(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
     args = (info.volume_id, "rw", random.randbytes(16), "a ghost")
     home = random.choice(world.map.volume_replicas(info.volume_id))
     if await _send(world, home, "vol.open", args, history):
@@ -159,7 +165,7 @@ async def _open(world: World, info: VolumeInfo, random: Random, history: History
 
 
 async def _send(
-    world: World, node: int, method: str, args: tuple[Any, ...], history: History
+    world: WholeCluster, node: int, method: str, args: tuple[Any, ...], history: DeletionTrace
 ) -> bool:
     try:
         rpc = world.connect("ghost").rpc
@@ -170,7 +176,7 @@ async def _send(
     return True
 
 
-async def _weather(world: World) -> None:
+async def _weather(world: WholeCluster) -> None:
     """Machines die, one or all, or are cut off."""
     random, network = world.random, world.network
     while True:
@@ -189,7 +195,7 @@ async def _weather(world: World) -> None:
             network.heal()
 
 
-async def _collect(world: World, history: History) -> None:
+async def _collect(world: WholeCluster, history: DeletionTrace) -> None:
     """What each round of the collector does about deleted volumes."""
     while True:
         await trio.sleep(world.random.uniform(0.5, 5))
@@ -205,7 +211,7 @@ async def _forget(cluster: Cluster) -> int:
 # --------------------------------------------------------------------------------------- judgement
 
 
-async def _judge(world: World, history: History) -> None:
+async def _judge(world: WholeCluster, history: DeletionTrace) -> None:
     random = Random(world.random.random())
     try:
         for _ in range(3):
@@ -228,7 +234,7 @@ async def _judge(world: World, history: History) -> None:
         history.fail(f"liveness: after the faults the cluster is not usable: {e}")
 
 
-def _look(world: World, history: History, when: str) -> None:
+def _look(world: WholeCluster, history: DeletionTrace, when: str) -> None:
     hosts: dict[int, JournalHost] = {
         m.number: m.services[METADATA].journals for m in world.machines
     }
@@ -241,7 +247,7 @@ def _look(world: World, history: History, when: str) -> None:
             history.fail(f"E3: {when} most homes do not know that {info.name} has ended")
 
 
-async def _read(cluster: Cluster, volume: bytes, ino: int, history: History) -> None:
+async def _read(cluster: Cluster, volume: bytes, ino: int, history: DeletionTrace) -> None:
     try:
         async with open_session(cluster, volume, mode="ro", deadline=20) as session:
             if await session.read(lambda txn: txn.get(inode_key(ino))) is None:
@@ -284,7 +290,7 @@ async def _names_first(cluster: Cluster, names: Registry) -> int:
     return await _FORGET(cluster, Listed())
 
 
-async def _always(_self: VolumeHome) -> bool:
+async def _always(_self: VolumeReplica) -> bool:
     return True
 
 
@@ -304,7 +310,7 @@ _ASK_ALL: Callable[..., Awaitable[Any]] = endings._ask_all
 def _broken(mutant: str | None) -> Iterator[None]:
     """Small segments and checkpoints, and one rule replaced, for the length of the block."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
-        "names_only": [(endings, "forget", _names_first), (VolumeHome, "ended", _always)],
+        "names_only": [(endings, "forget", _names_first), (VolumeReplica, "ended", _always)],
         "volatile": [(JournalLog, "end", _volatile)],
         "uncarried": [(JournalLog, "_carry_ends", lambda _self, _number: None)],
         "stranger": [(MetadataNode, "journals_class", _Stranger)],

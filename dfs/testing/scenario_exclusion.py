@@ -12,15 +12,15 @@ from typing import Any
 
 from dfs.ids import SessionId
 from dfs.metadata.home.batches import Answer
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import SILENCE, Standing
-from dfs.metadata.home.exclusion import Excluded, rivals
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import SESSION_TIMEOUT, LeaseTimers
+from dfs.metadata.home.exclusion import Excluded, conflicting
 from dfs.metadata.home.requests import Close, Open, Request
-from dfs.metadata.home.sessions import EXCLUSIVE, READ_WRITE, Session
+from dfs.metadata.home.sessions import EXCLUSIVE, READ_WRITE, SessionRecord
 from dfs.metadata.home.tail import kind_of
 from dfs.testing.homemodel import Violation, judged
-from dfs.testing.scenario_delegation import LEASE, DelegationWorld, Holder
-from dfs.testing.scenario_home import Home
+from dfs.testing.scenario_delegation import LEASE, LeaseWorld, ModelLeaseHolder
+from dfs.testing.scenario_home import ModelReplica
 from dfs.volume import entries
 
 NAME = "exclusion"
@@ -35,38 +35,38 @@ MUTANTS = {
 }
 
 
-class _AdmitsWriters(HomeCore):
-    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+class _AdmitsWriters(LeaderCore):
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
         return super().conflicting_sessions(request) if request.mode == EXCLUSIVE else ()
 
 
-class _JoinsWriters(HomeCore):
-    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+class _JoinsWriters(LeaderCore):
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
         return tuple(s for s in super().conflicting_sessions(request) if s.mode == EXCLUSIVE)
 
 
-class _JudgedOnArrival(HomeCore):
+class _JudgedOnArrival(LeaderCore):
     def submit(self, request: Request) -> None:
         if isinstance(request, Open) and request.token.get("excluded") is None:
             request.token["excluded"] = super().conflicting_sessions(request)
         super().submit(request)
 
-    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
-        found: tuple[Session, ...] = request.token["excluded"]
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
+        found: tuple[SessionRecord, ...] = request.token["excluded"]
         return found
 
 
-class _ToldToTheEnd(HomeCore):
+class _ToldToTheEnd(LeaderCore):
     def is_being_fenced(self, sid: SessionId) -> bool:
         return sid == self.holder and super().is_being_fenced(sid)
 
 
-class _Unbiased(Standing):
+class _Unbiased(LeaseTimers):
     def idle_time(self, sid: SessionId, now: float) -> float:
         return now - self._beats.get(sid, self.since - 100.0)
 
 
-CORES: dict[str, type[HomeCore]] = {
+CORES: dict[str, type[LeaderCore]] = {
     "admits_writers": _AdmitsWriters,
     "joins_writers": _JoinsWriters,
     "judged_on_arrival": _JudgedOnArrival,
@@ -74,7 +74,7 @@ CORES: dict[str, type[HomeCore]] = {
 }
 
 
-class ExclusionWorld(DelegationWorld):
+class ExclusionWorld(LeaseWorld):
     """One schedule; see the module's docstring."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
@@ -86,11 +86,11 @@ class ExclusionWorld(DelegationWorld):
         super().__init__(seed, mutant)
         self.counts |= dict.fromkeys(("exclusive", "refused", "way"), 0)
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
-    def takeover(self, home: Home) -> None:
+    def takeover(self, home: ModelReplica) -> None:
         """A home wins the ballot: it has heard of nobody."""
         super().takeover(home)
         if self.mutant == "take_over_way":
@@ -125,14 +125,14 @@ class ExclusionWorld(DelegationWorld):
         self.dead.add(sid)
         self.counts["way"] += 1
         for client in self.clients:
-            if not isinstance(client, Holder) or client.sid != sid:
+            if not isinstance(client, ModelLeaseHolder) or client.sid != sid:
                 continue
             if self.clock(client) < client.heard + LEASE:
                 raise Violation("a session made way although it relies on an answer")
 
     # --------------------------------------------------------------------------------- homes
 
-    def serve(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """A message arrives at a home that believes that it owns the ballot."""
         if m["k"] != "open":
             super().serve(home, core, m)
@@ -144,7 +144,7 @@ class ExclusionWorld(DelegationWorld):
         opening.token = {**m, "mark": core.batches_proposed}
         core.submit(opening)
 
-    def answer(self, home: Home, request: Request, answer: Answer) -> None:
+    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
         """Turn an outcome of the core into a message."""
         if isinstance(answer, Excluded) and isinstance(request, Open):
             self.make_way(home, request)
@@ -152,14 +152,14 @@ class ExclusionWorld(DelegationWorld):
         else:
             super().answer(home, request, answer)
 
-    def make_way(self, home: Home, request: Open) -> None:
+    def make_way(self, home: ModelReplica, request: Open) -> None:
         """Close the sessions that are in the way, if they are silent."""
         core, standing, now = home.core, self.standing(home), self.now(home)
         if core is None:
             return
         others = (s for s in core.sessions.values() if s.nonce not in request.before)
-        found = rivals(request.mode, others)
-        patience = 5.0 if self.mutant == "hasty_way" else SILENCE
+        found = conflicting(request.mode, others)
+        patience = 5.0 if self.mutant == "hasty_way" else SESSION_TIMEOUT
         if any(standing.idle_time(s.sid, now) <= patience for s in found):
             self.counts["refused"] += 1
             return

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable
 from random import Random
 
 from dfs.cluster.swim import ACK, NACK, Message
-from dfs.cluster.swimeffects import Changed
+from dfs.cluster.swimeffects import MemberChanged
 from dfs.cluster.swimsuspicion import LONGEST, shortest
-from dfs.testing.gossip import Process, Sim, address_of, key_of
+from dfs.testing.gossip import GossipProcess, GossipSimulation, address_of, key_of
 from dfs.testing.gossip_mutants import MUTANTS, core_class
 
-__all__ = ["ACTS", "MUTANTS", "NAME", "World", "play", "run"]
+__all__ = ["ACTS", "MUTANTS", "NAME", "GossipWorld", "play", "run"]
 
 NAME = "gossip"
 SIZES = (5, 6, 8, 12, 20, 50)
@@ -22,14 +22,16 @@ ACTS_PER_SEED = 4
 QUIET_RATE = 2.6  # messages per member and second with nothing to tell: PING, ACK, some SYNC
 
 
-class World:
+class GossipWorld:
     """A cluster, the truth about it, and what was seen to be wrong."""
 
     def __init__(self, seed: int, mutant: str | None = None, size: int = 0) -> None:
         """All members run and know each other from the map."""
         self.random = random = Random(seed)
         self.violations: list[str] = []
-        self.sim = Sim(random.getrandbits(32), core=core_class(mutant), on_change=self._changed)
+        self.sim = GossipSimulation(
+            random.getrandbits(32), core=core_class(mutant), on_change=self._changed
+        )
         self.size = size or random.choice(SIZES)
         self.expected: dict[int, str] = {}  # number -> status that all should see
         self.excused: set[int] | None = set()  # whose death is no error; None = anybody's
@@ -42,7 +44,7 @@ class World:
 
     # ----------------------------------------------------------------------------------- truth
 
-    def start(self, number: int, seeds: Iterable[int]) -> Process:
+    def start(self, number: int, seeds: Iterable[int]) -> GossipProcess:
         """Start a member; from now on all should see it alive."""
         self.expected[number] = "alive"
         return self.sim.start(number, seeds)
@@ -52,7 +54,7 @@ class World:
         self.expected[number] = "dead"
         self.sim.crash(self.process(number))
 
-    def process(self, number: int) -> Process:
+    def process(self, number: int) -> GossipProcess:
         """The running process of a member."""
         return self.sim.listening[address_of(number)]
 
@@ -69,7 +71,9 @@ class World:
         n = len(self.expected)
         return min(n, 12) + 3.0 + shortest(n) * LONGEST + 5.0
 
-    def _changed(self, sim: Sim, process: Process, change: Changed) -> None:
+    def _changed(
+        self, sim: GossipSimulation, process: GossipProcess, change: MemberChanged
+    ) -> None:
         member = change.member
         stamp = (member.boot, member.incarnation)
         place = (id(process), member.key)
@@ -135,7 +139,7 @@ class World:
 # -------------------------------------------------------------------------------------------- acts
 
 
-def crash(world: World) -> None:
+def crash(world: GossipWorld) -> None:
     """Some crash, are found, and come back by a seed, with their next boot."""
     victims = world.some(world.random.randint(1, max(1, len(world.living()) // 4)))
     world.excused = world.may_suspect = set(victims)
@@ -148,7 +152,7 @@ def crash(world: World) -> None:
     world.settle(8.0, "a restart")
 
 
-def replay(world: World) -> None:
+def replay(world: GossipWorld) -> None:
     """Old messages arrive again after their sender died, and after it came back."""
     sim, random = world.sim, world.random
     (victim,) = world.some(1)
@@ -172,7 +176,7 @@ def replay(world: World) -> None:
         world.settle(5.0, "old messages")
 
 
-def pause(world: World) -> None:
+def pause(world: GossipWorld) -> None:
     """Some sleep for too long: others find them dead, and alive again when they wake."""
     sleepers = world.some(world.random.randint(1, 2))
     world.excused = world.may_suspect = set(sleepers)
@@ -190,7 +194,7 @@ def pause(world: World) -> None:
     world.settle(15.0 if len(sleepers) == 1 else 40.0, "a long pause")
 
 
-def nap(world: World) -> None:
+def nap(world: GossipWorld) -> None:
     """Some sleep for two seconds: nobody dies of that, and they blame nobody else."""
     sleepers = world.some(world.random.randint(1, 2))
     world.may_suspect = set(sleepers)
@@ -204,7 +208,7 @@ def nap(world: World) -> None:
     world.settle(20.0, "naps")
 
 
-def link(world: World) -> None:
+def link(world: GossipWorld) -> None:
     """One link is cut, both ways or one way: the others vouch for both ends."""
     a, b = world.some(2)
     world.sim.cut.add((a, b))
@@ -214,7 +218,7 @@ def link(world: World) -> None:
     world.settle(0.0, "a minute with one link cut")
 
 
-def halves(world: World) -> None:
+def halves(world: GossipWorld) -> None:
     """Two halves lose each other and meet again without help."""
     living = world.living()
     world.random.shuffle(living)
@@ -244,7 +248,7 @@ def halves(world: World) -> None:
     world.settle(60.0, "the halves could meet")
 
 
-def weather(world: World) -> None:
+def weather(world: GossipWorld) -> None:
     """Loss, duplicates and reordering; up to 10 % of loss nobody is declared dead for it."""
     sim, random = world.sim, world.random
     sim.loss = random.choice((0.05, 0.1, 0.3))
@@ -271,7 +275,7 @@ def weather(world: World) -> None:
     world.settle(8.0, "a restart")
 
 
-def come_and_go(world: World) -> None:
+def come_and_go(world: GossipWorld) -> None:
     """A new member joins by one seed, another says good-bye and returns."""
     newcomer = len(world.expected)
     world.start(newcomer, world.some(1))
@@ -285,7 +289,7 @@ def come_and_go(world: World) -> None:
     world.settle(8.0, "a return")
 
 
-def usurper(world: World) -> None:
+def usurper(world: GossipWorld) -> None:
     """A second process with one identity: a later one replaces the first, a twin is found out."""
     sim = world.sim
     (number,) = world.some(1)
@@ -307,7 +311,7 @@ def usurper(world: World) -> None:
     world.settle(8.0, "a restart")
 
 
-def slow(world: World) -> None:
+def slow(world: GossipWorld) -> None:
     """One member is slow: it finds out that it is the slow one, and stops accusing others."""
     (number,) = world.some(1)
     world.sim.slow[number] = 0.6
@@ -324,7 +328,7 @@ def slow(world: World) -> None:
     world.settle(60.0, "a slow member")
 
 
-def quiet(world: World) -> None:
+def quiet(world: GossipWorld) -> None:
     """With nothing to tell there are only probes."""
     world.pass_time(20.0)
     before = sum(p.sent for p in world.sim.processes())
@@ -335,7 +339,7 @@ def quiet(world: World) -> None:
         world.fail(f"{rate:.1f} messages per member and second with nothing to tell")
 
 
-def newmap(world: World) -> None:
+def newmap(world: GossipWorld) -> None:
     """One member gets a newer map: all others hear of it from a member that has it."""
     sim = world.sim
     (number,) = world.some(1)
@@ -353,7 +357,7 @@ def newmap(world: World) -> None:
     world.pass_time(1.0)
 
 
-ACTS: dict[str, Callable[[World], None]] = {
+ACTS: dict[str, Callable[[GossipWorld], None]] = {
     "crash": crash,
     "replay": replay,
     "pause": pause,
@@ -369,9 +373,11 @@ ACTS: dict[str, Callable[[World], None]] = {
 }
 
 
-def play(seed: int, *, mutant: str | None = None, acts: Iterable[str] = (), size: int = 0) -> World:
+def play(
+    seed: int, *, mutant: str | None = None, acts: Iterable[str] = (), size: int = 0
+) -> GossipWorld:
     """Play a seed; the world tells what was wrong."""
-    world = World(seed, mutant, size)
+    world = GossipWorld(seed, mutant, size)
     for name in acts or world.random.sample(sorted(ACTS), ACTS_PER_SEED):
         if world.violations:
             break

@@ -1,6 +1,6 @@
 """Random schedules for the home's state machine: three homes, four clients, one model journal.
 
-The real `metadata.home.core.HomeCore` runs under everything that can go wrong around it: take-overs
+The real `metadata.home.core.LeaderCore` runs under everything that can go wrong around it: take-overs
 at any moment, an owner that does not know yet that it lost the ballot, a batch in flight that
 survives or not, messages that are lost, late, doubled or reordered, clients that stop, crash,
 resend.  The journal is a model (a list, a promised ballot, one accepted entry that may still win),
@@ -17,12 +17,12 @@ from typing import Any
 
 from dfs.errors import DfsError, Fenced, InvalidArgument
 from dfs.metadata.home.batches import Answer
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Checkpoint, Close, Commit, Open, Request
 from dfs.testing.home_mutants import CORES
-from dfs.testing.homemodel import Ledger, Op, Violation, invent, judged, run_op, whole
+from dfs.testing.homemodel import JournalModel, Op, Violation, invent, judged, run_op, whole
 from dfs.volume import entries
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 NAME = "home"
 STEPS = 2500
@@ -52,18 +52,18 @@ MUTANTS = {
 # ----------------------------------------------------------------------------------- the world
 
 
-class Home:
+class ModelReplica:
     """One home: its core while it believes that it owns the ballot, and confirms under way."""
 
     def __init__(self) -> None:
         """A home that owns nothing."""
         self.ballot = -1
-        self.core: HomeCore | None = None
+        self.core: LeaderCore | None = None
         self.proposing: bytes | None = None
         self.confirms: list[list[Any]] = []  # [seen by a majority, what to do then]
 
 
-class Client:
+class ModelClient:
     """One client: a session, its request under way and the operations behind it."""
 
     def __init__(self, number: int) -> None:
@@ -87,10 +87,10 @@ class Client:
         self.watch: tuple[int, int] | None = None  # (token, floor when it was sent)
 
 
-class World:
+class LeaderWorld:
     """One schedule."""
 
-    client_type: type[Client] = Client
+    client_type: type[ModelClient] = ModelClient
     take_overs = 0.001  # of a step
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
@@ -98,11 +98,11 @@ class World:
         self.random = Random(seed)
         self.mutant = mutant
         genesis = entries.encode(entries.GENESIS, 1, {"salt": b"s" * 16}, 1, (0, 1, 2))
-        self.ledger = Ledger(genesis, blind=mutant == "put_inode")
+        self.ledger = JournalModel(genesis, blind=mutant == "put_inode")
         self.promised = -1
         self.ballots = 0
         self.accepted: tuple[int, bytes] | None = None
-        self.homes = [Home() for _ in range(3)]
+        self.homes = [ModelReplica() for _ in range(3)]
         self.clients = [self.client_type(i) for i in range(4)]
         self.mail: list[tuple[int, dict[str, Any]]] = []  # (home or ~client, message)
         self.time = self.ids = self.sids = 0
@@ -112,7 +112,7 @@ class World:
 
     # ---------------------------------------------------------------------------- the journal
 
-    def takeover(self, home: Home) -> None:
+    def takeover(self, home: ModelReplica) -> None:
         """A home wins the ballot; what was accepted by some survives or not."""
         self.ballots += 1
         self.promised = self.ballots
@@ -129,11 +129,11 @@ class World:
         """An entry is chosen."""
         self.ledger.choose(payload)
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core, with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
-    def rebuild(self) -> HomeCore:
+    def rebuild(self) -> LeaderCore:
         """A core made from what a home still holds of the journal."""
         start = self.random.choice(self.ledger.checkpoints)[1]
         core = self.core_class()(start)
@@ -142,7 +142,7 @@ class World:
         if not core.complete:
             raise Violation("a core without control state")
         if self.mutant == "empty_window":
-            core._window = Window(0)
+            core._window = ConflictWindow(0)
         elif self.mutant == "local_floor":
             core._window.limit = self.random.randint(4, 16)
         elif self.mutant == "volatile_dedup":
@@ -150,7 +150,7 @@ class World:
                 session.no = 0
         return core
 
-    def lose(self, home: Home) -> None:
+    def lose(self, home: ModelReplica) -> None:
         """A home finds out that it lost the ballot: its requests have no known outcome."""
         if home.core is not None:
             for request in home.core.abandon():
@@ -171,7 +171,7 @@ class World:
                 home.proposing = None
                 self.absorb(home, home.core, payload)
 
-    def absorb(self, home: Home, core: HomeCore, payload: bytes) -> None:
+    def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
         """The proposer of an entry that was chosen learns it."""
         for request, answer in core.apply_entry(len(self.ledger.log), payload):
             self.answer(home, request, answer)
@@ -189,7 +189,7 @@ class World:
             about = {key: asked[key] for key in ("sid", "no", "asked")}
             self.send(~asked["client"], {**message, **about})
 
-    def answer(self, home: Home, request: Request, answer: Answer) -> None:
+    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
         """Turn an outcome of the core into a message."""
         if isinstance(answer, Fenced):
             self.reply(request, {"k": "fenced"})
@@ -203,7 +203,7 @@ class World:
         elif isinstance(request, Open) and home.core is not None:
             self.reply(request, {"k": "opened", "new": answer, "seq": home.core.seq})
 
-    def home_message(self, home: Home, m: dict[str, Any]) -> None:
+    def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
         """A message arrives at a home."""
         if home.ballot >= 0 and home.ballot != self.promised and self.notices(home):
             self.lose(home)
@@ -214,11 +214,11 @@ class World:
             return
         self.serve(home, core, m)
 
-    def notices(self, _home: Home) -> bool:
+    def notices(self, _home: ModelReplica) -> bool:
         """Whether a home that lost the ballot hears of it now."""
         return self.random.random() < 0.3
 
-    def serve(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """A home that believes that it owns the ballot deals with a message."""
         if m["k"] == "open":
             self.sids += 1
@@ -232,7 +232,7 @@ class World:
             request.token = m
             if self.mutant == "dedup_at_arrival":
                 session = core.sessions.get(request.sid)
-                known = session and HomeCore._known_result(core, session, request)
+                known = session and LeaderCore._known_result(core, session, request)
                 if known:
                     self.answer(home, request, known)
                     return
@@ -241,14 +241,14 @@ class World:
             else:
                 self.confirm(home, ("settle", request), skip=self.mutant == "read_unconfirmed")
 
-    def confirm(self, home: Home, what: tuple[str, Any], *, skip: bool = False) -> None:
+    def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
         """Do something once a majority confirms the ballot; a mutant does not wait for it."""
         if skip:
             self.confirmed(home, *what)
         else:
             home.confirms.append([False, what])
 
-    def confirmed(self, home: Home, kind: str, what: Any) -> None:
+    def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
         """A majority confirmed: answer what waited for it."""
         core = home.core
         if core is None:
@@ -260,11 +260,11 @@ class World:
         if answer is not None:
             self.answer(home, what, answer)
 
-    def watched(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """Answer a watch."""
         self.send(~m["client"], {**m, "k": "watched", "seq": core.seq})
 
-    def turn(self, home: Home) -> None:
+    def turn(self, home: ModelReplica) -> None:
         """A home does one piece of its own work."""
         core, r = home.core, self.random
         if core is None:
@@ -299,7 +299,7 @@ class World:
 
     # ------------------------------------------------------------------------------ a client
 
-    def client_turn(self, client: Client) -> None:
+    def client_turn(self, client: ModelClient) -> None:
         """A client does something: invoke, issue, send or resend, watch, stop, crash."""
         r = self.random
         if client.stopped > self.time:
@@ -336,22 +336,22 @@ class World:
             if client.request is not None:
                 self.ask(client, "commit", **client.request)
 
-    def ask(self, client: Client, kind: str, **message: Any) -> None:
+    def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
         """Send a request to the home that the client takes for the owner."""
         about = {"client": client.number, "sid": client.sid, "asked": self.clock(client)}
         self.send(client.guess, {"k": kind, **about, **message})
 
-    def clock(self, client: Client) -> float:
+    def clock(self, client: ModelClient) -> float:
         """What a client's clock says."""
         return self.time
 
-    def invent(self, client: Client) -> Op:
+    def invent(self, client: ModelClient) -> Op:
         """A random operation."""
         self.inos += 1
         states = self.ledger.states
         return invent(self.random, states[min(client.seq, len(states) - 1)], self.inos)
 
-    def issue(self, client: Client) -> None:
+    def issue(self, client: ModelClient) -> None:
         """Run the operations on the client's view and make one request of them."""
         state = self.ledger.states[client.seq]
         txns, ops = [], []
@@ -376,7 +376,7 @@ class World:
         base, epoch = client.seq, 0
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
-    def client_message(self, client: Client, m: dict[str, Any]) -> None:
+    def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
         """An answer arrives at a client."""
         if client.stopped > self.time:
             return
@@ -460,9 +460,11 @@ class World:
                 raise Violation("control state is no function of the journal")
 
 
-def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[World, list[str]]:
+def play(
+    seed: int, *, mutant: str | None = None, steps: int = STEPS
+) -> tuple[LeaderWorld, list[str]]:
     """Run one schedule; the world at its end and what was violated."""
-    world = World(seed, mutant)
+    world = LeaderWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 

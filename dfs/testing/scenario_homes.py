@@ -2,7 +2,7 @@
 
 Three nodes serve one volume to four clients while messages are lost, doubled, late and reordered,
 links are cut in one or both directions and nodes lose power.  An observer at every journal feeds
-what is chosen to the `Ledger` of `homemodel`; clients run operations on the model's states, commit
+what is chosen to the `JournalModel` of `homemodel`; clients run operations on the model's states, commit
 them like real clients do, and report every answer to the ledger.  At the end everything heals, all
 operations have to come to an end, and all replicas have to agree.
 
@@ -21,13 +21,13 @@ from dfs.clock import SystemClock
 from dfs.errors import Busy, DeadlineExceeded, DfsError, NoQuorum, NotHome, Unreachable
 from dfs.metadata.home import checkpointer
 from dfs.metadata.home.batches import Answers
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.term import Term
-from dfs.metadata.home.volume import VolumeHome
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.term import LeaderTerm
+from dfs.metadata.home.volume import VolumeReplica
 from dfs.rpc.blobs import BlobClient
 from dfs.testing import trusting
-from dfs.testing.homecluster import SALT, HomeClient, HomeCluster, SimNode, nonce
-from dfs.testing.homemodel import Ledger, Op, Violation, invent, run_op
+from dfs.testing.homecluster import SALT, MetadataCluster, RawVolumeClient, SimMetadataNode, nonce
+from dfs.testing.homemodel import JournalModel, Op, Violation, invent, run_op
 from dfs.testing.network import SimNetwork
 from dfs.testing.seeded import run_judged
 from dfs.volume import entries, tree
@@ -52,7 +52,7 @@ MUTANTS = {
 }
 
 
-class _Volatile(HomeCore):
+class _Volatile(LeaderCore):
     def apply_entry(self, seq: int, entry: bytes) -> Answers:
         answers = super().apply_entry(seq, entry)
         if not answers:  # learned, not proposed here
@@ -61,7 +61,7 @@ class _Volatile(HomeCore):
         return answers
 
 
-class _Empty(HomeCore):
+class _Empty(LeaderCore):
     def apply_entry(self, seq: int, entry: bytes) -> Answers:
         answers = super().apply_entry(seq, entry)
         if not answers:
@@ -69,7 +69,7 @@ class _Empty(HomeCore):
         return answers
 
 
-class _Hasty(HomeCore):
+class _Hasty(LeaderCore):
     def _form_control(self, request: Any, now: int, formed: Any) -> None:
         if hasattr(request, "covered"):
             request.covered = self.seq
@@ -81,10 +81,10 @@ def _changed(mutant: str | None) -> Iterator[None]:
     """Small checkpoints, and what a mutant breaks, for the time of a run."""
     saved = [
         (checkpointer, "CHECKPOINT_BYTES", checkpointer.CHECKPOINT_BYTES),
-        (VolumeHome, "core_class", VolumeHome.core_class),
-        (Term, "confirm", Term.confirm_leadership),
-        (Term, "end", Term.end),
-        (Term, "submit", Term.submit),
+        (VolumeReplica, "core_class", VolumeReplica.core_class),
+        (LeaderTerm, "confirm", LeaderTerm.confirm_leadership),
+        (LeaderTerm, "end", LeaderTerm.end),
+        (LeaderTerm, "submit", LeaderTerm.submit),
     ]
     try:
         checkpointer.CHECKPOINT_BYTES = CHECKPOINT_BYTES
@@ -98,33 +98,33 @@ def _changed(mutant: str | None) -> Iterator[None]:
 def _apply_mutant(mutant: str | None) -> None:
     cores = {"volatile_dedup": _Volatile, "empty_rebuild": _Empty, "hasty_checkpoint": _Hasty}
     if mutant in cores:
-        VolumeHome.core_class = cores[mutant]
+        VolumeReplica.core_class = cores[mutant]
     elif mutant == "unconfirmed":
 
-        async def confirm(_self: Term) -> None:
+        async def confirm(_self: LeaderTerm) -> None:
             await trio.lowlevel.checkpoint()
 
-        setattr(Term, "confirm_leadership", confirm)  # noqa: B010 - mypy refuses assignments to methods
+        setattr(LeaderTerm, "confirm_leadership", confirm)  # noqa: B010 - mypy refuses assignments to methods
     elif mutant == "lost_is_conflict":
-        end = Term.end
+        end = LeaderTerm.end
 
-        def refuse(self: Term, reason: str) -> None:
+        def refuse(self: LeaderTerm, reason: str) -> None:
             for request in self.core.take_pending():
                 txns = getattr(request, "txns", None)
                 if txns is not None:
                     request.token.set((self.core.seq, (False,) * len(txns)))
             end(self, reason)
 
-        setattr(Term, "end", refuse)  # noqa: B010 - mypy refuses assignments to methods
+        setattr(LeaderTerm, "end", refuse)  # noqa: B010 - mypy refuses assignments to methods
     elif mutant == "answer_early":
-        submit = Term.submit
+        submit = LeaderTerm.submit
 
-        def early(self: Term, request: Any) -> None:
+        def early(self: LeaderTerm, request: Any) -> None:
             submit(self, request)
             if hasattr(request, "txns"):
                 request.token.set((self.core.seq, (True,) * len(request.txns)))
 
-        setattr(Term, "submit", early)  # noqa: B010 - mypy refuses assignments to methods
+        setattr(LeaderTerm, "submit", early)  # noqa: B010 - mypy refuses assignments to methods
 
 
 class _Client:
@@ -134,7 +134,7 @@ class _Client:
         self.run = run
         self.number = number
         self.random = Random(run.random.random())
-        self.raw = HomeClient(run.cluster, f"client{number}")
+        self.raw = RawVolumeClient(run.cluster, f"client{number}")
         self.sid = self.no = self.seq = 0
         self.ops: list[list[Any]] = []  # [id, op, floor at its invocation, result]
 
@@ -223,8 +223,8 @@ class _Run:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.seed = seed
-        self.ledger: Ledger
-        self.cluster: HomeCluster
+        self.ledger: JournalModel
+        self.cluster: MetadataCluster
         self.network: SimNetwork
         self.ids = 1
         self.ending = False
@@ -240,7 +240,7 @@ class _Run:
         if trio.current_time() > self.healed + PATIENCE:
             raise Violation("a request is not answered although all nodes are well")
 
-    def observe(self, node: SimNode) -> None:
+    def observe(self, node: SimMetadataNode) -> None:
         """Feed what a node's journal chooses to the ledger."""
         journal = node.node.journals.get(VOLUME) if node.node is not None else None
         if journal is None:
@@ -306,8 +306,8 @@ class _Run:
             reorder=r.choice((0.0, 0.1)),
         )
         async with network, trio.open_nursery() as nursery:
-            self.cluster = cluster = HomeCluster(self.seed, network, nursery, hook=self.observe)
-            self.ledger = Ledger(cluster.genesis(VOLUME))
+            self.cluster = cluster = MetadataCluster(self.seed, network, nursery, hook=self.observe)
+            self.ledger = JournalModel(cluster.genesis(VOLUME))
             drop, network.drop = network.drop, 0.0
             await cluster.start()
             await cluster.create(VOLUME)

@@ -25,15 +25,15 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.session import intents as holder_side
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.client.session.session import Session
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 from dfs.clock import SystemClock
 from dfs.codec import pack, unpack
 from dfs.errors import DfsError, FsError
 from dfs.metadata.home import replay
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.generations import Generations
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.generations import IntentGenerations
 from dfs.metadata.home.requests import Close, Configure, Mark, Request, Succeed
 from dfs.metadata.intents import ring
 from dfs.metadata.intents.witness import Witness
@@ -74,7 +74,7 @@ Name = tuple[int, int]  # of an operation: its session, and a number that grows
 State = dict[bytes, bytes]
 
 
-class _Lineage(Succession):
+class _Lineage(SessionRecovery):
     """Remembers the nonce of the session, for an heir."""
 
     nonce = b""
@@ -83,10 +83,10 @@ class _Lineage(Succession):
         self.nonce = nonce
 
 
-class Volume:
+class VolumeWriters:
     """The writers of one volume, and what they saw."""
 
-    def __init__(self, run: "Run", volume: bytes) -> None:
+    def __init__(self, run: "IntentsRun", volume: bytes) -> None:
         """Nobody has written."""
         self.volume = volume
         self.states: dict[Name, State] = {}
@@ -135,7 +135,7 @@ class Volume:
     async def _ask(self, cluster: Cluster, method: str, *args: Any) -> Any:
         """One attempt; None if it fails."""
         with contextlib.suppress(DfsError):
-            homes = HomeSelector(cluster, self.volume)
+            homes = VolumeRouter(cluster, self.volume)
             return await homes.ask_any(method, (self.volume, *args), timeout=2)
 
     async def _live(
@@ -219,7 +219,7 @@ def _compare(what: str, has: dict[int, int], synced: dict[int, int]) -> None:
             raise Violation(f"{what} lacks operation {number} of session {sid:x}, which was synced")
 
 
-class Run(scenario_maps.Run):
+class IntentsRun(scenario_maps.MapsRun):
     """One schedule; members change as in `scenario_maps`."""
 
     async def main(self) -> None:
@@ -236,7 +236,7 @@ class Run(scenario_maps.Run):
                 await cluster.create(volume, self.operator)
             network.drop = random.choice([0.0, 0.005, 0.02])
             network.duplicate, network.reorder = 0.01, 0.02
-            self.volumes = [Volume(self, volume) for volume in VOLUMES[:2]]
+            self.volumes = [VolumeWriters(self, volume) for volume in VOLUMES[:2]]
             async with trio.open_nursery() as load:
                 for each in self.volumes:
                     load.start_soon(each.write)
@@ -299,13 +299,13 @@ class Run(scenario_maps.Run):
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
-    holds_back, seal, sync = Generations.needs_replay, Witness._seal, SimFile.fdatasync
+    holds_back, seal, sync = IntentGenerations.needs_replay, Witness._seal, SimFile.fdatasync
 
     def but(kind: type[Request]) -> tuple[Any, str, Any]:
-        def broken(self: Generations, core: HomeCore, request: Request) -> bool:
+        def broken(self: IntentGenerations, core: LeaderCore, request: Request) -> bool:
             return not isinstance(request, kind) and holds_back(self, core, request)
 
-        return Generations, "holds_back", broken
+        return IntentGenerations, "holds_back", broken
 
     def unsealed(self: Witness, *args: Any) -> Any:
         with mock.patch.object(self, "_permits", {}):
@@ -327,16 +327,16 @@ def _changed(mutant: str | None) -> Iterator[None]:
         "succeeding": but(Succeed),
         "marking": but(Mark),
         "moving": but(Configure),
-        "heedless": (Generations, "inherit", lambda _self, _core: None),
+        "heedless": (IntentGenerations, "inherit", lambda _self, _core: None),
         "patient": (Witness, "_have_replayed", never),
     }
     with mock.patch.object(*patches[mutant]) if mutant else contextlib.nullcontext():
         yield
 
 
-def play(seed: int, *, mutant: str | None = None) -> tuple[Run, list[str]]:
+def play(seed: int, *, mutant: str | None = None) -> tuple[IntentsRun, list[str]]:
     """Run one schedule; what it did and what was violated."""
-    made = Run(seed, None)
+    made = IntentsRun(seed, None)
     with _changed(mutant):
         return made, run_judged(made.main, seed=seed, name=NAME, wanted=(Violation, DfsError))
 

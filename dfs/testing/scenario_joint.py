@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from dfs.cluster.joint import RULES
 from dfs.testing import joint_mutants
-from dfs.testing.joint_cores import SHAPES, World
+from dfs.testing.joint_cores import SHAPES, JointSimulation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
     A mutant is played in the shapes in which it must be seen only.
     """
-    world_class: Callable[..., World] = World
+    world_class: Callable[..., JointSimulation] = JointSimulation
     rules = RULES
     shapes = tuple(SHAPES)
     if mutant is not None:

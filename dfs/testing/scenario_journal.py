@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, cast
 import trio
 
 from dfs.codec import unpack
-from dfs.env import Context, Env, Reply
+from dfs.env import Env, Reply, RequestContext
 from dfs.errors import DfsError, NotFound, StoreFailed, leaves
-from dfs.metadata.journal.host import Journal, JournalHost
+from dfs.metadata.journal.host import JournalHandle, JournalHost
 from dfs.metadata.journal.messages import Message
 from dfs.metadata.journal.state import config_of
 from dfs.testing import trusting
 from dfs.testing.chunkcluster import SimClock
 from dfs.testing.disk import SimDisk
-from dfs.testing.journal_cores import ViolationError, genesis, operation, run_cores
+from dfs.testing.journal_cores import JournalViolation, genesis, operation, run_cores
 from dfs.testing.journal_mutants import MUTANTS as CORE_MUTANTS
 from dfs.testing.journal_mutants import replica_class
 from dfs.testing.network import SimEndpoint, SimNetwork
@@ -72,14 +72,14 @@ class _Map:
         return f"n{number}"
 
 
-class _Hasty(Journal):
+class _Hasty(JournalHandle):
     """Votes leave before they are durable."""
 
     def _reply(self, to: int, message: Message) -> None:
         self._answer(to, message)
 
 
-class _OwnAck(Journal):
+class _OwnAck(JournalHandle):
     """Its own votes count before they are durable."""
 
     def _reply(self, to: int, message: Message) -> None:
@@ -94,14 +94,14 @@ def _host_class(mutant: str | None) -> type[JournalHost]:
         pass
 
     Host.replica_class = replica_class(mutant)
-    Host.journal_class = {"hasty": _Hasty, "ownack": _OwnAck}.get(mutant or "", Journal)
+    Host.journal_class = {"hasty": _Hasty, "ownack": _OwnAck}.get(mutant or "", JournalHandle)
     return Host
 
 
-class Machine:
+class JournalMachine:
     """A node: its disk, which outlives crashes, and its present run."""
 
-    def __init__(self, world: "World", number: int) -> None:
+    def __init__(self, world: "JournalWorld", number: int) -> None:
         """Not started."""
         self.world = world
         self.number = number
@@ -166,19 +166,19 @@ class Machine:
         self.scope.cancel()
         self.scope = self.host = None
 
-    def journals(self) -> list[Journal]:
+    def journals(self) -> list[JournalHandle]:
         """The journals here, blank ones aside."""
         found = [self.host.get(v) for v in VOLUMES] if self.host is not None else []
         return [j for j in found if j is not None]
 
-    def journal(self, volume: bytes) -> Journal:
+    def journal(self, volume: bytes) -> JournalHandle:
         """The journal of a volume; raises `NotFound`."""
         journal = self.host.get(volume) if self.host is not None else None
         if journal is None:
             raise NotFound("no journal here")
         return journal
 
-    async def _op(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _op(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, number = args
         journal = self.journal(volume)
         if not journal.is_leader:
@@ -189,7 +189,7 @@ class Machine:
             self.world.collect(self, journal)
         return (self.places[volume][number],), b""
 
-    async def _read(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _read(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         journal = self.journal(args[0])
         if not journal.is_leader:
             raise NotFound("not the owner")
@@ -202,7 +202,7 @@ class _NoSync:
         await trio.lowlevel.checkpoint()
 
 
-class World:
+class JournalWorld:
     """Network, machines, clients and what they were told."""
 
     def __init__(self, seed: int, mutant: str | None) -> None:
@@ -214,7 +214,7 @@ class World:
         self.map = _Map()
         self.network: SimNetwork
         self.nursery: trio.Nursery
-        self.machines = [Machine(self, i) for i in range(NODES)]
+        self.machines = [JournalMachine(self, i) for i in range(NODES)]
         self.history: dict[bytes, dict[int, bytes]] = {v: {} for v in VOLUMES}
         self.results: list[tuple[bytes, int, float, float, int]] = []  # volume op began ended place
         self.acked: dict[bytes, int] = dict.fromkeys(VOLUMES, 0)
@@ -235,7 +235,7 @@ class World:
         if text not in self.violations:
             self.violations.append(text)
 
-    def collect(self, machine: Machine, journal: Journal) -> None:
+    def collect(self, machine: JournalMachine, journal: JournalHandle) -> None:
         """Compare what a machine calls chosen with what others did."""
         volume = journal.volume
         history = self.history[volume]
@@ -359,7 +359,7 @@ class World:
             for _ in range(3):
                 self.network.block(random.choice(names), random.choice(names))
 
-    async def _trim(self, machine: Machine) -> None:
+    async def _trim(self, machine: JournalMachine) -> None:
         for journal in machine.journals():
             self.collect(machine, journal)
             if journal.chosen > journal.base + 5:
@@ -470,13 +470,15 @@ class World:
             self.fail("replicas at one seq have different chains")
 
 
-def play(seed: int, *, mutant: str | None = None) -> World:
+def play(seed: int, *, mutant: str | None = None) -> JournalWorld:
     """The schedule of whole hosts."""
-    world = World(seed, mutant)
+    world = JournalWorld(seed, mutant)
     with trusting.trusting_cache(mutant):
         try:
             run_seeded(world.main, seed=seed)
-        except* StoreFailed as failures:  # `World.start` has already retried on a healed disk
+        except* (
+            StoreFailed
+        ) as failures:  # `JournalWorld.start` has already retried on a healed disk
             for failure in leaves(failures):
                 world.fail(f"durability: a node cannot start on a working disk: {failure}")
     return world
@@ -487,7 +489,7 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     found = []
     try:
         run_cores(seed, mutant)
-    except ViolationError as e:
+    except JournalViolation as e:
         found.append(f"replicas: {e}")
     if not found:
         found += [f"hosts: {text}" for text in play(seed, mutant=mutant).violations]

@@ -6,7 +6,7 @@ changes of the map in their phases, old disk states that come back, days that pa
 takes more luck than that is also played its schedule of `dfs.testing.kv_directed`, with seed 49.
 """
 
-from dfs.testing.kv_cores import ViolationError, run_cores
+from dfs.testing.kv_cores import KvViolation, run_cores
 from dfs.testing.kv_directed import SCHEDULES
 from dfs.testing.kv_mutants import MUTANTS
 
@@ -23,6 +23,6 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
         if directed is not None:
             directed(mutant)
         run_cores(seed, mutant)
-    except ViolationError as e:
+    except KvViolation as e:
         return [f"directed: {directed.__name__}: {e}" if directed else str(e)]
     return []

@@ -21,17 +21,17 @@ from typing import Any
 
 import trio
 
-from dfs.client.data.filelocks import Claim, FileLocks
+from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.files import Files
 from dfs.client.filesystem import FileSystem
-from dfs.client.session.locks import Locks
+from dfs.client.session.locks import LockClient
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO
-from dfs.metadata.home.lockbook import LockBook
-from dfs.metadata.home.locking import Locking
-from dfs.metadata.home.term import Term
+from dfs.metadata.home.lockbook import LeaderLockTable
+from dfs.metadata.home.locking import LockService
+from dfs.metadata.home.term import LeaderTerm
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 
 NAME = "locks"
 SECONDS = 50.0  # virtual, with faults
@@ -54,7 +54,7 @@ MUTANTS = {
 
 
 @dataclass
-class Record:
+class LockedRecord:
     """What a record may hold, and who believes that he has it."""
 
     values: set[bytes] = field(default_factory=lambda: {b"0" * SIZE})
@@ -73,11 +73,11 @@ class Record:
 
 
 @dataclass
-class History:
+class LockTrace:
     """What was done, and what was wrong about it."""
 
-    records: dict[tuple[bytes, bool, int], Record] = field(
-        default_factory=lambda: {place: Record() for place in RECORDS}
+    records: dict[tuple[bytes, bool, int], LockedRecord] = field(
+        default_factory=lambda: {place: LockedRecord() for place in RECORDS}
     )
     violations: list[str] = field(default_factory=list)
     counts: dict[str, int] = field(
@@ -94,11 +94,11 @@ class History:
         return b"%0*d" % (SIZE, self.token)
 
 
-class Program:
+class LockingProgram:
     """One program of a client: it locks, looks, writes, unlocks."""
 
     def __init__(
-        self, fs: FileSystem, name: str, owner: int, random: Random, history: History
+        self, fs: FileSystem, name: str, owner: int, random: Random, history: LockTrace
     ) -> None:
         """Owners of one client are different."""
         self.fs = fs
@@ -124,7 +124,7 @@ class Program:
         attr = await fs.lookup(ROOT_INO, name)
         handle = await fs.open(attr.ino, writable=True)
         shared = random.random() < 0.3
-        claim = Claim(self.owner, flock, at, at + SIZE - 1)
+        claim = LockClaim(self.owner, flock, at, at + SIZE - 1)
         try:
             with trio.move_on_after(random.choice((0.05, 60))) as patience:
                 await fs.lock(handle, claim, shared=shared, wait=random.random() < 0.7)
@@ -136,7 +136,9 @@ class Program:
         finally:
             await fs.release(handle)
 
-    async def use(self, record: Record, handle: int, claim: Claim, *, shared: bool) -> None:
+    async def use(
+        self, record: LockedRecord, handle: int, claim: LockClaim, *, shared: bool
+    ) -> None:
         """Look at a record that is locked, and change it."""
         fs, random, history = self.fs, self.random, self.history
         for _, other, theirs in record.owners:
@@ -170,7 +172,7 @@ class Program:
         history.counts["shared" if shared else "exclusive"] += 1
 
 
-async def _client(world: World, number: int, history: History, seed: int) -> None:
+async def _client(world: WholeCluster, number: int, history: LockTrace, seed: int) -> None:
     """Open the volume, work, die or leave, and come back."""
     random = Random(world.random.random())
     # Seconds until it dies, until it leaves, and at most until it is back.
@@ -186,7 +188,7 @@ async def _client(world: World, number: int, history: History, seed: int) -> Non
                     with trio.move_on_after(random.choice(stays)):  # then it ends in order
                         async with trio.open_nursery() as nursery:
                             for i in range(PROGRAMS):
-                                program = Program(
+                                program = LockingProgram(
                                     fs, f"{name}.{i}", 1 + i, Random(random.random()), history
                                 )
                                 nursery.start_soon(program.run)
@@ -199,11 +201,11 @@ async def _client(world: World, number: int, history: History, seed: int) -> Non
         await trio.sleep(pause * random.random())
 
 
-def _count(history: History, what: str) -> None:
+def _count(history: LockTrace, what: str) -> None:
     history.counts[what] += 1
 
 
-async def _weather(world: World, history: History, seed: int) -> None:
+async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
     """Faults; which are frequent depends on the seed, see `LIVES`."""
     random, network, kind = world.random, world.network, seed % len(LIVES)
     while True:
@@ -227,9 +229,9 @@ async def _weather(world: World, history: History, seed: int) -> None:
             network.heal()
 
 
-async def _main(seed: int, history: History) -> None:
+async def _main(seed: int, history: LockTrace) -> None:
     random = Random(seed)
-    async with make_world(random) as world:
+    async with make_whole_cluster(random) as world:
         await world.create_volume(VOLUME)
         async with world.filesystem(world.connect("operator"), VOLUME) as fs:
             for name in (b"whole", b"parts"):
@@ -246,9 +248,9 @@ async def _main(seed: int, history: History) -> None:
                 nursery.start_soon(_weather, world, history, seed)
 
 
-def trace(seed: int, *, mutant: str | None = None) -> History:
+def trace(seed: int, *, mutant: str | None = None) -> LockTrace:
     """Run one seed; returns all that was done."""
-    history = History()
+    history = LockTrace()
     with _broken(mutant):
         run_seeded(_main, seed, history, seed=seed)
     return history
@@ -262,27 +264,27 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 # ----------------------------------------------------------------------------------------- mutants
 
 
-def _forget(self: LockBook, _sessions: Any, number: int) -> None:
+def _forget(self: LeaderLockTable, _sessions: Any, number: int) -> None:
     _INIT(self, (), number)
 
 
-_INIT = LockBook.__init__
+_INIT = LeaderLockTable.__init__
 
 
-async def _leave_alive(_: Locking, term: Term, sessions: Any) -> None:
+async def _leave_alive(_: LockService, term: LeaderTerm, sessions: Any) -> None:
     for session in sessions:
         term.locks.table.end(session.sid)
         term.locks._unheard.discard(session.sid)
     await trio.lowlevel.checkpoint()
 
 
-def _lend(self: LockBook, sid: int) -> bool:
+def _lend(self: LeaderLockTable, sid: int) -> bool:
     lent = _LEND(self, sid)
     self._unheard.discard(sid)
     return lent
 
 
-_LEND = LockBook.lend
+_LEND = LeaderLockTable.lend
 
 
 async def _commit(*_: Any) -> None:
@@ -299,11 +301,11 @@ def _keep(*_: Any) -> None:
 
 
 _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
-    "forgetful": (LockBook, "__init__", _forget),
-    "unfenced": (Locking, "_end", _leave_alive),
-    "kept_book": (LockBook, "lend", _lend),
+    "forgetful": (LeaderLockTable, "__init__", _forget),
+    "unfenced": (LockService, "_end", _leave_alive),
+    "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
-    "blind": (Locks, "_see", _see),
+    "blind": (LockClient, "_see", _see),
     "data_kept": (Files, "give_up", _keep),
 }
 

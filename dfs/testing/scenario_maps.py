@@ -21,18 +21,18 @@ from unittest import mock
 import trio
 
 from dfs.clock import SystemClock
-from dfs.cluster.joint import Rules
+from dfs.cluster.joint import TransitionRules
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import ConfigError, DfsError, ForkedMap
 from dfs.hashing import partition_of
-from dfs.metadata.maps.boot import Boot
+from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.driver import MapDriver
-from dfs.metadata.maps.lineage import Lineage
+from dfs.metadata.maps.lineage import DirectoryLineage
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.homemodel import Violation
-from dfs.testing.mapcluster import Machine, MapCluster, member
+from dfs.testing.mapcluster import MapCluster, MapClusterHost, member
 from dfs.testing.network import SimNetwork
 from dfs.testing.seeded import run_judged
 from dfs.volume.effects import PUT
@@ -50,7 +50,7 @@ MUTANTS = {
 }
 
 
-class _PhaseEarly(Rules):
+class _PhaseEarly(TransitionRules):
     def fenced(self, m: ClusterMap) -> int:
         return 0
 
@@ -74,18 +74,18 @@ def _changed(mutant: str | None) -> Iterator[None]:
         if mutant == "phase_early":
             patch(MapDriver, "rules", _PhaseEarly())
         elif mutant == "no_boot_check":
-            patch(Boot, "rule_later", lambda _self, _seen, _told: False)
-            patch(Boot, "rule_needed", lambda _self, _count: 1)
+            patch(BootGuard, "rule_later", lambda _self, _seen, _told: False)
+            patch(BootGuard, "rule_needed", lambda _self, _count: 1)
         elif mutant == "climbing":
-            patch(Boot, "rule_repeated", lambda _self: False)
+            patch(BootGuard, "rule_repeated", lambda _self: False)
         elif mutant == "fork_accepted":
             patch(MapKeeper, "rule_one_chain", lambda _self, _new: True)
         if mutant in ("no_boot_check", "climbing"):  # the lineage would refuse the copy as well
-            patch(Lineage, "rule_reverted_at", lambda _self, _seen: None)
+            patch(DirectoryLineage, "rule_reverted_at", lambda _self, _seen: None)
         yield
 
 
-class Stage(Protocol):
+class LoadRun(Protocol):
     """What a client needs of a run."""
 
     random: Random
@@ -93,12 +93,12 @@ class Stage(Protocol):
     cluster: MapCluster
 
 
-class Client:
+class LoadClient:
     """Commits numbered entries and puts blobs; remembers what was acknowledged."""
 
     pace = 0.3  # seconds between commits at most
 
-    def __init__(self, run: Stage, number: int) -> None:
+    def __init__(self, run: LoadRun, number: int) -> None:
         """One session on one volume, opened when `run` begins."""
         self.cluster = run.cluster
         self.volume = VOLUMES[number % len(VOLUMES)]
@@ -167,17 +167,17 @@ class Client:
             await trio.sleep(self.random.uniform(0.0, self.pace))
 
 
-class Run:
+class MapsRun:
     """One schedule."""
 
     nodes = 3
-    client_class: type[Client] = Client
+    client_class: type[LoadClient] = LoadClient
 
     def __init__(self, seed: int, mutant: str | None) -> None:
         """Nothing runs before `main`."""
         self.random = Random(seed)
         self.mutant = mutant
-        self.clients: list[Client] = []
+        self.clients: list[LoadClient] = []
         self.changes = 0
         self.faults = True
 
@@ -322,7 +322,7 @@ class Run:
                 await trio.sleep(self.random.uniform(0.5, 5))
                 self.network.heal()
 
-    async def restore(self, machine: Machine) -> None:
+    async def restore(self, machine: MapClusterHost) -> None:
         """Start a node on a copy of its directory that is one life old: it must not serve.
 
         Nor when it is started again, as supervisors do.
@@ -344,7 +344,7 @@ class Run:
             if machine.up:
                 machine.crash()
 
-    async def fork(self, machine: Machine) -> None:
+    async def fork(self, machine: MapClusterHost) -> None:
         """Show a node a map that does not follow from its own, then settle that as people would."""
         keeper = machine.keeper
         if keeper is None:
@@ -487,9 +487,9 @@ class Run:
                 raise Violation(f"a blob is on {held} of its homes {homes}")
 
 
-def play(seed: int, *, mutant: str | None = None) -> tuple[Run, list[str]]:
+def play(seed: int, *, mutant: str | None = None) -> tuple[MapsRun, list[str]]:
     """Run one schedule; what it did and what was violated."""
-    made = Run(seed, mutant)
+    made = MapsRun(seed, mutant)
     with _changed(mutant):
         wanted = (Violation, DfsError)
         return made, run_judged(made.main, seed=seed, name=NAME, wanted=wanted)

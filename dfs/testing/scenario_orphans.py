@@ -25,9 +25,9 @@ from dfs.client.fsck import fsck
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO
 from dfs.metadata.home import holdings
-from dfs.metadata.home.holdings import Held, Holdings
+from dfs.metadata.home.holdings import OpenOrphanReports, OrphanUsage
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 from dfs.volume import items
 
 NAME = "orphans"
@@ -67,7 +67,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _Found:
 
 async def _main(seed: int, found: _Found) -> None:
     random = Random(seed)
-    async with make_world(random) as world:
+    async with make_whole_cluster(random) as world:
         await world.create_volume(VOLUME)
         with trio.move_on_after(SECONDS):
             async with trio.open_nursery() as nursery:
@@ -81,7 +81,7 @@ async def _main(seed: int, found: _Found) -> None:
         await _judge(world, found)
 
 
-async def _weather(world: World) -> None:
+async def _weather(world: WholeCluster) -> None:
     random, network = world.random, world.network
     while True:
         await trio.sleep(random.uniform(1, 6))
@@ -96,7 +96,7 @@ async def _weather(world: World) -> None:
             network.heal()
 
 
-async def _client(world: World, name: str, mode: str, found: _Found) -> None:
+async def _client(world: WholeCluster, name: str, mode: str, found: _Found) -> None:
     """Work, die with files open, begin again."""
     random = Random(world.random.random())
     while True:
@@ -161,7 +161,7 @@ async def _read(fs: FileSystem, who: str, random: Random, found: _Found) -> None
             await fs.release(handle)
 
 
-async def _judge(world: World, found: _Found) -> None:
+async def _judge(world: WholeCluster, found: _Found) -> None:
     cluster = world.connect("judge")
     try:
         async with world.filesystem(cluster, VOLUME) as fs:
@@ -193,7 +193,7 @@ def _exchanged(where: Any, name: str, value: Any) -> Iterator[None]:
 @contextmanager
 def _hurried() -> Iterator[None]:
     with ExitStack() as stack:
-        stack.enter_context(_exchanged(holdings, "SILENT", SILENT))
+        stack.enter_context(_exchanged(holdings, "REPORT_TIMEOUT", SILENT))
         stack.enter_context(_exchanged(orphans, "REST", 5.0))
         stack.enter_context(_exchanged(orphans, "MOMENT", 0.1))
         yield
@@ -201,19 +201,19 @@ def _hurried() -> Iterator[None]:
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    judge = Holdings.usage
+    judge = OpenOrphanReports.usage
 
-    def deaf(self: Holdings, _seq: int, *args: Any) -> Held:
+    def deaf(self: OpenOrphanReports, _seq: int, *args: Any) -> OrphanUsage:
         return judge(self, 0, *args)
 
-    def trusting(self: Holdings, seq: int, sessions: Any, silence: Any) -> Held:
+    def trusting(self: OpenOrphanReports, seq: int, sessions: Any, silence: Any) -> OrphanUsage:
         return judge(self, seq, [s for s in sessions if s.sid in self._told], silence)
 
     with ExitStack() as stack:
         if mutant == "deaf":
-            stack.enter_context(_exchanged(Holdings, "judge", deaf))
+            stack.enter_context(_exchanged(OpenOrphanReports, "judge", deaf))
         elif mutant == "trusting":
-            stack.enter_context(_exchanged(Holdings, "judge", trusting))
+            stack.enter_context(_exchanged(OpenOrphanReports, "judge", trusting))
         elif mutant == "silent":
             stack.enter_context(_exchanged(FileSystem, "_holding", lambda _: ()))
         yield

@@ -27,7 +27,7 @@ from dfs.ids import ROOT_INO
 from dfs.rpc.latency import Latency
 from dfs.testing.network import Processor
 from dfs.testing.seeded import run_seeded
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 
 NAME = "overload"
 COST = 0.0004  # seconds of a message without overload, about what real daemons need
@@ -41,7 +41,7 @@ MUTANTS = {
 
 
 @dataclass(frozen=True)
-class Load:
+class OverloadShape:
     """Who uses the cluster, and how slow it gets."""
 
     shared: int = 10  # writers on one volume
@@ -52,7 +52,7 @@ class Load:
 
 
 @dataclass
-class Trace:
+class OverloadTrace:
     """What happened in one run."""
 
     violations: list[str] = field(default_factory=list)
@@ -67,19 +67,19 @@ class Trace:
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Run one seed; returns the violations, each a line."""
-    return trace(seed, Load(), mutant=mutant).violations
+    return trace(seed, OverloadShape(), mutant=mutant).violations
 
 
-def trace(seed: int, load: Load, *, mutant: str | None = None) -> Trace:
+def trace(seed: int, load: OverloadShape, *, mutant: str | None = None) -> OverloadTrace:
     """Run one seed under a load."""
-    log = Trace()
+    log = OverloadTrace()
     with _broken(mutant):
         run_seeded(_main, seed, load, log, seed=seed)
     return log
 
 
-async def _main(seed: int, load: Load, log: Trace) -> None:
-    async with make_world(Random(seed)) as world, trio.open_nursery() as nursery:
+async def _main(seed: int, load: OverloadShape, log: OverloadTrace) -> None:
+    async with make_whole_cluster(Random(seed)) as world, trio.open_nursery() as nursery:
         volumes = [f"v{i}" for i in range(1 + load.alone + load.idle)]
         for volume in volumes:
             await world.create_volume(volume)
@@ -106,11 +106,11 @@ async def _main(seed: int, load: Load, log: Trace) -> None:
         nursery.cancel_scope.cancel()
 
 
-def _take_overs(world: World) -> int:
+def _take_overs(world: WholeCluster) -> int:
     return sum(node.homes.statistics()["take_overs"] for node in world.nodes(METADATA))
 
 
-def _judge(log: Trace, now: float) -> None:
+def _judge(log: OverloadTrace, now: float) -> None:
     start, end = log.slowed
     stuck = [who for who, files in log.count((start + end) / 2, end).items() if not files]
     if stuck:
@@ -121,12 +121,12 @@ def _judge(log: Trace, now: float) -> None:
 
 
 async def _client(
-    world: World,
+    world: WholeCluster,
     name: str,
     volume: str,
     go: trio.Event,
     newest: dict[str, bytes],
-    log: Trace,
+    log: OverloadTrace,
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -155,7 +155,7 @@ async def _client(
                 finished.append(trio.current_time())
 
 
-async def _check(fs: FileSystem, file: bytes, log: Trace) -> None:
+async def _check(fs: FileSystem, file: bytes, log: OverloadTrace) -> None:
     """O3: each file holds its own name."""
     attr = await fs.find(ROOT_INO, file)
     if attr is None:

@@ -21,14 +21,14 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.recovery import recovered
 from dfs.errors import DfsError
-from dfs.metadata.journal.host import Journal, JournalHost
-from dfs.metadata.maps.recovery import Recovery
+from dfs.metadata.journal.host import JournalHandle, JournalHost
+from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.node import MetadataNode
 from dfs.metadata.registers.rows import row_of
 from dfs.testing.homemodel import Violation
-from dfs.testing.mapcluster import Machine, MapCluster, member
+from dfs.testing.mapcluster import MapCluster, MapClusterHost, member
 from dfs.testing.network import SimNetwork
-from dfs.testing.scenario_maps import VOLUMES, Client
+from dfs.testing.scenario_maps import VOLUMES, LoadClient
 from dfs.testing.seeded import run_judged
 
 NAME = "recovery"
@@ -39,7 +39,7 @@ MUTANTS = {
     "heeds_excluded": "journals take messages from the excluded nodes",
 }
 _RULES: dict[str, tuple[type, str]] = {
-    "drops_undecided": (Recovery, "rule_keeps_undecided"),
+    "drops_undecided": (ForcedRecoverySteps, "rule_keeps_undecided"),
     "heeds_excluded": (JournalHost, "rule_excluded"),
 }
 
@@ -53,7 +53,7 @@ class _SplitCluster(MapCluster):
             chosen[seq] = chosen.get(seq, b"") + payload
 
 
-class Run:
+class RecoveryRun:
     """One schedule."""
 
     def __init__(self, seed: int) -> None:
@@ -105,22 +105,22 @@ class Run:
 
     # ------------------------------------------------------------------------------------- load
 
-    def start_clients(self, nursery: trio.Nursery) -> list[Client]:
+    def start_clients(self, nursery: trio.Nursery) -> list[LoadClient]:
         """Two writers for each volume."""
         first, self._clients = self._clients, self._clients + 2 * len(VOLUMES)
-        clients = [Client(self, number) for number in range(first, self._clients)]
+        clients = [LoadClient(self, number) for number in range(first, self._clients)]
         for client in clients:
             nursery.start_soon(client.run)
         return clients
 
-    async def put_registers(self, prefix: bytes, machine: Machine) -> None:
+    async def put_registers(self, prefix: bytes, machine: MapClusterHost) -> None:
         """Write some registers, each with its key as its value."""
         for number in range(8):
             key = b"%s %d" % (prefix, number)
             await self.ask(machine, "kv.put", 0, key, key, None, {})
             self.registers.append(key)
 
-    async def ask(self, machine: Machine, method: str, *args: Any) -> Any:
+    async def ask(self, machine: MapClusterHost, method: str, *args: Any) -> Any:
         """Repeat a request until it is answered."""
         give_up = trio.current_time() + PATIENCE
         while True:
@@ -133,7 +133,7 @@ class Run:
             else:
                 return answer
 
-    async def write(self, prefix: bytes, machine: Machine) -> None:
+    async def write(self, prefix: bytes, machine: MapClusterHost) -> None:
         """Have new clients write to every volume; all of that must be kept."""
         async with trio.open_nursery() as load:
             clients = self.start_clients(load)
@@ -154,7 +154,7 @@ class Run:
     # ------------------------------------------------------------------------------------ steps
 
     async def disaster(
-        self, lost: list[Machine], survivors: list[Machine], clients: list[Client]
+        self, lost: list[MapClusterHost], survivors: list[MapClusterHost], clients: list[LoadClient]
     ) -> None:
         """Lose two nodes, and note what the survivors hold of all that was acknowledged."""
         old_side = [m.name for m in lost] + [f"client{c.number}" for c in clients]
@@ -184,7 +184,7 @@ class Run:
         if not (self.commits and self.blobs and self.registers):
             raise Violation("the survivors hold nothing, so the run would prove nothing")
 
-    async def recover(self, survivors: list[Machine]) -> None:
+    async def recover(self, survivors: list[MapClusterHost]) -> None:
         """Do what the command and the daemons do, with power cuts in between."""
         leader, *others = survivors
         old = self.cluster.newest
@@ -200,13 +200,13 @@ class Run:
                 leader.crash()
             await leader.start()
 
-    async def restart_with_new_map(self, machine: Machine) -> None:
+    async def restart_with_new_map(self, machine: MapClusterHost) -> None:
         """A daemon restarts when it learns of a recovery."""
         await self.until(lambda: era_of(_map(machine).epoch), "a survivor to learn the map")
         machine.kill()
         await machine.start()
 
-    async def let_return(self, lost: list[Machine]) -> None:
+    async def let_return(self, lost: list[MapClusterHost]) -> None:
         """The lost nodes come back together."""
         self.network.heal()
         if not self.cut_off:
@@ -253,7 +253,7 @@ class Run:
 
     async def check_data(self) -> None:
         """Blobs and registers can be read."""
-        reader = Client(self, self._clients)
+        reader = LoadClient(self, self._clients)
         await reader.blobs.get_many(self.blobs, timeout=20)
         for key in self.registers:
             values, *_ = await self.ask(self.cluster.live()[0], "kv.get", 0, key, {})
@@ -261,19 +261,19 @@ class Run:
                 raise Violation(f"register {key!r} holds {values}")
 
 
-def _node(machine: Machine) -> MetadataNode:
+def _node(machine: MapClusterHost) -> MetadataNode:
     if machine.node is None:
         raise Violation(f"{machine.name} has stopped: {machine.error!r}")
     return machine.node
 
 
-def _map(machine: Machine) -> ClusterMap:
+def _map(machine: MapClusterHost) -> ClusterMap:
     if machine.keeper is None:
         raise Violation(f"{machine.name} has never run")
     return machine.keeper()
 
 
-def _entry(journal: Journal, seq: int) -> bytes:
+def _entry(journal: JournalHandle, seq: int) -> bytes:
     """What a replica has chosen or accepted at `seq`."""
     if seq <= journal.chosen:
         return journal.entries(seq - 1, 1)[0][1]
@@ -286,4 +286,6 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     with contextlib.ExitStack() as stack:
         if mutant is not None:
             stack.enter_context(mock.patch.object(*_RULES[mutant], lambda *_: False))
-        return run_judged(Run(seed).main, seed=seed, name=NAME, wanted=(Violation, DfsError))
+        return run_judged(
+            RecoveryRun(seed).main, seed=seed, name=NAME, wanted=(Violation, DfsError)
+        )

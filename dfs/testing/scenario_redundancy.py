@@ -13,9 +13,9 @@ from unittest import mock
 
 import trio
 
-from dfs.cluster.absence import Rules
+from dfs.cluster.absence import MarkOutRules
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.settings import KEY, Settings
+from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.ids import CLUSTER_SPACE
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.testing import scenario_maps
@@ -32,7 +32,7 @@ MUTANTS = {
 }
 
 
-class _Hasty(Rules):
+class _Hasty(MarkOutRules):
     def due(self, seconds: float, after: float) -> bool:
         return True
 
@@ -40,15 +40,15 @@ class _Hasty(Rules):
         return 0.0
 
 
-class _Forever(Rules):
+class _Forever(MarkOutRules):
     def steady(self, after: float, times: int) -> float:
         return 1e9
 
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
-    async def default(_self: Redundancy, _current: ClusterMap) -> Settings:
-        return Settings()
+    async def default(_self: Redundancy, _current: ClusterMap) -> ClusterSettings:
+        return ClusterSettings()
 
     with contextlib.ExitStack() as stack:
         if mutant == "deaf":
@@ -59,17 +59,17 @@ def _changed(mutant: str | None) -> Iterator[None]:
         yield
 
 
-class Client(scenario_maps.Client):
+class SlowLoadClient(scenario_maps.LoadClient):
     """One that leaves time for minutes."""
 
     pace = 5.0
 
 
-class Run(scenario_maps.Run):
+class RedundancyRun(scenario_maps.MapsRun):
     """One schedule."""
 
     nodes = 5
-    client_class: type[scenario_maps.Client] = Client
+    client_class: type[scenario_maps.LoadClient] = SlowLoadClient
 
     async def trouble(self) -> None:
         """None but what `operate` makes."""
@@ -82,7 +82,7 @@ class Run(scenario_maps.Run):
         await self.operator.call(
             self.cluster.live()[0].address,
             "kv.put",
-            (CLUSTER_SPACE, KEY, Settings(AFTER).encode(), None, {}),
+            (CLUSTER_SPACE, KEY, ClusterSettings(AFTER).encode(), None, {}),
             timeout=30,
         )
         kinds = [self.death, self.restart, self.cut]
@@ -146,6 +146,6 @@ class Run(scenario_maps.Run):
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Violations of one schedule; empty is good."""
-    made = Run(seed, mutant)
+    made = RedundancyRun(seed, mutant)
     with _changed(mutant):
         return run_judged(made.main, seed=seed, name=NAME, wanted=(Violation,))

@@ -9,14 +9,14 @@ Checked besides: by the chosen journal only an exclusive session that is alone r
 
 from typing import Any
 
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Request, Rollback
 from dfs.metadata.home.sessions import EXCLUSIVE
 from dfs.testing.homemodel import Violation, judged
 from dfs.testing.scenario_exclusion import ExclusionWorld
-from dfs.testing.scenario_home import Home
+from dfs.testing.scenario_home import ModelReplica
 from dfs.volume import entries
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 NAME = "rollback"
 STEPS = 4000
@@ -27,7 +27,7 @@ MUTANTS = {
 }
 
 
-class _Broken(HomeCore):
+class _Broken(LeaderCore):
     """Rolls back whenever `_may` says so."""
 
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
@@ -52,15 +52,15 @@ class _BesideOthers(_Broken):
         return not self.holder
 
 
-class _OldReads(HomeCore):
+class _OldReads(LeaderCore):
     def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
-        window, self._window = self._window, Window(0)
+        window, self._window = self._window, ConflictWindow(0)
         super()._apply_checkpoint(covered, root, control)
         self._window = window
         window.forget(covered)
 
 
-CORES: dict[str, type[HomeCore]] = {
+CORES: dict[str, type[LeaderCore]] = {
     "delegated": _Delegated,
     "beside_others": _BesideOthers,
     "old_reads": _OldReads,
@@ -75,11 +75,11 @@ class RollbackWorld(ExclusionWorld):
         super().__init__(seed, mutant)
         self.counts["rollbacks"] = 0
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
-    def turn(self, home: Home) -> None:
+    def turn(self, home: ModelReplica) -> None:
         """A home does one piece of its work, or is asked for a rollback."""
         core, r = home.core, self.random
         if core is not None and core.sessions and r.random() < 0.1:

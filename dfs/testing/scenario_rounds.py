@@ -9,13 +9,13 @@ the next round has begun is found by the replay of the journal.
 from typing import Any
 
 from dfs.codec import pack
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Mark
 from dfs.testing.homemodel import Op, judged
-from dfs.testing.scenario_home import Client, Home, World
+from dfs.testing.scenario_home import LeaderWorld, ModelClient, ModelReplica
 from dfs.volume import entries
 from dfs.volume.items import ROUND_KEY
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 NAME = "rounds"
 STEPS = 2500
@@ -25,9 +25,9 @@ MUTANTS = {
 }
 
 
-class _Unread(HomeCore):
+class _Unread(LeaderCore):
     def _apply_mark(self, seq: int, number: int) -> None:
-        window, self._window = self._window, Window(0)
+        window, self._window = self._window, ConflictWindow(0)
         super()._apply_mark(seq, number)
         self._window = window
 
@@ -35,15 +35,15 @@ class _Unread(HomeCore):
 class _TakenOver(_Unread):
     def _apply_mark(self, seq: int, number: int) -> None:
         if self.complete:
-            HomeCore._apply_mark(self, seq, number)
+            LeaderCore._apply_mark(self, seq, number)
         else:
             super()._apply_mark(seq, number)
 
 
-CORES: dict[str, type[HomeCore]] = {"unread": _Unread, "taken_over": _TakenOver}
+CORES: dict[str, type[LeaderCore]] = {"unread": _Unread, "taken_over": _TakenOver}
 
 
-class RoundWorld(World):
+class GcCycleWorld(LeaderWorld):
     """One schedule; see the module's docstring."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
@@ -51,11 +51,11 @@ class RoundWorld(World):
         self.counts = {"rounds": 0}
         super().__init__(seed, mutant)
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
-    def turn(self, home: Home) -> None:
+    def turn(self, home: ModelReplica) -> None:
         """A home does one piece of its work, or a round begins."""
         if home.core is not None and self.random.random() < 0.05:
             home.core.submit(Mark(-1))
@@ -69,7 +69,7 @@ class RoundWorld(World):
             self.counts["rounds"] += 1
             self.ledger.states[-1] = {**self.ledger.states[-1], ROUND_KEY: pack((1, number))}
 
-    def invent(self, client: Client) -> Op:
+    def invent(self, client: ModelClient) -> Op:
         """A random operation, often one that depends on the round."""
         op = super().invent(client)
         if op[0] != "create" or self.random.random() < 0.2:
@@ -80,7 +80,7 @@ class RoundWorld(World):
 
 def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
     """Run one schedule; the world at its end and what was violated."""
-    world = RoundWorld(seed, mutant)
+    world = GcCycleWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 

@@ -12,14 +12,14 @@ journal; and what it is told of the last request of that one is what the journal
 from typing import Any
 
 from dfs.ids import SessionId
-from dfs.metadata.home.batches import Answer, Answers, Formed
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.batches import Answer, Answers, FormedBatch
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Open, Request, Succeed
-from dfs.metadata.home.sessions import Outcome, Session
+from dfs.metadata.home.sessions import Outcome, SessionRecord
 from dfs.testing.homemodel import Violation, judged
-from dfs.testing.scenario_delegation import Holder
+from dfs.testing.scenario_delegation import ModelLeaseHolder
 from dfs.testing.scenario_exclusion import ExclusionWorld
-from dfs.testing.scenario_home import Client, Home
+from dfs.testing.scenario_home import ModelClient, ModelReplica
 from dfs.volume import entries
 
 NAME = "succession"
@@ -34,8 +34,8 @@ MUTANTS = {
 }
 
 
-class _PastHolders(HomeCore):
-    def _form_control(self, request: Request, now: int, formed: Formed) -> None:
+class _PastHolders(LeaderCore):
+    def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
         holder = self.holder
         if isinstance(request, Open) and request.before:
             self.holder = 0
@@ -43,20 +43,22 @@ class _PastHolders(HomeCore):
         self.holder = holder
 
 
-class _PastWriters(HomeCore):
-    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+class _PastWriters(LeaderCore):
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
         return () if request.before else super().conflicting_sessions(request)
 
 
-class _OldEpoch(HomeCore):
-    def _start_batch(self, formed: Formed, kind: int, now: int, body: Any, answers: Any) -> None:
+class _OldEpoch(LeaderCore):
+    def _start_batch(
+        self, formed: FormedBatch, kind: int, now: int, body: Any, answers: Any
+    ) -> None:
         if kind == entries.DELEGATION and len(body) > 2 and body[1]:
             body = (self.epoch, *body[1:])
         super()._start_batch(formed, kind, now, body, answers)
 
 
-class _TakenOver(HomeCore):
-    def _form_control(self, request: Request, now: int, formed: Formed) -> None:
+class _TakenOver(LeaderCore):
+    def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
         if isinstance(request, Open):
             for old in request.before:
                 if old in self.nonces:
@@ -64,8 +66,8 @@ class _TakenOver(HomeCore):
         super()._form_control(request, now, formed)
 
 
-class _OutcomeEarly(HomeCore):
-    def _add(self, session: Session) -> None:
+class _OutcomeEarly(LeaderCore):
+    def _add(self, session: SessionRecord) -> None:
         super()._add(session)
         self.early = getattr(self, "early", {})
         self.early[session.sid] = {s.nonce: s.outcome for s in self.sessions.values()}
@@ -77,7 +79,7 @@ class _OutcomeEarly(HomeCore):
         ]
 
 
-CORES: dict[str, type[HomeCore]] = {
+CORES: dict[str, type[LeaderCore]] = {
     "past_holders": _PastHolders,
     "past_writers": _PastWriters,
     "old_epoch": _OldEpoch,
@@ -86,7 +88,7 @@ CORES: dict[str, type[HomeCore]] = {
 }
 
 
-class Heir(Holder):
+class ModelSuccessor(ModelLeaseHolder):
     """A client that names the sessions it had before it crashed."""
 
     before: tuple[bytes, ...] = ()
@@ -101,7 +103,7 @@ class Heir(Holder):
 class SuccessionWorld(ExclusionWorld):
     """One schedule; see the module's docstring."""
 
-    client_type: type[Client] = Heir
+    client_type: type[ModelClient] = ModelSuccessor
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Everything is drawn from `seed`."""
@@ -126,9 +128,9 @@ class SuccessionWorld(ExclusionWorld):
             self.mail[:0] = [(self.homes.index(home), m) for m in late]
         super().step()
 
-    def core_class(self) -> type[HomeCore]:
+    def core_class(self) -> type[LeaderCore]:
         """A core with the mutant's rule broken."""
-        return CORES.get(self.mutant or "", HomeCore)
+        return CORES.get(self.mutant or "", LeaderCore)
 
     def choose(self, payload: bytes) -> None:
         """An entry is chosen: it may be the end of a session that has an heir."""
@@ -152,13 +154,13 @@ class SuccessionWorld(ExclusionWorld):
 
     # --------------------------------------------------------------------------------- homes
 
-    def serve(self, home: Home, core: HomeCore, m: dict[str, Any]) -> None:
+    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """A message arrives at a home that believes that it owns the ballot."""
         if m["k"] == "open":
             self.named[m["no"]] = m["before"]
         super().serve(home, core, m)
 
-    def answer(self, home: Home, request: Request, answer: Answer) -> None:
+    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
         """Turn an outcome of the core into a message; an open goes on until all have ended."""
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
             self.standing(home).touch(answer, self.now(home))
@@ -170,7 +172,7 @@ class SuccessionWorld(ExclusionWorld):
             super().answer(home, request, answer)
 
     def succeed(
-        self, home: Home, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
+        self, home: ModelReplica, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
     ) -> None:
         """End the next of the sessions that a new one replaces, or answer it."""
         if home.core is None or sid not in home.core.sessions:  # it made way meanwhile
@@ -193,13 +195,13 @@ class SuccessionWorld(ExclusionWorld):
 
     # ------------------------------------------------------------------------------- clients
 
-    def ask(self, client: Client, kind: str, **message: Any) -> None:
+    def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
         """Send a request."""
-        if kind == "open" and isinstance(client, Heir):
+        if kind == "open" and isinstance(client, ModelSuccessor):
             message["before"] = client.before
         super().ask(client, kind, **message)
 
-    def client_turn(self, client: Client) -> None:
+    def client_turn(self, client: ModelClient) -> None:
         """A client does something, or crashes."""
         if client.sid and client.request is not None and self.random.random() < 0.01:
             about = {"client": client.number, "sid": client.sid, "asked": self.clock(client)}
@@ -210,11 +212,16 @@ class SuccessionWorld(ExclusionWorld):
         else:
             super().client_turn(client)
 
-    def client_message(self, client: Client, m: dict[str, Any]) -> None:
+    def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
         """An answer arrives at a client."""
         fresh = not client.sid
         super().client_message(client, m)
-        if m["k"] != "opened" or not fresh or not client.sid or not isinstance(client, Heir):
+        if (
+            m["k"] != "opened"
+            or not fresh
+            or not client.sid
+            or not isinstance(client, ModelSuccessor)
+        ):
             return
         if self.users.setdefault(client.sid, client.nonce) != client.nonce:
             raise Violation("two processes have the same session, and give out the same numbers")

@@ -1,6 +1,6 @@
 """Collection by its rules alone: thousands of seeds, a tenth of a second each; then judged.
 
-The collector's `Round` runs over the product's chunkservers, blobs, homes and clients, without
+The collector's `GcCycle` runs over the product's chunkservers, blobs, homes and clients, without
 machines and without waiting (`dfs.testing.quickloop`, `sweepcluster`, `sweephomes`); steps of all
 of them come in any order.  Programs put equal data again while it is dying, and wait for hours
 before they commit; servers die, lose their disks, and hear of rounds late; homes move; messages are
@@ -32,7 +32,7 @@ from dfs.client.registry import Registry
 from dfs.client.rollback import roll_back
 from dfs.client.session import homes as selector
 from dfs.client.session import marking
-from dfs.client.session.ending import end_volume
+from dfs.client.session.ending import mark_volume_deleted
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
@@ -40,19 +40,19 @@ from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata import blobs
 from dfs.metadata.collect import endings
 from dfs.metadata.collect import round as collecting
-from dfs.metadata.collect.counting import Tally
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counting import RootCounter
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
 from dfs.metadata.home import checkpointer, core
-from dfs.rounds import round_of
+from dfs.rounds import gc_cycle_of
 from dfs.rpc import asking, roundkeeper
-from dfs.rpc.arrivals import Arrivals
+from dfs.rpc.arrivals import ArrivalLog
 from dfs.testing import quickloop
 from dfs.testing.quickloop import Loop, Task, sleep
-from dfs.testing.sweepcluster import LATE, Server, SweepCluster, maps
-from dfs.testing.sweephomes import Homes, PastSession
+from dfs.testing.sweepcluster import LATE, SweepCluster, SweepServer, maps
+from dfs.testing.sweephomes import SweepLeaders, SweepSnapshotSession
 from dfs.testing.sweepmachines import SmallIndex
-from dfs.testing.sweepprograms import SALT, Program, Writer, payloads
+from dfs.testing.sweepprograms import SALT, SweepProgram, SweepWriter, payloads
 
 NAME = "sweep"
 ROUNDS = 16
@@ -76,12 +76,12 @@ _WAIT = (  # modules whose coroutines run in a `quickloop`
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # programs of a version that waits for each server until it answers or time is up
-    (selector, "HEAD_START", inf), (asking, "PATIENCE", inf),
+    (selector, "HEAD_START", inf), (asking, "STRAGGLER_TIMEOUT", inf),
     (touch, "PATIENCE", inf), (touch, "GRACE", inf),
 ]  # fmt: skip
 
 
-class World:
+class SweepWorld:
     """One run: a cluster, and who does what to it."""
 
     def __init__(self, seed: int) -> None:
@@ -89,19 +89,19 @@ class World:
         self.random = random = Random(seed)
         self.loop = Loop()
         self.cluster = SweepCluster(random, self.loop)
-        self.homes = Homes(self.cluster)
+        self.homes = SweepLeaders(self.cluster)
         self.found: list[str] = []
         self.counts: Counter[str] = Counter()
         self.tasks: list[Task] = []
         self.rounds = 0
-        self.lost: set[Server] = set()  # their disks were, and are not full again
+        self.lost: set[SweepServer] = set()  # their disks were, and are not full again
         self.cluster.every = random.choice((5.0, 20.0, 60.0))
         self.payloads = payloads(random, random.choice((3, 8)))
 
     async def run(self) -> None:
         """All of it; `found` has the violations."""
         random, cluster, loop = self.random, self.cluster, self.loop
-        operator = Program(cluster, self.homes)
+        operator = SweepProgram(cluster, self.homes)
         policy = random.choice(("none", "10s:1m 1m:10m", "1m:1h"))
         async with self.homes.open_session(operator.cluster, SYSTEM_VOLUME) as session:
             volumes = Registry(operator.cluster, session)  # type: ignore[arg-type]  # a stand-in
@@ -115,7 +115,7 @@ class World:
         every = cluster.every
         slow = random.choice(((0.0, 1.0), (0.0, 2.0, 4.0), (1.0, 10.0)))
         writers = [
-            Writer(cluster, self.homes, self.payloads, slow, self.found)
+            SweepWriter(cluster, self.homes, self.payloads, slow, self.found)
             for _ in range(random.choice((1, 2, 3)))
         ]
         self.tasks = [loop.start(writer.run()) for writer in writers]
@@ -135,7 +135,7 @@ class World:
     async def keep(self) -> None:
         """Snapshots and clones come and go, and volumes go back to some."""
         random, homes = self.random, self.homes
-        program = Program(self.cluster, homes)
+        program = SweepProgram(self.cluster, homes)
         while True:
             await program.rest(2)
             if random.random() < 0.4:
@@ -156,7 +156,9 @@ class World:
         elif luck < 0.25 and len(names) > 1:
             if random.random() < 0.2:  # he is interrupted before the name is gone
                 found = await volumes.find(volume)
-                await end_volume(volumes.cluster, found.volume_id, by="", force=True, deadline=30)
+                await mark_volume_deleted(
+                    volumes.cluster, found.volume_id, by="", force=True, deadline=30
+                )
                 return
             await volumes.delete(volume, force=True)
             self.counts["deleted"] += 1
@@ -196,7 +198,7 @@ class World:
             else:
                 await self.move()
 
-    def start(self, server: Server) -> None:
+    def start(self, server: SweepServer) -> None:
         """A server is there again, and asks for the round."""
         if not server.up:
             server.start()
@@ -223,7 +225,7 @@ class World:
     async def collect(self, number: int) -> None:
         """One round after the other; all but the first collector begin if none has for a while."""
         random, cluster = self.random, self.cluster
-        program, table = Program(cluster, self.homes), Counts(":memory:")
+        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
         hurry, full = random.choice((0.0, 0.5, 1.0)), random.choice((0.0, 0.0, 0.5))
         program.rpc.sleepy = random.choice((0.0, 0.01))
         while True:
@@ -242,7 +244,7 @@ class World:
                 cluster.deaf = "" if hears else cluster.map.address(server.role, server.number)
             cluster.hurried += urgent or cluster.level
             try:
-                report = await Round(program.cluster, table, urgent=urgent).run()
+                report = await GcCycle(program.cluster, table, urgent=urgent).run()
             except DfsError as e:
                 self.counts[f"failed: {type(e).__name__}"] += 1
                 continue
@@ -272,7 +274,7 @@ class World:
             if not server.up:
                 self.start(server)
         await sleep(LATE + 60)  # what was late has arrived
-        program, table = Program(cluster, self.homes), Counts(":memory:")
+        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
         while cluster.map.transition is not None:
             await self.move()
         passing: set[bytes] = set()
@@ -283,7 +285,7 @@ class World:
                 await self.catch_up()
                 for server in cluster.metadata:  # somebody writes all the time
                     passing |= {*await server.blobs.put([b"%d" % self.loop.now])}
-                report = await Round(program.cluster, table, urgent=True).run()
+                report = await GcCycle(program.cluster, table, urgent=True).run()
         except DfsError as e:
             self.found.append(f"liveness: nobody can collect when all is well: {e!r}")
             return
@@ -301,7 +303,7 @@ class World:
             if name not in needed[server.role] and name not in passing
         ]
 
-    async def finish_deletions(self, program: Program) -> None:
+    async def finish_deletions(self, program: SweepProgram) -> None:
         """Delete volumes that have ended, and kept their names as somebody was interrupted."""
         volumes = self.homes.volumes
         async with self.homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
@@ -320,13 +322,17 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     return play(seed, mutant=mutant).found
 
 
-def play(seed: int, *, mutant: str | None = None) -> World:
+def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     """Run one seed; the world at its end.  If it is odd, all programs are patient."""
-    changes = [(ledger, "Index", SmallIndex), *_broken(mutant), *(_PATIENT if seed % 2 else ())]
+    changes = [
+        (ledger, "ChunkIndex", SmallIndex),
+        *_broken(mutant),
+        *(_PATIENT if seed % 2 else ()),
+    ]
     with _replaced(changes), quickloop.replacing(_WAIT):
-        world = World(seed)
+        world = SweepWorld(seed)
         sessions = [(place, "open_session", world.homes.open_session) for place in _OPEN]
-        pasts = [(place, "FixedSession", PastSession) for place in (rollback, snapshots)]
+        pasts = [(place, "FixedSession", SweepSnapshotSession) for place in (rollback, snapshots)]
         with _replaced([(endings, "forget", _forgetting_none), *pasts, *sessions]):
             world.loop.run(world.run())
     return world
@@ -352,18 +358,18 @@ def _replaced(changes: Iterable[tuple[Any, str, Any]]) -> Iterator[None]:
 def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
     """What to replace so that one rule is broken."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
-        "late_commit": [(core, "round_of", lambda stamp: round_of(stamp) + 1)],
-        "any_commit": [(core, "round_of", lambda _stamp: 1 << 60)],
-        "last_round": [(Round, "SPARED", Round.SPARED - 1)],
-        "unaware": [(Round, "KNOWN", 1 << 30)],
+        "late_commit": [(core, "gc_cycle_of", lambda stamp: gc_cycle_of(stamp) + 1)],
+        "any_commit": [(core, "gc_cycle_of", lambda _stamp: 1 << 60)],
+        "last_round": [(GcCycle, "SPARED", GcCycle.SPARED - 1)],
+        "unaware": [(GcCycle, "KNOWN", 1 << 30)],
         "no_day": [(collecting, "DAY", 0)],
         "no_states": [(states, "history", lambda txn, volume_id: [])],
-        "given_up": [(Round, "_listed", _listing_nothing)],
+        "given_up": [(GcCycle, "_listed", _listing_nothing)],
         "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
-        "no_node_recheck": [(Arrivals, "old", lambda *_: True)],
-        "untouched": [(segments, "as_needed", _untouched(writes.as_needed))],
-        "unjudged": [(Round, "_judge", _doing_nothing)],
-        "for_ever": [(Tally, "unname", _doing_nothing)],
+        "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
+        "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
+        "unjudged": [(GcCycle, "_judge", _doing_nothing)],
+        "for_ever": [(RootCounter, "unname", _doing_nothing)],
     }
     return changes[mutant] if mutant else []
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, Unreachable
-from dfs.metadata.digests import Change, Digests, Op, partition_of_row
+from dfs.metadata.digests import Change, Op, PartitionDigests, partition_of_row
 from dfs.metadata.sync.antientropy import AntiEntropy, members
-from dfs.metadata.sync.hints import Hints
+from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.steps import Call, Steps
 from dfs.metadata.sync.tombstones import Tombstones
 from dfs.testing.kv_broken import one_home
@@ -36,7 +36,7 @@ MUTANTS = {
 }
 
 
-class ViolationError(Exception):
+class SyncViolation(Exception):
     """A promise was broken."""
 
 
@@ -71,7 +71,7 @@ class _NoGrace(Tombstones):
     settle = 0
 
 
-class _OldHint(Hints):
+class _OldHint(HintStore):
     def handle(self, sender: int, epoch: int, items: Sequence[Any], now: int) -> Any:
         fresh = tuple((row, register, now) for row, register, _ in items)
         return super().handle(sender, epoch, fresh, now)
@@ -88,7 +88,7 @@ class _Former(AntiEntropy):
         return True
 
 
-class _NoDigest(Digests):
+class _NoDigest(PartitionDigests):
     count = 0
 
     def ops(self, changes: Sequence[Change]) -> list[Op]:
@@ -100,9 +100,9 @@ def node_class(mutant: str) -> type[SyncNode]:
     """The nodes of a mutant; "" = none."""
 
     class Node(SyncNode):
-        digests_class = _NoDigest if mutant == "nodigest" else Digests
+        digests_class = _NoDigest if mutant == "nodigest" else PartitionDigests
         sync_class = _Former if mutant == "former" else AntiEntropy
-        hints_class = _OldHint if mutant == "oldhint" else Hints
+        hints_class = _OldHint if mutant == "oldhint" else HintStore
         tombstones_class = {
             "notall": _NotAll,
             "moving": _Moving,
@@ -118,7 +118,7 @@ def _partition() -> int:
     return partition_of_row(0, moved_row(moving, after))
 
 
-class Scenario:
+class SyncTrace:
     """One seed."""
 
     def __init__(self, seed: int, mutant: str = "") -> None:
@@ -301,7 +301,7 @@ class Scenario:
                 continue
 
     def finish(self) -> None:
-        """Peace; raises `ViolationError`."""
+        """Peace; raises `SyncViolation`."""
         self.down.clear()
         for hours in (0, 25, 6, 70):
             self.now += hours * HOUR
@@ -327,19 +327,19 @@ class Scenario:
         for row in self.keys:
             shown = [set(self.nodes[n].values(row)) for n in homes]
             if any(x != shown[0] for x in shown):
-                raise ViolationError(f"homes differ: {row!r} is {shown}")
+                raise SyncViolation(f"homes differ: {row!r} is {shown}")
             if back := shown[0] & self.dead[row]:
-                raise ViolationError(f"{row!r}: deleted values are back: {back}")
+                raise SyncViolation(f"{row!r}: deleted values are back: {back}")
             if missing := self.live[row] - shown[0]:
-                raise ViolationError(f"{row!r}: acknowledged values are gone: {missing}")
+                raise SyncViolation(f"{row!r}: acknowledged values are gone: {missing}")
         totals = [self.nodes[n].total(self.partition) for n in homes]
         if len(set(totals)) > 1:
-            raise ViolationError("equal copies have different digests")
+            raise SyncViolation("equal copies have different digests")
 
 
 def play(seed: int, mutant: str = "", steps: int = 60) -> None:
-    """One trace; raises `ViolationError`."""
-    scenario = Scenario(seed, mutant)
+    """One trace; raises `SyncViolation`."""
+    scenario = SyncTrace(seed, mutant)
     for _ in range(steps):
         scenario.step()
     scenario.finish()
@@ -349,6 +349,6 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     """Violations of the trace of a seed; empty is good."""
     try:
         play(seed, mutant or "")
-    except ViolationError as e:
+    except SyncViolation as e:
         return [str(e)]
     return []

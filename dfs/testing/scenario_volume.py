@@ -30,7 +30,7 @@ import trio.testing
 
 import dfs.client.session.delegation
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.errors import DfsError, FsError
@@ -39,14 +39,14 @@ from dfs.metadata.home import checkpointer
 from dfs.testing.holder_mutants import HOLDERS, SEEDED, broken
 from dfs.testing.seeded import run_seeded
 from dfs.testing.volume_history import Arena, Diary
-from dfs.testing.volume_rivals import ARENA, Rival, judge
-from dfs.testing.wholecluster import World, make_world
+from dfs.testing.volume_rivals import ARENA, VolumeWorkload, judge
+from dfs.testing.wholecluster import WholeCluster, make_whole_cluster
 from dfs.volume import effects, items
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from dfs.metadata.home.checkpoint import Folder
+    from dfs.metadata.home.checkpoint import TreeBuilder
 
 NAME = "volume"
 SECONDS = 40.0  # virtual, with faults
@@ -130,7 +130,7 @@ class _small_checkpoints:  # noqa: N801 - reads as a verb where it is used
 
 async def _main(seed: int, mutant: str | None, history: _History) -> None:
     random = Random(seed)
-    async with make_world(random) as world:
+    async with make_whole_cluster(random) as world:
         _mutate(world, mutant)
         turns = seed % 2 == 0
         await world.create_volume(VOLUME)
@@ -158,7 +158,7 @@ async def _main(seed: int, mutant: str | None, history: _History) -> None:
 # ----------------------------------------------------------------------------------------- faults
 
 
-async def _weather(world: World, history: _History, turns: bool) -> None:
+async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
     """Machines die one at a time; sometimes all at once; the network is cut now and then.
 
     Lightning strikes when a client says so: all machines die while a promise is youngest.
@@ -204,7 +204,7 @@ async def _weather(world: World, history: _History, turns: bool) -> None:
             _flip_bits(world)
 
 
-def _flip_bits(world: World) -> None:
+def _flip_bits(world: WholeCluster) -> None:
     """Damage a segment file; always of the same machine, so that a good copy is left."""
     machine = world.random.choice(world.machines)
     for disk in machine.disks.values():
@@ -222,7 +222,7 @@ def _flip_bits(world: World) -> None:
 # ---------------------------------------------------------------------------------------- clients
 
 
-async def _client(world: World, name: str, history: _History, mutant: str | None) -> None:
+async def _client(world: WholeCluster, name: str, history: _History, mutant: str | None) -> None:
     """Mount, work, die, mount again."""
     random = Random(world.random.random())
     life = 0
@@ -243,7 +243,7 @@ async def _client(world: World, name: str, history: _History, mutant: str | None
         await trio.sleep(random.uniform(0.1, 1))
 
 
-async def _turns(world: World, name: str, history: _History, mutant: str | None) -> None:
+async def _turns(world: WholeCluster, name: str, history: _History, mutant: str | None) -> None:
     """Work now and then; end with a close, or with a crash."""
     random = Random(world.random.random())
     life = 0
@@ -287,7 +287,7 @@ class _Worker:
         self.count = 0
         self.mine: list[bytes] = []
         self.directories: list[bytes] = []
-        self.rival = Rival(fs, f"{name}-{life}", random, history.arena, history.diaries)
+        self.rival = VolumeWorkload(fs, f"{name}-{life}", random, history.arena, history.diaries)
 
     async def step(self) -> None:
         """One operation; an error is an outcome, not an end."""
@@ -432,7 +432,7 @@ async def _read_all(fs: FileSystem, ino: int) -> bytes:
 # --------------------------------------------------------------------------------------- judgement
 
 
-async def _judge(world: World, history: _History) -> None:
+async def _judge(world: WholeCluster, history: _History) -> None:
     found = history.violations
     try:
         cluster = world.connect("judge")
@@ -478,7 +478,7 @@ async def _judge_file(
 
 class _NoBarrier(ChunkClient):
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         del durable
         return await super().put_prepared(prepared, least=least)
@@ -487,14 +487,14 @@ class _NoBarrier(ChunkClient):
         pass
 
 
-def _mutate(world: World, mutant: str | None) -> None:
+def _mutate(world: WholeCluster, mutant: str | None) -> None:
     if mutant == "no_barrier":
         world.chunk_client = _NoBarrier
     elif mutant == "fold_drops":
         world.wrap_folder = _forgetful
 
 
-def _forgetful(folder: "Folder") -> "Folder":
+def _forgetful(folder: "TreeBuilder") -> "TreeBuilder":
     async def forget(root: bytes, salt: bytes, entries: Any) -> tuple[bytes, int]:
         return await folder(root, salt, entries[:-1])
 

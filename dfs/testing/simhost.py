@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dfs.metadata.node import MetadataNode
 
 
-class Surroundings(Protocol):
+class HostEnvironment(Protocol):
     """What the hosts of one simulation share."""
 
     random: Random
@@ -32,7 +32,7 @@ def ended_by_disk(error: BaseException) -> bool:
 class SimHost:
     """A disk, and the node that runs on it while there is one; subclasses start it."""
 
-    def __init__(self, around: Surroundings, number: int) -> None:
+    def __init__(self, around: HostEnvironment, number: int) -> None:
         """An empty disk; not started."""
         self.number = number
         self.name = f"node{number}"

@@ -9,7 +9,7 @@ from dfs.env import Buffer
 from dfs.errors import DfsError, NoQuorum, NotFound
 from dfs.hashing import digest, partition_of
 from dfs.testing.quickloop import Event, sleep
-from dfs.testing.sweepcluster import NODES, WAY, Answer, Network, SweepCluster
+from dfs.testing.sweepcluster import NODES, WAY, Answer, SweepCluster, SweepNetwork
 
 
 class SweepBlobs:
@@ -18,7 +18,7 @@ class SweepBlobs:
     def __init__(self, cluster: SweepCluster) -> None:
         """Over a network of its own."""
         self._cluster = cluster
-        self._rpc = Network(cluster)
+        self._rpc = SweepNetwork(cluster)
 
     async def get_many(self, hashes: Iterable[bytes], *, timeout: float = 10) -> dict[bytes, bytes]:
         """See `BlobClient.get_many`."""

@@ -1,6 +1,6 @@
 """A cluster without machines, for `dfs.testing.scenario_sweep`: its servers and its network.
 
-Chunkservers are the product's `ChunkNode` with its store, metadata nodes its `Blobs`, both on disks
+Chunkservers are the product's `ChunkNode` with its store, metadata nodes its `BlobService`, both on disks
 in memory.  The network is slow, loses messages, and delivers some of them an hour late.  There is
 no gossip: everybody knows the newest map at once.
 """
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.service import ChunkNode
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
-from dfs.env import Buffer, Buffers, Context, Endpoint, Env, Handler, Processes
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
+from dfs.env import Buffer, Buffers, Endpoint, Env, Handler, Processes, RequestContext
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.hashing import partition_of
-from dfs.metadata.blobs import PREFIX, Blobs
-from dfs.rpc.mapkeeper import stale
-from dfs.rpc.roundkeeper import RoundKeeper
+from dfs.metadata.blobs import PREFIX, BlobService
+from dfs.rpc.mapkeeper import stale_epoch_error
+from dfs.rpc.roundkeeper import GcCycleKeeper
 from dfs.testing.quickloop import Event, Loop, Task, at_once, sleep
 from dfs.testing.sweepmachines import BlobRows, QuickDisk, WrongClock
 from dfs.testing.sync_maps import member
@@ -49,14 +49,14 @@ def maps() -> tuple[ClusterMap, ...]:
     return tuple(found)
 
 
-def _members(empty: int) -> list[Node]:
+def _members(empty: int) -> list[ClusterNode]:
     return [
         replace(member(i, float(i != empty)), chunk_weight=float(i != empty))
         for i in range(1, NODES + 1)
     ]
 
 
-class Server:
+class SweepServer:
     """A daemon of either kind: what it answers while it is up."""
 
     def __init__(self, cluster: "SweepCluster", role: str, number: int) -> None:
@@ -66,12 +66,12 @@ class Server:
         self.number = number
         self.disk = QuickDisk(cluster.random)
         self.rows = BlobRows()
-        self.rpc: Any = Network(cluster)
+        self.rpc: Any = SweepNetwork(cluster)
         self.up = True
         self.handlers: dict[str, Handler] = {}
-        self.rounds: RoundKeeper
+        self.rounds: GcCycleKeeper
         self.chunks: ChunkNode
-        self.blobs: Blobs
+        self.blobs: BlobService
         self.start()
 
     def start(self) -> None:
@@ -81,7 +81,7 @@ class Server:
         if self.role == CHUNK:
             env = cluster.env(self.disk)
             self.chunks = node = ChunkNode(env, self.number, lambda: cluster.map)
-            self.rounds = node.rounds = RoundKeeper(self.disk, lambda: cluster.level)
+            self.rounds = node.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(node.recover())
             self.catch_up = CatchUp(env, node.store, node.peers)
             self.hand_over = HandOver(env, node.store, node.peers, node._look_at)
@@ -94,9 +94,9 @@ class Server:
                 "chunk.arrived": node._arrived,
             }
         else:
-            self.rounds = RoundKeeper(self.disk, lambda: cluster.level)
+            self.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(self.rounds.load())
-            self.blobs = Blobs(
+            self.blobs = BlobService(
                 cast("Store", self.rows),
                 run=cluster.random.getrandbits(62),
                 known_round=lambda: self.rounds.now,
@@ -128,7 +128,7 @@ class Server:
         return PREFIX + name in self.rows.rows
 
 
-class Network:
+class SweepNetwork:
     """Requests to servers, for anybody; see `dfs.env.Rpc`."""
 
     def __init__(self, cluster: "SweepCluster") -> None:
@@ -243,7 +243,7 @@ class SweepCluster:
         self.loop = loop
         self.step = 0  # of `maps`
         self.loss = 0.0  # of messages
-        self.level = 0  # how full the disks are, as `dfs.limits.Level`
+        self.level = 0  # how full the disks are, as `dfs.limits.DiskLevel`
         self.hurried = 0  # how often somebody wanted room
         self.every = 20.0  # seconds between rounds; who is busy does something as often
         self.quiet = 0.0  # until then nobody does anything
@@ -256,14 +256,14 @@ class SweepCluster:
         self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
         self.made: dict[bytes, bytes] = {}  # every blob that somebody stored, by its name
         self.others: dict[str, Handler] = {}  # what else metadata nodes answer
-        self.chunkservers = [Server(self, CHUNK, i + 1) for i in range(NODES)]
-        self.metadata = [Server(self, METADATA, i + 1) for i in range(NODES)]
+        self.chunkservers = [SweepServer(self, CHUNK, i + 1) for i in range(NODES)]
+        self.metadata = [SweepServer(self, METADATA, i + 1) for i in range(NODES)]
         self._at = {
             maps()[0].address(server.role, server.number): server for server in self.servers
         }
 
     @property
-    def servers(self) -> list[Server]:
+    def servers(self) -> list[SweepServer]:
         """Of both kinds."""
         return self.chunkservers + self.metadata
 
@@ -300,7 +300,7 @@ class SweepCluster:
 
     def env(self, disk: QuickDisk) -> Env:
         """What a daemon needs."""
-        rpc = cast("Endpoint", Network(self))
+        rpc = cast("Endpoint", SweepNetwork(self))
         return Env(self.clock(), disk, rpc, cast("Processes", None), self.random)
 
     def serve(
@@ -317,7 +317,7 @@ class SweepCluster:
         if not server.up:
             reply(Unreachable(f"{to} is down"))
             return
-        ctx = Context("", epoch, self.loop.now + 60, 0)
+        ctx = RequestContext("", epoch, self.loop.now + 60, 0)
         whole = memoryview(data if isinstance(data, bytes) else _joined(data))
         try:
             if method in ("blob.put", "blob.delete"):
@@ -345,7 +345,7 @@ class SweepCluster:
         """Refuse who does not know where blobs belong now, as `MapKeeper.guard` does."""
         changed = max((self.map.last_change(METADATA, partition_of(n)) for n in names), default=0)
         if 0 < epoch < changed:
-            raise stale(self.map, epoch, changed)
+            raise stale_epoch_error(self.map, epoch, changed)
 
     # ------------------------------------------------------------------------------- catching up
 
@@ -377,7 +377,7 @@ class SweepCluster:
             if foreign := [name for name in server.names() if self._foreign(server, name)]:
                 at_once(server.blobs.discard(foreign, lambda: True))
 
-    def _foreign(self, server: Server, name: bytes) -> bool:
+    def _foreign(self, server: SweepServer, name: bytes) -> bool:
         return server.number not in self.homes(server.role, name)
 
     def whole(self) -> bool:
@@ -407,14 +407,14 @@ class SweepCluster:
         homes = [self.chunkservers[number - 1] for number in self.homes(role, name)]
         return all(home.holds(name) or self._lacks(home, name, source) for home in homes)
 
-    def _lacks(self, server: Server, name: bytes, source: Server) -> bool:
+    def _lacks(self, server: SweepServer, name: bytes, source: SweepServer) -> bool:
         """Whether it should copy something that the source has."""
         if server.holds(name):
             return False
         entry = source.chunks.store.index.get(name) if server.role == CHUNK else None
         return entry is None or not server.chunks.store.condemned(name, entry.stamp)
 
-    async def _pull(self, server: Server) -> None:
+    async def _pull(self, server: SweepServer) -> None:
         for other in self.chunkservers:
             if other is server or not other.up:
                 continue

@@ -1,6 +1,6 @@
 """Volumes for `dfs.testing.scenario_sweep`: their homes, and sessions of clients there.
 
-A volume is the product's `HomeCore` with a journal that is chosen at once, and its `Checkpointer`.
+A volume is the product's `LeaderCore` with a journal that is chosen at once, and its `Checkpointer`.
 Homes take over from one another; what they know then comes from the journal.
 """
 
@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar, cast
 
 from dfs.client.connect import Cluster
-from dfs.client.session.standing import Standing
+from dfs.client.session.standing import SessionState
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.env import Context, Handler
+from dfs.env import Handler, RequestContext
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -24,17 +24,17 @@ from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.collect.counting import references
 from dfs.metadata.home.batches import Answer
 from dfs.metadata.home.checkpointer import Checkpointer
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.deletion import users
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.deletion import client_sessions
 from dfs.metadata.home.exclusion import Excluded
 from dfs.metadata.home.requests import Close, Commit, Delete, Mark, Open, Request, Rollback
-from dfs.testing.homemodel import Target
+from dfs.testing.homemodel import ModelState
 from dfs.testing.quickloop import sleep
 from dfs.testing.sweepclients import SweepBlobs
 from dfs.testing.sweepcluster import WAY, SweepCluster
 from dfs.volume import effects, entries, items, tree
 from dfs.volume.effects import Effect
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.node import Missing, decode
 from dfs.volume.nodecache import NodeCache
@@ -45,39 +45,39 @@ NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
 ASK = 3.0  # seconds that a home is given to answer
 
 
-class VolumeState:
+class SweepVolume:
     """One volume: its journal, who judges its commits now, and what it holds."""
 
-    def __init__(self, homes: "Homes", volume: bytes, genesis: bytes) -> None:
+    def __init__(self, homes: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
         """It was just created."""
         self.homes = homes
         self.volume = volume
         self.log: list[bytes] = []
-        self.core = HomeCore()
+        self.core = LeaderCore()
         self.over = False
         self.owned = True
         self.checkpoint_at = self.stirred_at = homes.loop.now
         self.folder_blobs = SweepBlobs(homes.cluster)
         self.clock = homes.cluster.clock()
-        self.state = Target()
+        self.state = ModelState()
         self._absorb(genesis)
-        self.state = Target(homes.holds(self.core.root))
+        self.state = ModelState(homes.holds(self.core.root))
         self.checkpoints = Checkpointer(cast("Any", self), self.clock, cast("Any", self), self.fold)
 
-    # What a `Checkpointer` needs of a `VolumeHome`, its journal, its tail, its term and a nursery.
+    # What a `Checkpointer` needs of a `VolumeReplica`, its journal, its tail, its term and a nursery.
 
     @property
-    def term(self) -> "VolumeState":
+    def term(self) -> "SweepVolume":
         """There always is one."""
         return self
 
     @property
-    def journal(self) -> "VolumeState":
+    def journal(self) -> "SweepVolume":
         """See `entries`."""
         return self
 
     @property
-    def tail(self) -> "VolumeState":
+    def tail(self) -> "SweepVolume":
         """See `loose`."""
         return self
 
@@ -101,12 +101,12 @@ class VolumeState:
         return self.decide(request)
 
     async def fold(self, root: bytes, salt: bytes, data: Sequence[bytes]) -> tuple[bytes, int]:
-        """A `Folder`, which may be slow."""
+        """A `TreeBuilder`, which may be slow."""
         cluster, nodes = self.homes.cluster, NodeCache()
         wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
         while True:
             try:
-                root, made = fold(nodes.get, root, salt, wanted, NODE)
+                root, made = build_checkpoint(nodes.get, root, salt, wanted, NODE)
                 break
             except Missing as e:
                 nodes.add(await self.folder_blobs.get_many(e.hashes))
@@ -144,14 +144,14 @@ class VolumeState:
         if decoded.kind == entries.CHECKPOINT:
             self.checkpoint_at = self.homes.loop.now
         if entries.rolls_back(decoded, seq):
-            self.state = Target(self.homes.holds(self.core.root))
+            self.state = ModelState(self.homes.holds(self.core.root))
         else:
             effects.apply(self.state, effects.of_entry(decoded))
         return answers
 
     def take_over(self) -> None:
         """Another home goes on: it knows what the journal says since the last checkpoint."""
-        core = HomeCore(self.core.covered)
+        core = LeaderCore(self.core.covered)
         for seq, entry in self.entries(self.core.covered, 0):
             core.apply_entry(seq, entry)
         self.core = core
@@ -160,7 +160,7 @@ class VolumeState:
 
     def open(self, mode: str, name: str, *, force: bool) -> int:
         """A new session; `force` ends those that are in its way."""
-        nonce = entries.TELLS_ROUNDS + self.homes.cluster.random.randbytes(12)
+        nonce = entries.REPORTS_GC_CYCLE + self.homes.cluster.random.randbytes(12)
         self.homes.sids += 1
         request = Open(self.homes.sids, mode, nonce, name)
         try:
@@ -184,7 +184,9 @@ class VolumeState:
             pause *= 2
         core = self.core
         writers = tuple(
-            (s.name, s.reports_gc_cycle) for s in users(core.sessions.values()) if s.writes
+            (s.name, s.reports_gc_cycle)
+            for s in client_sessions(core.sessions.values())
+            if s.writes
         )
         return number, marked, core.covered, core.root, core.stamp, writers, -1
 
@@ -192,7 +194,7 @@ class VolumeState:
         """End the volume by force."""
         self.homes.sids += 1
         self.decide(Delete(self.homes.sids, name, force=True))
-        if left := users(self.core.sessions.values()):
+        if left := client_sessions(self.core.sessions.values()):
             self.decide(Close(tuple(session.sid for session in left)))
 
     def roll_back(self, sid: int, root: bytes) -> None:
@@ -204,7 +206,7 @@ class VolumeState:
             self.decide(Rollback(sid, root))
 
 
-class Homes:
+class SweepLeaders:
     """All volumes, and the methods by which metadata nodes answer for them."""
 
     def __init__(self, cluster: SweepCluster) -> None:
@@ -214,10 +216,10 @@ class Homes:
         self.slow_folds = 0.0  # of folds sleep for some rounds
         self.slow_clients = 0.0  # the same for steps of clients
         self.sids = 0
-        self.volumes: dict[bytes, VolumeState] = {}
+        self.volumes: dict[bytes, SweepVolume] = {}
         self._reached: dict[bytes, tuple[frozenset[bytes], frozenset[bytes]]] = {}
         genesis = entries.encode(entries.GENESIS, 1, {"salt": b"system"}, 1, (1, 2, 3))
-        self.system = self.volumes[SYSTEM_VOLUME] = VolumeState(self, SYSTEM_VOLUME, genesis)
+        self.system = self.volumes[SYSTEM_VOLUME] = SweepVolume(self, SYSTEM_VOLUME, genesis)
         cluster.others = self.handlers()
 
     def holds(self, root: bytes) -> dict[bytes, bytes]:
@@ -287,7 +289,7 @@ class Homes:
                     chunks[items.decode_extent(v)[2]] = f"a commit to {name}"
         return {CHUNK: chunks, METADATA: nodes}
 
-    def find(self, volume: bytes) -> VolumeState:
+    def find(self, volume: bytes) -> SweepVolume:
         """Raises `VolumeNotFound`."""
         found = self.volumes.get(volume)
         if found is None:
@@ -297,30 +299,30 @@ class Homes:
     def handlers(self) -> dict[str, Handler]:
         """By method."""
 
-        async def genesis(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def genesis(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, entry = args
             if volume not in self.volumes:
-                self.volumes[volume] = VolumeState(self, volume, entry)
+                self.volumes[volume] = SweepVolume(self, volume, entry)
             return (), b""
 
-        async def commit(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def commit(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, sid, no, base, _, txns, oldest, epoch = args
             found = self.find(volume).decide(Commit(sid, no, base, txns, oldest, epoch))
             return found, b""
 
-        async def mark(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def mark(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             return await self.find(args[0]).mark(args[1]), b""
 
-        async def rollback(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def rollback(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, sid, root, _ = args
             self.find(volume).roll_back(sid, root)
             return (), b""
 
-        async def delete(_ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def delete(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             self.find(args[0]).delete("somebody")
             return (), b""
 
-        async def wrote(_ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Any:
+        async def wrote(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
             return ((), (), -1), b""
 
         return {
@@ -359,7 +361,7 @@ class SweepSession:
     """A session at a volume, as far as the registry, snapshots and the collector need one."""
 
     def __init__(
-        self, homes: Homes, cluster: Cluster, volume: bytes, mode: str, deadline: float
+        self, homes: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
     ) -> None:
         """Not open yet."""
         self.homes = homes
@@ -384,8 +386,8 @@ class SweepSession:
 
     @property
     def least_stamp(self) -> int:
-        """See `Standing.min_gc_epoch`."""
-        return int(cast("Any", Standing.min_gc_epoch).fget(self))
+        """See `SessionState.min_gc_epoch`."""
+        return int(cast("Any", SessionState.min_gc_epoch).fget(self))
 
     async def _way(self) -> None:
         cluster = self.homes.cluster
@@ -469,7 +471,7 @@ class SweepSession:
                 return bool(verdicts[0])
 
 
-class PastSession:
+class SweepSnapshotSession:
     """Reads a past state; stands for `dfs.client.session.fixed.FixedSession`."""
 
     def __init__(

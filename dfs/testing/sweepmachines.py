@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar, cast
 
-from dfs.chunkserver.index import SUMMARY, Entry, Index
+from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex
 from dfs.hashing import PARTITIONS, partition_of
 from dfs.testing.disk import SimDisk
 from dfs.testing.quickloop import Loop
@@ -48,14 +48,14 @@ class QuickDisk(SimDisk):
         fdatasync()
 
 
-class _Parts(defaultdict[int, dict[bytes, Entry]]):
+class _Parts(defaultdict[int, dict[bytes, ChunkEntry]]):
     """Partitions of an index, of which most have nothing."""
 
     def __init__(self) -> None:
         super().__init__(dict)
 
 
-class SmallIndex(Index):
+class SmallIndex(ChunkIndex):
     """An index that costs next to nothing while it has few chunks."""
 
     def __init__(self) -> None:
@@ -64,20 +64,20 @@ class SmallIndex(Index):
         self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}
         self._count = self._bytes = 0
 
-    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, Entry]]:
-        """See `Index.after`."""
+    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
+        """See `ChunkIndex.after`."""
         del last
         found = [i for i in self if i > chunk_id][:limit]
         return [(i, self._parts[partition_of(i)][i]) for i in found]
 
     def __iter__(self) -> Iterator[bytes]:
-        """See `Index`."""
+        """See `ChunkIndex`."""
         parts = cast("Any", self._parts)
         return iter(sorted([i for part in parts.values() for i in part]))
 
 
 class BlobRows(Rows):
-    """The store of a metadata node, as far as `Blobs` needs it."""
+    """The store of a metadata node, as far as `BlobService` needs it."""
 
     def scan(
         self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False

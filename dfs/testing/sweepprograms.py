@@ -11,16 +11,16 @@ from random import Random
 from typing import Any
 
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.dedup import DedupChunks
+from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.chunks.reader import ChunkReader
-from dfs.client.chunks.renewal import renewed
+from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError, NotFound, Outdated
 from dfs.ids import SYSTEM_VOLUME
-from dfs.rounds import ROUNDS, stamp_of
+from dfs.rounds import CYCLE_BASE, gc_epoch_of
 from dfs.testing.sweepclients import SweepBlobs, SweepReader
-from dfs.testing.sweepcluster import Network, SweepCluster
-from dfs.testing.sweephomes import Homes, SweepSession
+from dfs.testing.sweepcluster import SweepCluster, SweepNetwork
+from dfs.testing.sweephomes import SweepLeaders, SweepSession
 from dfs.volume import items
 from dfs.volume.effects import DELETE, PUT
 from dfs.volume.items import EXTENT
@@ -30,7 +30,7 @@ SALT = b"s" * 16  # of all volumes: they are one family
 SLEEP = 22 * 3600.0  # seconds: a day, by clocks that are wrong by an hour
 
 
-class _Asking(DedupChunks):
+class _Asking(DedupChunkClient):
     reader_class: type[ChunkReader] = SweepReader
 
 
@@ -42,16 +42,16 @@ async def _inline(function: Callable[..., Any], *args: Any) -> Any:
     return function(*args)
 
 
-class Program:
+class SweepProgram:
     """What runs on a machine: its clock, and its way to the cluster."""
 
-    def __init__(self, cluster: SweepCluster, homes: Homes) -> None:
+    def __init__(self, cluster: SweepCluster, homes: SweepLeaders) -> None:
         """It has nothing open."""
         self.random = cluster.random
         self.rest, self.pause = cluster.rest, cluster.pause
         self.homes = homes
         self.clock = cluster.clock()
-        self.rpc = Network(cluster)
+        self.rpc = SweepNetwork(cluster)
         rpc: Any = self.rpc
         self.cluster = Cluster(
             rpc, lambda: cluster.map, SweepBlobs(cluster), self.clock, cluster.random
@@ -68,13 +68,13 @@ class Program:
         )
 
 
-class Writer(Program):
+class SweepWriter(SweepProgram):
     """Changes volumes again and again."""
 
     def __init__(
         self,
         cluster: SweepCluster,
-        homes: Homes,
+        homes: SweepLeaders,
         payloads: list[bytes],
         slow: tuple[float, ...],
         found: list[str],
@@ -125,12 +125,12 @@ class Writer(Program):
         _, _, chunk_id, _, length = items.decode_extent(value)
         named, least = {chunk_id: length}, 0
         while True:
-            stamp = await renewed(self.chunks, self.clock, named, least=least)
+            stamp = await renew_chunks(self.chunks, self.clock, named, least=least)
             await self.pause(self.random.choice(self.slow))
             try:
                 await session.commit([(PUT, key, value)], self._told(stamp))
             except Outdated as e:
-                least = stamp_of(e.details[0])
+                least = gc_epoch_of(e.details[0])
             else:
                 return
 
@@ -156,13 +156,13 @@ class Writer(Program):
                 await session.commit([(PUT, key, value)], self._told(stamp))
                 break
             except Outdated as e:
-                least = stamp_of(e.details[0])
+                least = gc_epoch_of(e.details[0])
             self.outdated += 1
             if keeps:
                 stamp = await chunks.put_prepared(prepared, durable=True, least=least)
                 continue
             try:
-                stamp = await renewed(chunks, self.clock, named, least=least)
+                stamp = await renew_chunks(chunks, self.clock, named, least=least)
             except NotFound:
                 slept = self.clock.monotonic() - put_at
                 if new and slept < SLEEP and hurried == self.homes.cluster.hurried:
@@ -172,7 +172,7 @@ class Writer(Program):
 
     def _told(self, stamp: int) -> int:
         """As `Committer._told`."""
-        return stamp if stamp >= ROUNDS else -max(1, self.clock.elapsed_ns() - stamp)
+        return stamp if stamp >= CYCLE_BASE else -max(1, self.clock.elapsed_ns() - stamp)
 
 
 def payloads(random: Random, count: int) -> list[bytes]:

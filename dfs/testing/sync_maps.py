@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from dfs.cluster.map import METADATA, ClusterMap, Node
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.metadata.digests import REGISTERS, partition_of_row
 from dfs.testing.sync_nodes import SyncNode, key_row
 
@@ -11,9 +11,9 @@ DAY = 24 * 3600_000_000
 OLD = NOW - 3 * DAY
 
 
-def member(number: int, weight: float = 1.0) -> Node:
+def member(number: int, weight: float = 1.0) -> ClusterNode:
     """A node in a zone of its own."""
-    return Node(
+    return ClusterNode(
         number,
         bytes([number]) * 16,
         f"n{number}",

@@ -12,13 +12,23 @@ from typing import Any, TypeVar
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Corrupt, DfsError, Unreachable
 from dfs.hashing import digest
-from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, Digests, partition_of_row
+from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, PartitionDigests, partition_of_row
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.rows import DISCARD, HEAD, MERGE, MINT, PURGE, SETTLE, Registers, row_of
+from dfs.metadata.registers.rows import DISCARD, HEAD, MERGE, MINT, PURGE, SETTLE, KvReplica, row_of
 from dfs.metadata.sync.antientropy import AntiEntropy
-from dfs.metadata.sync.hints import Hints
+from dfs.metadata.sync.hints import HintStore
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.metadata.sync.steps import Accept, Call, Correct, Merge, Purge, Rest, Settle, Steps, Write
+from dfs.metadata.sync.steps import (
+    AcceptLoss,
+    Call,
+    CorrectDigests,
+    Merge,
+    Pause,
+    Purge,
+    ReplaceRows,
+    Steps,
+    WriteLocal,
+)
 from dfs.metadata.sync.tombstones import Tombstones
 
 T = TypeVar("T")
@@ -27,7 +37,7 @@ Loss = tuple[bytes, bytes, str]
 
 
 class Rows:
-    """An ordered dict of bytes that satisfies `metadata.digests.Table`; ranges can be lost."""
+    """An ordered dict of bytes that satisfies `metadata.digests.OrderedRows`; ranges can be lost."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         """Start with a copy of `rows`."""
@@ -101,10 +111,10 @@ def is_tombstone(register: bytes) -> bool:
 class SyncNode:
     """One node's registers and background protocols."""
 
-    digests_class: type[Digests] = Digests
-    registers_class: type[Registers] = Registers
+    digests_class: type[PartitionDigests] = PartitionDigests
+    registers_class: type[KvReplica] = KvReplica
     sync_class: type[AntiEntropy] = AntiEntropy
-    hints_class: type[Hints] = Hints
+    hints_class: type[HintStore] = HintStore
     tombstones_class: type[Tombstones] = Tombstones
 
     def __init__(
@@ -188,19 +198,19 @@ class SyncNode:
             return len(replies)
         if isinstance(effect, Purge):
             return self._purge(effect, now)
-        if isinstance(effect, Settle):
+        if isinstance(effect, ReplaceRows):
             return self.write([(SETTLE, *item) for item in effect.items], now)
-        if isinstance(effect, Write):
+        if isinstance(effect, WriteLocal):
             self.store.apply(effect.ops() if callable(effect.ops) else effect.ops)
-        elif isinstance(effect, Correct):
+        elif isinstance(effect, CorrectDigests):
             where = effect.table, effect.partition
             if effect.errors is None:
                 self.store.apply(self.digests.replace_lost(*where))
             else:
                 self.store.apply(self.digests.correct(*where, effect.errors))
-        elif isinstance(effect, Accept):
+        elif isinstance(effect, AcceptLoss):
             self.store.accept(effect.first, effect.last)
-        elif not isinstance(effect, Rest):
+        elif not isinstance(effect, Pause):
             raise TypeError(f"not a local effect: {effect!r}")
         return None
 

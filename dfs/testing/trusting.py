@@ -21,7 +21,7 @@ def _only_sync(file: DiskFile, *_: Any) -> None:
 def trusting_cache(mutant: str | None = NAME) -> Iterator[None]:
     """For the time of a run, if that is the mutant; see `dfs.affirm` for what is right."""
     places: list[tuple[Any, str]] = [
-        (wal, "affirm"), (journallog, "affirm"), (recovery, "affirm_range"),
+        (wal, "resync"), (journallog, "resync"), (recovery, "resync_range"),
     ]  # fmt: skip
     saved = [getattr(module, name) for module, name in places]
     try:

@@ -18,7 +18,7 @@ import trio
 
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
-from dfs.testing.linear import OK, UNKNOWN, Operation, check, result_of
+from dfs.testing.linear import OK, UNKNOWN, RecordedCall, check, result_of
 
 ANSWERS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENOTEMPTY")  # results; else: not known
 
@@ -31,7 +31,7 @@ def settled(fs: FileSystem) -> bool:
 
 
 @dataclass
-class Look:
+class DiaryObservation:
     """What somebody found in a diary."""
 
     who: str
@@ -50,7 +50,7 @@ class Diary:
     acknowledged: int = 0
     durable: int = 0
     over: bool = False
-    looks: list[Look] = field(default_factory=list)
+    looks: list[DiaryObservation] = field(default_factory=list)
 
     def states(self) -> list[Listing]:
         """The directory after 0, 1, 2, ... of its operations."""
@@ -89,7 +89,7 @@ class Diary:
 
     def judge(self, final: Listing | None) -> list[str]:
         """What nobody may have found; `final` is what is there at the end."""
-        looks = [*self.looks, Look("the judge", self.durable, len(self.ops), final)]
+        looks = [*self.looks, DiaryObservation("the judge", self.durable, len(self.ops), final)]
         states = self.states()
         oldest, found = 0, []
         for look in looks:
@@ -110,7 +110,7 @@ class Diary:
                 )
         return found
 
-    def _rerun(self, states: list[Listing], look: Look) -> bool:
+    def _rerun(self, states: list[Listing], look: DiaryObservation) -> bool:
         """Whether the last operation was done by the next session, after a loss."""
         if self.acknowledged == len(self.ops):
             return False
@@ -147,7 +147,7 @@ class Arena:
     def __init__(self) -> None:
         """Empty."""
         self.tokens = 0
-        self._history: list[Operation] = []
+        self._history: list[RecordedCall] = []
         self._lineages: dict[tuple[str, int], _Lineage] = {}
 
     def token(self) -> int:
@@ -173,9 +173,9 @@ class Arena:
                 result = UNKNOWN
                 raise
         finally:
-            self._note(fs, Operation(client, what, result, called, trio.current_time()))
+            self._note(fs, RecordedCall(client, what, result, called, trio.current_time()))
 
-    def _note(self, fs: FileSystem, op: Operation) -> None:
+    def _note(self, fs: FileSystem, op: RecordedCall) -> None:
         if op.result is UNKNOWN:
             self._history.append(op)
             return
@@ -195,7 +195,7 @@ class Arena:
         if fs.session.generation == session[1]:
             lineage.durable = max(lineage.durable, count)
 
-    def history(self) -> list[Operation]:
+    def history(self) -> list[RecordedCall]:
         """All operations, those that can be lost marked so."""
         found = list(self._history)
         for lineage in self._lineages.values():

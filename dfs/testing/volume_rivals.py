@@ -10,7 +10,7 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
 from dfs.testing.linear import EXCHANGE, NOREPLACE
-from dfs.testing.volume_history import Arena, Diary, Listing, Look
+from dfs.testing.volume_history import Arena, Diary, DiaryObservation, Listing
 from dfs.volume.items import REG
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ NAMES = (b"a", b"b", b"c")
 FULL = 100  # operations after which another diary is begun
 
 
-class Rival:
+class VolumeWorkload:
     """One client's part in the diaries and the arena; `client` names it and its life."""
 
     def __init__(
@@ -123,7 +123,7 @@ class Rival:
         diary = self.random.choice(others)
         acknowledged = diary.acknowledged
         found = await listing(self.fs, diary)
-        diary.looks.append(Look(self.client, acknowledged, len(diary.ops), found))
+        diary.looks.append(DiaryObservation(self.client, acknowledged, len(diary.ops), found))
 
     # ------------------------------------------------------------------ the arena
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dfs.chunkserver.segments import StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
@@ -21,11 +21,11 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.lifetime import open_filesystem
 from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.session import Session
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.env import Env
 from dfs.hashing import crc32
 from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.home.checkpoint import inline_folder
+from dfs.metadata.home.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.chunkcluster import SimClock, cluster_map, inline
@@ -35,7 +35,7 @@ from dfs.testing.processes import SimProcesses
 from dfs.volume import entries
 
 if TYPE_CHECKING:
-    from dfs.metadata.home.checkpoint import Folder
+    from dfs.metadata.home.checkpoint import TreeBuilder
 
 SEGMENT_SIZE = 1 << 20  # bytes; small, so that segments are sealed while a scenario runs
 RING = 512 << 10  # likewise, so that intent logs are written round
@@ -44,10 +44,10 @@ RING = 512 << 10  # likewise, so that intent logs are written round
 whole_map = cache(cluster_map)
 
 
-class Machine:
+class WholeClusterMachine:
     """A metadata node and a chunkserver: their disks, and their present run."""
 
-    def __init__(self, world: "World", number: int) -> None:
+    def __init__(self, world: "WholeCluster", number: int) -> None:
         """Not started."""
         self.world = world
         self.number = number
@@ -74,10 +74,12 @@ class Machine:
             service: Any
             if role == METADATA:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
-                folder = world.wrap_folder(inline_folder(blobs))
+                folder = world.wrap_folder(inline_builder(blobs))
                 service = MetadataNode(env, self.number, world.get_map, folder=folder, ring=RING)
             else:
-                options = StoreOptions(segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16)
+                options = ChunkStoreOptions(
+                    segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16
+                )
                 service = world.chunk_node(env, self.number, world.get_map, options=options)
             self.services[role] = service
             scope = trio.CancelScope()
@@ -108,8 +110,8 @@ async def _run(
         await service.run(address, task_status=task_status)
 
 
-class World:
-    """Machines, clients and the network between them; build by `make_world`."""
+class WholeCluster:
+    """Machines, clients and the network between them; build by `make_whole_cluster`."""
 
     def __init__(
         self, random: Random, network: SimNetwork, nursery: trio.Nursery, machines: int = 3
@@ -122,9 +124,9 @@ class World:
         self.map = whole_map(machines)
         self.chunk_node: type[ChunkNode] = ChunkNode
         self.chunk_client: type[ChunkClient] = ChunkClient
-        self.wrap_folder: Callable[[Folder], Folder] = lambda folder: folder
+        self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder
         self.damaged = 0  # number of the machine whose files were damaged, 0 = none
-        self.machines = [Machine(self, i) for i in range(1, machines + 1)]
+        self.machines = [WholeClusterMachine(self, i) for i in range(1, machines + 1)]
 
     def get_map(self) -> ClusterMap:
         """The one map."""
@@ -156,7 +158,7 @@ class World:
         random = Random(self.random.random())
         machine = crc32(name.encode()) % len(self.machines) + 1
 
-        def is_here(node: Node) -> bool:
+        def is_here(node: ClusterNode) -> bool:
             return node.number == machine
 
         return Cluster(endpoint, self.get_map, blobs, self.clock, random, is_here=is_here)
@@ -187,15 +189,15 @@ class World:
 
 
 @contextlib.asynccontextmanager
-async def make_world(
+async def make_whole_cluster(
     random: Random, *, machines: int = 3, **network_options: Any
-) -> AsyncIterator[World]:
+) -> AsyncIterator[WholeCluster]:
     """A started world for the length of the block."""
     async with (
         SimNetwork(random, SimClock(), **network_options) as network,
         trio.open_nursery() as nursery,
     ):
-        world = World(random, network, nursery, machines)
+        world = WholeCluster(random, network, nursery, machines)
         await world.start()
         yield world
         nursery.cancel_scope.cancel()

@@ -32,7 +32,7 @@ Effect = tuple[Any, ...]
 Change = tuple[int, int, Any]  # (field, op, operand)
 
 
-class Target(Protocol):
+class EffectTarget(Protocol):
     """What effects are applied to."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -48,7 +48,7 @@ class Target(Protocol):
         ...
 
 
-def apply(target: Target, effects: Iterable[Effect]) -> None:
+def apply(target: EffectTarget, effects: Iterable[Effect]) -> None:
     """Apply effects in order.
 
     Raises what `target.get` raises; the target must then forget what it was given so far.
@@ -109,7 +109,7 @@ def commutes(patch: Effect) -> bool:
     return all(change[1] != SET for change in patch[2])
 
 
-def of_entry(entry: entries.Entry) -> tuple[Effect, ...]:
+def of_entry(entry: entries.JournalEntry) -> tuple[Effect, ...]:
     """All effects of a journal entry, in order; none for control entries."""
     if entry.kind != entries.DATA:
         return ()

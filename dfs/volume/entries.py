@@ -37,11 +37,11 @@ from dfs.ids import SessionId
 
 VERSION = 1
 # Nonces of sessions whose commits tell a round (`metadata/collect/README.md`) begin with this.
-TELLS_ROUNDS = b"rnd1"
+REPORTS_GC_CYCLE = b"rnd1"
 # And those of sessions that also tell which files without a name they have open.
-TELLS_HELD = TELLS_ROUNDS + b"hld"
+REPORTS_ORPHANS = REPORTS_GC_CYCLE + b"hld"
 # And those that may lock files, too, and tell what they have (`dfs.metadata.home.locking`).
-TELLS_LOCKS = TELLS_HELD + b"2"
+REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN = "foreign"
 DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
@@ -54,7 +54,7 @@ SAME, NEXT, BARRIER = 0, -1, -2
 TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
 
 
-class Entry(NamedTuple):
+class JournalEntry(NamedTuple):
     """A decoded entry; `body` is the kind's own fields as listed in the module's docstring."""
 
     kind: int
@@ -67,31 +67,31 @@ def encode(kind: int, stamp: int, *body: Any) -> bytes:
     return pack((VERSION, kind, stamp, *body))
 
 
-def decode(data: Buffer) -> Entry:
+def decode(data: Buffer) -> JournalEntry:
     """Decode an entry; raises `Corrupt` when it is none of ours or of a newer version."""
     value = unpack(data)
     if not isinstance(value, tuple) or len(value) < 3 or value[0] != VERSION:
         raise Corrupt(f"not a journal entry of version {VERSION}: {bytes(data[:16])!r}...")
-    return Entry(value[1], value[2], value[3:])
+    return JournalEntry(value[1], value[2], value[3:])
 
 
-def marked(entry: Entry) -> int:
+def marked(entry: JournalEntry) -> int:
     """The round in a MARK; -1 for any other entry."""
     kind, _, body = entry
     return body[1] if kind == CLOSE and len(body) > 1 else -1
 
 
-def flushes(entry: Entry) -> bool:
+def flushes(entry: JournalEntry) -> bool:
     """Whether sessions shall commit what they hold back."""
     return entry.kind == FLUSH and entry.body == FLUSH_BODY
 
 
-def rolls_back(entry: Entry, seq: int) -> bool:
+def rolls_back(entry: JournalEntry, seq: int) -> bool:
     """Whether entry `seq` replaces the volume's state by an older one."""
     return entry.kind == CHECKPOINT and entry.body[2][1].get(TIMELINE) == seq
 
 
-def closed(entry: Entry) -> tuple[SessionId, ...]:
+def closed(entry: JournalEntry) -> tuple[SessionId, ...]:
     """Sessions that end with this entry."""
     kind, _, body = entry
     if kind == CLOSE:

@@ -4,7 +4,7 @@ A tree is read in the order of its keys, so a scan that looks for what may reach
 begin as far before it as an item can reach, and reads all that lies between.  For one range the
 tree is gone down once instead, to the leaf of the key or to its neighbour (a B-tree's predecessor
 search): `last_before`.  Where many ranges lie close together, the keys of a whole stretch are taken
-from its leaves, which costs next to nothing for each, and are searched: `Stretch`.
+from its leaves, which costs next to nothing for each, and are searched: `KeyRangeIndex`.
 """
 
 from bisect import bisect_left
@@ -16,9 +16,9 @@ from dfs.volume.node import GetNode
 from dfs.volume.overlay import Item
 from dfs.volume.view import View
 
-PATIENCE = 16  # items of the tree, removed since, that are passed over one by one
+MAX_SKIPPED = 16  # items of the tree, removed since, that are passed over one by one
 AT_HAND = 64  # keys after one range that are searched first for the next
-SAMPLE = 1024  # items that `Stretch.sample` looks at, at most
+SAMPLE = 1024  # items that `KeyRangeIndex.sample` looks at, at most
 
 
 def last_before(view: View, low: bytes, key: bytes) -> Item | None:
@@ -39,7 +39,7 @@ def last_before(view: View, low: bytes, key: bytes) -> Item | None:
         own = (keys[at], value)
         low = keys[at]
     bound = key
-    for _ in range(PATIENCE):
+    for _ in range(MAX_SKIPPED):
         found = before(view.nodes.get, view.root, bound)
         if found is None or found[0] <= low:
             # The overlay's own item, or the tree's at the very beginning of the range.
@@ -83,7 +83,7 @@ def before(get_node: GetNode, root: bytes, key: bytes) -> Item | None:
     return None
 
 
-class Stretch:
+class KeyRangeIndex:
     """The items of a view in [start, end), which lie in one group: to look at a few of many.
 
     May raise `Missing`.  It is of no use any more once the view has changed.

@@ -9,7 +9,7 @@ from dfs.volume.overlay import Overlay
 from dfs.volume.treeedit import Nodes, missing
 
 
-def fold(
+def build_checkpoint(
     get_node: GetNode, root: bytes, salt: bytes, wanted: Iterable[Effect], target: int = TARGET
 ) -> tuple[bytes, Nodes]:
     """(new root, new nodes) of the tree `root` after the effects, in order.

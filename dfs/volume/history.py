@@ -58,7 +58,9 @@ def storable(text: str) -> str:
     tiers = parse(text)
     if not tiers or all(map(_STORED.fullmatch, text.split())):
         return text
-    words = [":".join(durations.spell(ns // 10**9, "ydhms") for ns in tier) for tier in tiers]
+    words = [
+        ":".join(durations.format_duration(ns // 10**9, "ydhms") for ns in tier) for tier in tiers
+    ]
     if not all(map(_STORED.fullmatch, words)):
         raise InvalidArgument(f"retention policy {text!r} is too precise: round it to whole hours")
     return " ".join(words)

@@ -13,37 +13,45 @@ from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.ids import SessionId
-from dfs.volume.locks import END, EXCLUSIVE, Circle, Full, Lock, LockTable, Place
+from dfs.volume.locks import (
+    END,
+    EXCLUSIVE,
+    LockDeadlock,
+    LockTable,
+    LockTarget,
+    RangeLock,
+    TooManyLocks,
+)
 
 # HAVE: it was granted before; among all that a session has, and nowhere else.
 # LEAVE: nobody waits for the ticket any more; ENOENT if it had left the queue.
 HAVE, TAKE, WAIT, FREE, TEST, LEAVE = range(6)
 GRANTING = frozenset((TAKE, WAIT, TEST))  # who asks this is told about now
-MANY = 256  # asks in one request, besides those that say what a session has
+MAX_REQUESTS = 256  # asks in one request, besides those that say what a session has
 
 DONE, QUEUED = 0, -1
-ELSEWHERE = -1  # owner of what is held by another session
+OTHER_SESSION = -1  # owner of what is held by another session
 
-Ask = tuple[int, int, int, bool, int, int, int, int]
-Outcome = int | tuple[int, int, int, int]
+LockRequestTuple = tuple[int, int, int, bool, int, int, int, int]
+LockResult = int | tuple[int, int, int, int]
 
 
-def ask(what: int, ticket: int, place: Place, lock: Lock) -> Ask:
+def make_request(what: int, ticket: int, place: LockTarget, lock: RangeLock) -> LockRequestTuple:
     """Put together; the owner's session is the one that asks."""
     return (what, ticket, *place, lock.owner[1], lock.kind, lock.start, lock.end)
 
 
-def parts(sid: SessionId, asked: Ask) -> tuple[Place, Lock]:
+def parts(sid: SessionId, asked: LockRequestTuple) -> tuple[LockTarget, RangeLock]:
     """Where, and which lock, of an ask by a session."""
     _, _, ino, flock, owner, kind, start, end = asked
-    return Place(ino, flock), Lock(start, end, kind, (sid, owner))
+    return LockTarget(ino, flock), RangeLock(start, end, kind, (sid, owner))
 
 
 def check(asks: Sequence[Any], *, whole: bool) -> None:
     """Raise `InvalidArgument` unless these are asks; `whole`: all that a session has."""
-    if not whole and len(asks) > MANY:
+    if not whole and len(asks) > MAX_REQUESTS:
         raise InvalidArgument(
-            f"{len(asks)} lock requests exceed the limit of {MANY}: send them in parts"
+            f"{len(asks)} lock requests exceed the limit of {MAX_REQUESTS}: send them in parts"
         )
     for asked in asks:
         if (
@@ -60,7 +68,7 @@ def check(asks: Sequence[Any], *, whole: bool) -> None:
                 raise InvalidArgument(f"an owner has a lock twice: {one} and {two}")
 
 
-def answer(table: LockTable, sid: SessionId, asked: Ask) -> Outcome:
+def apply_request(table: LockTable, sid: SessionId, asked: LockRequestTuple) -> LockResult:
     """Do what a session asks."""
     what, ticket = asked[:2]
     place, lock = parts(sid, asked)
@@ -69,9 +77,9 @@ def answer(table: LockTable, sid: SessionId, asked: Ask) -> Outcome:
             return DONE if table.take(place, lock) is None else errno.EAGAIN
         if what == WAIT:
             return DONE if table.wait((sid, ticket), place, lock) else QUEUED
-    except Circle:
+    except LockDeadlock:
         return errno.EDEADLK
-    except Full:
+    except TooManyLocks:
         return errno.ENOLCK
     if what == LEAVE:
         return DONE if table.withdraw((sid, ticket)) else errno.ENOENT
@@ -80,6 +88,6 @@ def answer(table: LockTable, sid: SessionId, asked: Ask) -> Outcome:
         if found is None:
             return DONE
         mine, owner = found.owner[0] == sid, found.owner[1]
-        return found.start, found.end, found.kind, owner if mine else ELSEWHERE
+        return found.start, found.end, found.kind, owner if mine else OTHER_SESSION
     table.free(place, lock)
     return DONE

@@ -23,20 +23,20 @@ from dfs.ids import Ino, SessionId
 
 SHARED, EXCLUSIVE = 0, 1  # F_RDLCK and F_WRLCK of Linux
 END = (1 << 63) - 1  # the last byte of a lock that reaches to the end of the file, however it grows
-MOST = 4096  # locks on one file, and files with locks times 16
+MAX_LOCKS = 4096  # locks on one file, and files with locks times 16
 
 Owner = tuple[SessionId, int]  # the number is the session's own: a process, or an open file
 Ticket = tuple[SessionId, int]
 
 
-class Place(NamedTuple):
+class LockTarget(NamedTuple):
     """What owners contend for: the two families of locks know nothing of each other."""
 
     ino: Ino
     flock: bool
 
 
-class Lock(NamedTuple):
+class RangeLock(NamedTuple):
     """A range that is held, its last byte included; locks of one place are kept in this order."""
 
     start: int
@@ -45,11 +45,11 @@ class Lock(NamedTuple):
     owner: Owner
 
 
-class Full(Exception):
+class TooManyLocks(Exception):
     """There are too many locks: ENOLCK."""
 
 
-class Circle(Exception):
+class LockDeadlock(Exception):
     """Whoever waited for this would wait for himself: EDEADLK."""
 
 
@@ -63,10 +63,10 @@ class LockTable:
     def __init__(self) -> None:
         """Nothing is locked."""
         self.decided: dict[Ticket, bool] = {}
-        self._held: dict[Place, list[Lock]] = {}
-        self._queues: dict[Place, dict[Ticket, Lock]] = {}
-        self._places: dict[Ticket, Place] = {}  # of those who wait
-        self._waits: dict[Owner, dict[Ticket, Place]] = {}  # likewise, for ranges
+        self._held: dict[LockTarget, list[RangeLock]] = {}
+        self._queues: dict[LockTarget, dict[Ticket, RangeLock]] = {}
+        self._places: dict[Ticket, LockTarget] = {}  # of those who wait
+        self._waits: dict[Owner, dict[Ticket, LockTarget]] = {}  # likewise, for ranges
 
     def __bool__(self) -> bool:
         """Whether somebody holds a lock or waits for one."""
@@ -74,11 +74,11 @@ class LockTable:
 
     # ------------------------------------------------------------------ what there is
 
-    def held(self) -> Iterator[tuple[Place, Lock]]:
+    def held(self) -> Iterator[tuple[LockTarget, RangeLock]]:
         """All locks."""
         return ((place, lock) for place, locks in self._held.items() for lock in locks)
 
-    def waiting(self) -> Iterator[tuple[Ticket, Place, Lock]]:
+    def waiting(self) -> Iterator[tuple[Ticket, LockTarget, RangeLock]]:
         """All who wait; those of one place in their order."""
         return (
             (ticket, place, want)
@@ -86,11 +86,11 @@ class LockTable:
             for ticket, want in queue.items()
         )
 
-    def at(self, place: Place) -> tuple[Lock, ...]:
+    def at(self, place: LockTarget) -> tuple[RangeLock, ...]:
         """The locks of a place, in order."""
         return tuple(self._held.get(place, ()))
 
-    def conflicts(self, place: Place, want: Lock) -> Iterator[Lock]:
+    def conflicts(self, place: LockTarget, want: RangeLock) -> Iterator[RangeLock]:
         """Locks of others that exclude this one."""
         for lock in self._held.get(place, ()):
             if lock.start > want.end:
@@ -104,10 +104,10 @@ class LockTable:
 
     # ------------------------------------------------------------------ changes
 
-    def take(self, place: Place, want: Lock) -> Lock | None:
+    def take(self, place: LockTarget, want: RangeLock) -> RangeLock | None:
         """Lock without waiting: None if it is held now, else the first that is in the way.
 
-        Raises `Full`.
+        Raises `TooManyLocks`.
         """
         found = next(self.conflicts(place, want), None)
         if found is None:
@@ -118,12 +118,12 @@ class LockTable:
             self.free(place, want)
         return found
 
-    def wait(self, ticket: Ticket, place: Place, want: Lock) -> bool:
-        """Lock now, or queue the ticket; whether it is held now.  Raises `Circle`, `Full`."""
+    def wait(self, ticket: Ticket, place: LockTarget, want: RangeLock) -> bool:
+        """Lock now, or queue the ticket; whether it is held now.  Raises `LockDeadlock`, `TooManyLocks`."""
         if self.take(place, want) is None:
             return True
         if not place.flock and self._circular(place, want):
-            raise Circle
+            raise LockDeadlock
         self._check(place)
         self._queues.setdefault(place, {})[ticket] = want
         self._places[ticket] = place
@@ -131,16 +131,16 @@ class LockTable:
             self._waits.setdefault(want.owner, {})[ticket] = place
         return False
 
-    def put(self, place: Place, lock: Lock) -> None:
+    def put(self, place: LockTarget, lock: RangeLock) -> None:
         """Note what is held, whatever is in the way: it was granted elsewhere."""
         self._put(place, lock)
 
-    def free(self, place: Place, what: Lock) -> None:
+    def free(self, place: LockTarget, what: RangeLock) -> None:
         """Unlock a range of an owner, whatever of it he has; the kind does not matter."""
         self._cut(place, what)
         self._serve(place)
 
-    def drop(self, place: Place, what: Lock) -> None:
+    def drop(self, place: LockTarget, what: RangeLock) -> None:
         """Note what is not held any more; who waits for it is served by the next `free`."""
         self._cut(place, what)
 
@@ -152,7 +152,7 @@ class LockTable:
         self._leave(ticket, place)
         return True
 
-    def replace(self, sid: SessionId, held: Iterable[tuple[Place, Lock]]) -> None:
+    def replace(self, sid: SessionId, held: Iterable[tuple[LockTarget, RangeLock]]) -> None:
         """All that a session has: what it had before and waited for is over, in the same step.
 
         It was granted, so it is not asked what is in the way.  No two of one owner overlap.
@@ -163,7 +163,7 @@ class LockTable:
         self.decided = {t: ok for t, ok in self.decided.items() if t[0] != sid}
         for place in changed:
             self._keep(place, [lock for lock in self._held[place] if lock.owner[0] != sid])
-        found: dict[Place, list[Lock]] = {}
+        found: dict[LockTarget, list[RangeLock]] = {}
         for place, lock in held:
             found.setdefault(place, []).append(lock)
         for place, locks in found.items():
@@ -177,24 +177,24 @@ class LockTable:
 
     # ------------------------------------------------------------------ inside
 
-    def _check(self, place: Place) -> None:
+    def _check(self, place: LockTarget) -> None:
         count = len(self._held.get(place, ())) + len(self._queues.get(place, ()))
-        if count >= MOST or len(self._held) >= 16 * MOST:
-            raise Full
+        if count >= MAX_LOCKS or len(self._held) >= 16 * MAX_LOCKS:
+            raise TooManyLocks
 
-    def _keep(self, place: Place, locks: list[Lock]) -> None:
+    def _keep(self, place: LockTarget, locks: list[RangeLock]) -> None:
         if locks:
             self._held[place] = locks
         else:
             self._held.pop(place, None)
 
-    def _cut(self, place: Place, what: Lock) -> None:
+    def _cut(self, place: LockTarget, what: RangeLock) -> None:
         """Take a range from its owner."""
         start, end, _, owner = what
         before = self._held.get(place)
         if before is None:
             return
-        left: list[Lock] = []
+        left: list[RangeLock] = []
         for lock in before:
             if lock.owner != owner or lock.end < start or lock.start > end:
                 left.append(lock)
@@ -206,7 +206,7 @@ class LockTable:
         left.sort()
         self._keep(place, left)
 
-    def _put(self, place: Place, lock: Lock) -> None:
+    def _put(self, place: LockTarget, lock: RangeLock) -> None:
         """Lock a range, joined with what its owner has beside it."""
         self._cut(place, lock)
         start, end, kind, owner = lock
@@ -222,7 +222,7 @@ class LockTable:
         insort(left, lock)
         self._held[place] = left
 
-    def _leave(self, ticket: Ticket, place: Place) -> None:
+    def _leave(self, ticket: Ticket, place: LockTarget) -> None:
         """Out of the queue."""
         queue = self._queues[place]
         owner = queue.pop(ticket).owner
@@ -235,7 +235,7 @@ class LockTable:
             if not waits:
                 del self._waits[owner]
 
-    def _serve(self, place: Place) -> None:
+    def _serve(self, place: LockTarget) -> None:
         """Grant what nothing is in the way of any more, and end circles that this closed."""
         if place not in self._queues:
             return
@@ -253,7 +253,7 @@ class LockTable:
                     self._leave(ticket, place)
                     self.decided[ticket] = False
 
-    def _circular(self, place: Place, want: Lock) -> bool:
+    def _circular(self, place: LockTarget, want: RangeLock) -> bool:
         """Whether those in the way wait, through whomever, for the owner."""
         seen: set[Owner] = set()
         todo = [(place, want)]

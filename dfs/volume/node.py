@@ -42,7 +42,7 @@ class Missing(Exception):
         return f"{len(self.hashes)} tree nodes are not cached: {self.hashes[0].hex()[:16]}..."
 
 
-class Node:
+class TreeNode:
     """A decoded node; immutable."""
 
     __slots__ = ("cost", "keys", "level", "values")
@@ -55,7 +55,7 @@ class Node:
         self.cost = 0  # bytes of memory, for the cache
 
 
-GetNode = Callable[[bytes], Node]
+GetNode = Callable[[bytes], TreeNode]
 
 
 def encode(level: int, keys: Sequence[bytes], values: Sequence[bytes]) -> bytes:
@@ -63,7 +63,7 @@ def encode(level: int, keys: Sequence[bytes], values: Sequence[bytes]) -> bytes:
     return pack((MAGIC, VERSION, level, keys, values))
 
 
-def decode(data: bytes) -> Node:
+def decode(data: bytes) -> TreeNode:
     """Parse a node; raises `Corrupt` when the bytes are none, or of a newer version."""
     try:
         fields = unpack(data)
@@ -76,7 +76,7 @@ def decode(data: bytes) -> Node:
         raise Corrupt("malformed tree node")
     if len(keys) != len(values) or level < 0:
         raise Corrupt(f"malformed tree node: level {level}, {len(keys)} keys, {len(values)} values")
-    node = Node(level, keys, values)
+    node = TreeNode(level, keys, values)
     # A bytes object costs 33 bytes besides its content, a slot in a tuple 8.
     node.cost = len(data) + 82 * len(keys) + 200
     return node

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from zstandard import ZstdCompressor, ZstdDecompressor
 
 from dfs.errors import Corrupt
-from dfs.volume.node import Missing, Node, decode, encode, node_id
+from dfs.volume.node import Missing, TreeNode, decode, encode, node_id
 
 ALL = 1 << 40  # a budget for who needs all nodes of a tree at once: none goes
 LEVEL = 1  # of zstd: a node of inodes becomes a tenth, one of names a third
@@ -42,13 +42,13 @@ class NodeCache:
         self._hits = 0
         self._misses = 0
         self._unpacked = 0
-        self._nodes: dict[bytes, Node | bytes] = {}  # bytes until it is looked at
+        self._nodes: dict[bytes, TreeNode | bytes] = {}  # bytes until it is looked at
         # A node that was unpacked stays here too, lest it be compressed again.
         self._packed: dict[bytes, bytes] = {}
         self._compress = ZstdCompressor(level=LEVEL).compress if pack else None
         self._decompress = ZstdDecompressor().decompress
 
-    def get(self, name: bytes) -> Node:
+    def get(self, name: bytes) -> TreeNode:
         """The node with this id; raises `Missing`."""
         node = self._nodes.pop(name, None)
         if node is None:
@@ -93,13 +93,13 @@ class NodeCache:
         if self.used > self.budget:
             self._evict()
 
-    def _decoded(self, data: bytes) -> Node:
+    def _decoded(self, data: bytes) -> TreeNode:
         self.used -= _cost(data)
         node = decode(data)
         self.used += node.cost
         return node
 
-    def _unpack(self, name: bytes) -> Node:
+    def _unpack(self, name: bytes) -> TreeNode:
         """A compressed node, which from now on is decoded too; raises `Missing`."""
         data = self._packed.pop(name, None)
         if data is None:

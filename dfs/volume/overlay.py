@@ -2,7 +2,7 @@
 
 The same structure stands for the journal's entries since the tree (in a `View`), for a
 transaction's own effects (in a `Txn`) and for the journal that a checkpoint folds.  It is a
-`dfs.volume.effects.Target`.
+`dfs.volume.effects.EffectTarget`.
 
 Removing a range does not look at the base: the overlay keeps the range, with its sequence number,
 and hides the base's items in it.  An item of the overlay always wins over a range: those the range

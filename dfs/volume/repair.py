@@ -36,7 +36,7 @@ Link = tuple[int, bytes]  # (directory, name)
 
 
 @dataclass(slots=True)
-class Plan:
+class RepairPlan:
     """What to do: effects, creations first, and a line (invariant, text) for each repair."""
 
     effects: list[Effect] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Plan:
 
 def plan(
     content: Iterable[tuple[bytes, bytes]], salt: bytes, now: int, mint: Callable[[], int]
-) -> Plan:
+) -> RepairPlan:
     """Plan the repair of the items of a volume, given in key order.
 
     `salt`: of the volume's names; `now`: time of what is made, ns; `mint`: makes inode numbers.
@@ -58,7 +58,7 @@ def plan(
     repair.check_directories()
     repair.check_files()
     repair.count()
-    return Plan(
+    return RepairPlan(
         repair.difference(), [(kind, repair.show(text, ino)) for kind, text, ino in repair.done]
     )
 

@@ -75,7 +75,7 @@ class Gap(NamedTuple):
 EVERYTHING = Span(b"", None)
 
 
-def look(
+def read_surviving(
     get_node: GetNode, root: bytes, lost: Container[bytes], span: Span = EVERYTHING
 ) -> tuple[list[Item], list[Gap]]:
     """What can be read of a part of a tree, and what cannot, both in order of keys.
@@ -152,7 +152,7 @@ class Fill:
 
 
 @dataclass(frozen=True, slots=True)
-class Older:
+class RevertedFile:
     """A file of which something is as it was at an earlier time."""
 
     path: str
@@ -161,18 +161,18 @@ class Older:
 
 
 @dataclass(slots=True)
-class Outcome:
+class SalvagedVolume:
     """A sound volume, and how it differs from the one that was lost."""
 
     content: list[Item]
     findings: Findings
     done: list[tuple[str, str]]  # (invariant, text), as of `dfs.volume.repair`
-    older: list[Older]
+    older: list[RevertedFile]
     gone: list[str]  # paths of which nothing is left
     unknown: int  # ranges that no state has: nobody knows what else was there
 
 
-class Journal(NamedTuple):
+class JournalEffects(NamedTuple):
     """What every entry after `floor` did, in order: (seq, effects)."""
 
     floor: int
@@ -188,7 +188,7 @@ class Salvage:
         found: Iterable[Item],
         gaps: Sequence[Gap],
         fills: Sequence[Fill],
-        journal: Journal,
+        journal: JournalEffects,
         covered: int,
     ) -> None:
         """`found` and `gaps` of the tree that covers the entry `covered`; `fills` of all gaps."""
@@ -233,7 +233,7 @@ class Salvage:
 
     # ------------------------------------------------------------------------- the state of now
 
-    def complete(self, salt: bytes, now: int, mint: Callable[[], int]) -> Outcome:
+    def complete(self, salt: bytes, now: int, mint: Callable[[], int]) -> SalvagedVolume:
         """The volume as it is now, made sound; parameters as of `dfs.volume.repair.plan`."""
         self._catch_up()
         lost = [gap.span for gap in self.gaps]
@@ -266,7 +266,9 @@ class Salvage:
             if not fill.time
             for span in fill.spans
         )
-        return Outcome(content, findings, done, self._tell_older(findings), sorted(gone), unknown)
+        return SalvagedVolume(
+            content, findings, done, self._tell_older(findings), sorted(gone), unknown
+        )
 
     def _catch_up(self) -> None:
         """Apply the entries since the checkpoint to everything."""
@@ -399,7 +401,7 @@ class Salvage:
         pieces.sort()
         return []
 
-    def _tell_older(self, findings: Findings) -> list[Older]:
+    def _tell_older(self, findings: Findings) -> list[RevertedFile]:
         """What is as of an earlier time, by path; a directory stands for all below it if it can."""
         parts: dict[tuple[int, int], dict[int, None]] = {}
         times: dict[int, int] = {}  # of inodes that are older as a whole, as far as is known
@@ -418,7 +420,7 @@ class Salvage:
         whole = _uniform(times, below)
         covered = {ino for parent in whole for ino in below[parent]}
         found = [
-            Older(
+            RevertedFile(
                 findings.path(ino),
                 time,
                 "all of it" if ino in whole else ", ".join(PARTS[kind] for kind in kinds),
@@ -428,7 +430,7 @@ class Salvage:
         ]
         settings = {items.QUOTA_KEY: "quota", items.COPIES_KEY: "copies", items.SECRET_KEY: "key"}
         found += [
-            Older("/", self._origin[key].time, what)
+            RevertedFile("/", self._origin[key].time, what)
             for key, what in settings.items()
             if key in self._origin
         ]

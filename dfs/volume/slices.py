@@ -79,7 +79,7 @@ def _bounds(samples: list[bytes], parts: int, ranged: dict[bytes, None]) -> list
     return list(bounds)
 
 
-def settle(held: Nodes, root: bytes, beyond: bytes) -> tuple[Nodes, Nodes]:
+def split_final(held: Nodes, root: bytes, beyond: bytes) -> tuple[Nodes, Nodes]:
     """(final nodes, nodes that later slices may still replace) of the new ones below `root`.
 
     `held` are all that were made and are not final yet.  Those that the tree has replaced since are

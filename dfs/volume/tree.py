@@ -16,7 +16,7 @@ from dfs.volume.node import (
     TARGET,
     GetNode,
     Missing,
-    Node,
+    TreeNode,
     cutter,
     decode,
     encode,
@@ -27,7 +27,7 @@ from dfs.volume.treeedit import apply, build, missing
 __all__ = [
     "EMPTY",
     "Missing",
-    "Node",
+    "TreeNode",
     "apply",
     "build",
     "check",
@@ -58,8 +58,8 @@ def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
     are mostly looked at in the order in which they were made, and so their items are sorted.  The
     more lie there in a row, the more are asked for.
     """
-    above: Node | None = None
-    upper: Node | None = None  # the node above that one
+    above: TreeNode | None = None
+    upper: TreeNode | None = None  # the node above that one
     at = place = 0
     while root:
         try:
@@ -80,7 +80,7 @@ def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
 
 
 def _following(
-    get_node: GetNode, above: Node | None, at: int, before: int = 1, left: bytes = b""
+    get_node: GetNode, above: TreeNode | None, at: int, before: int = 1, left: bytes = b""
 ) -> Iterator[bytes]:
     """What to fetch with the missing child `at` of a node: more, if those `before` it are there.
 
@@ -139,7 +139,7 @@ def leaves(
     if not root:
         return
     # Children yet to be visited, of which node, and which child of it is the first in the range.
-    pending: list[tuple[Iterator[bytes], Node | None, int]] = [(iter((root,)), None, 0)]
+    pending: list[tuple[Iterator[bytes], TreeNode | None, int]] = [(iter((root,)), None, 0)]
     while pending:
         children, above, first = pending[-1]
         child = next(children, None)
@@ -242,7 +242,7 @@ def left_behind(get_node: GetNode, old: bytes, new: bytes) -> list[bytes]:
     return found
 
 
-def _load(get_node: GetNode, ids: Iterable[bytes], absent: list[bytes]) -> list[Node]:
+def _load(get_node: GetNode, ids: Iterable[bytes], absent: list[bytes]) -> list[TreeNode]:
     loaded = []
     for child in ids:
         try:
@@ -252,7 +252,7 @@ def _load(get_node: GetNode, ids: Iterable[bytes], absent: list[bytes]) -> list[
     return loaded
 
 
-def reachable(get_node: GetNode, root: bytes, seen: set[bytes]) -> Iterator[tuple[bytes, Node]]:
+def reachable(get_node: GetNode, root: bytes, seen: set[bytes]) -> Iterator[tuple[bytes, TreeNode]]:
     """Every node below `root` that is not in `seen`, parents first; adds their ids to `seen`.
 
     One `seen` for many roots makes walking many snapshots cost their differences.

@@ -13,7 +13,7 @@ from dfs.volume.node import (
     TARGET,
     GetNode,
     Missing,
-    Node,
+    TreeNode,
     cutter,
     decode,
     encode,
@@ -147,16 +147,16 @@ class _Cursor:
 
     __slots__ = ("get_node", "level", "name", "node", "path")
 
-    def __init__(self, get_node: GetNode, root: bytes, top: Node, level: int) -> None:
+    def __init__(self, get_node: GetNode, root: bytes, top: TreeNode, level: int) -> None:
         self.get_node = get_node
         self.level = level
-        self.path: list[tuple[Node, int]] = []  # ancestors, with the index of the child taken
+        self.path: list[tuple[TreeNode, int]] = []  # ancestors, with the index of the child taken
         self.node = top
         self.name = root
         if top.level > level:
             self._descend(top, 0)
 
-    def _descend(self, node: Node, index: int) -> None:
+    def _descend(self, node: TreeNode, index: int) -> None:
         path = self.path
         while True:
             path.append((node, index))

@@ -27,7 +27,7 @@ from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.overlay import Item, Overlay
 from dfs.volume.validation import RANGES
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 __all__ = ["Missing", "NodeCache", "Txn", "View"]
 
@@ -59,7 +59,7 @@ class View:
         self._stand_on(root, seq)
         self.seq = seq
         self._overlay = Overlay(self._tree_get, seq)
-        self._window = Window(seq, WINDOW)
+        self._window = ConflictWindow(seq, WINDOW)
 
     # ----------------------------------------------------------------------- following
 
@@ -199,7 +199,7 @@ class View:
         overlay.drop(LOCAL - 1)
         self._stand_on(root, seq)
         overlay.seq = self.seq = seq
-        self._window = Window(seq, WINDOW)
+        self._window = ConflictWindow(seq, WINDOW)
 
     # ----------------------------------------------------------------------- reading
 

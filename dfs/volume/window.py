@@ -25,7 +25,7 @@ _MARKED = ((PUT, ROUND_KEY, b""),)
 _OPENED = ((PUT, COMPANY_KEY, b""),)
 
 
-class Window:
+class ConflictWindow:
     """Last writers of keys and groups with sequence numbers above `floor`.
 
     An item without a suffix, as an INODE is, is its group's only one: it is among the keys only.

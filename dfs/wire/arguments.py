@@ -14,7 +14,7 @@ from dfs.errors import InvalidArgument
 Test = Callable[[Any], bool]
 
 
-class Sender(Flag):
+class CallerRole(Flag):
     """Who may send a request."""
 
     PROGRAM = auto()  # uses volumes and keys: mounts, commands, programs
@@ -25,67 +25,69 @@ class Sender(Flag):
     ANYBODY = PROGRAM | OPERATOR | NODE
 
 
-class Kind(NamedTuple):
+class ArgumentType(NamedTuple):
     """What an argument may be: words for people, and the test."""
 
     words: str
     test: Test
 
 
-def number(least: int = 0) -> Kind:
+def number(least: int = 0) -> ArgumentType:
     """A whole number."""
     words = "a whole number" if least < 0 else f"a whole number from {least}"
-    return Kind(words, lambda v: v.__class__ is int and v >= least)
+    return ArgumentType(words, lambda v: v.__class__ is int and v >= least)
 
 
-def text(most: int = 1 << 16) -> Kind:
+def text(most: int = 1 << 16) -> ArgumentType:
     """Characters."""
-    return Kind(f"text of up to {most} characters", lambda v: v.__class__ is str and len(v) <= most)
+    return ArgumentType(
+        f"text of up to {most} characters", lambda v: v.__class__ is str and len(v) <= most
+    )
 
 
-def blob(size: int) -> Kind:
+def blob(size: int) -> ArgumentType:
     """Exactly so many bytes."""
-    return Kind(f"{size} bytes", lambda v: v.__class__ is bytes and len(v) == size)
+    return ArgumentType(f"{size} bytes", lambda v: v.__class__ is bytes and len(v) == size)
 
 
-def one_of(*values: str) -> Kind:
+def one_of(*values: str) -> ArgumentType:
     """One of a few words."""
     shown = " or ".join(f'"{value}"' for value in values)
-    return Kind(shown, lambda v: v.__class__ is str and v in values)
+    return ArgumentType(shown, lambda v: v.__class__ is str and v in values)
 
 
-def many(what: str, of: Kind | None = None) -> Kind:
+def many(what: str, of: ArgumentType | None = None) -> ArgumentType:
     """A tuple; its items are tested if `of` says what they are."""
     if of is None:
-        return Kind(f"a tuple of {what}", lambda v: v.__class__ is tuple)
+        return ArgumentType(f"a tuple of {what}", lambda v: v.__class__ is tuple)
     test = of.test
-    return Kind(f"a tuple of {what}", lambda v: v.__class__ is tuple and all(map(test, v)))
+    return ArgumentType(f"a tuple of {what}", lambda v: v.__class__ is tuple and all(map(test, v)))
 
 
-def or_none(kind: Kind) -> Kind:
+def or_none(kind: ArgumentType) -> ArgumentType:
     """The same, or nothing."""
     test = kind.test
-    return Kind(f"{kind.words}, or None", lambda v: v is None or test(v))
+    return ArgumentType(f"{kind.words}, or None", lambda v: v is None or test(v))
 
 
-BYTES = Kind("bytes", lambda v: v.__class__ is bytes)
-FLAG = Kind("True or False", lambda v: v.__class__ is bool)
-OPTIONS = Kind("a map of options", lambda v: v.__class__ is dict)
-SECONDS = Kind("seconds", lambda v: v.__class__ in (float, int) and v >= 0)
+BYTES = ArgumentType("bytes", lambda v: v.__class__ is bytes)
+FLAG = ArgumentType("True or False", lambda v: v.__class__ is bool)
+OPTIONS = ArgumentType("a map of options", lambda v: v.__class__ is dict)
+SECONDS = ArgumentType("seconds", lambda v: v.__class__ in (float, int) and v >= 0)
 
 
-class Method(NamedTuple):
+class RpcMethod(NamedTuple):
     """One request; arguments after `needed` may be left out."""
 
-    senders: Sender
-    takes: tuple[tuple[str, Kind], ...]
+    senders: CallerRole
+    takes: tuple[tuple[str, ArgumentType], ...]
     gives: str  # the answer, as people write tuples; "" for a cast, which has none
     about: str = ""
     needed: int = -1  # arguments that must be there; -1: all
     data: str = ""  # what comes behind the arguments as it is
 
 
-def checker(name: str, method: Method) -> Callable[[tuple[Any, ...]], None]:
+def checker(name: str, method: RpcMethod) -> Callable[[tuple[Any, ...]], None]:
     """A function that raises `InvalidArgument` for arguments that the method does not take."""
     tests = tuple(kind.test for _, kind in method.takes)
     most = len(tests)
@@ -98,7 +100,7 @@ def checker(name: str, method: Method) -> Callable[[tuple[Any, ...]], None]:
     return check
 
 
-def _wrong(name: str, method: Method, args: tuple[Any, ...]) -> str:
+def _wrong(name: str, method: RpcMethod, args: tuple[Any, ...]) -> str:
     names = ", ".join(field for field, _ in method.takes)
     for (field, kind), value in zip(method.takes, args, strict=False):
         if not kind.test(value):

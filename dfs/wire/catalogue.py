@@ -14,9 +14,9 @@ from dfs.wire.arguments import (
     FLAG,
     OPTIONS,
     SECONDS,
-    Kind,
-    Method,
-    Sender,
+    ArgumentType,
+    CallerRole,
+    RpcMethod,
     blob,
     checker,
     many,
@@ -26,20 +26,27 @@ from dfs.wire.arguments import (
     text,
 )
 
-ANYBODY, NODE, OPERATOR, PROGRAM = Sender.ANYBODY, Sender.NODE, Sender.OPERATOR, Sender.PROGRAM
-STRANGER, FORMER = Sender.STRANGER, Sender.FORMER
+ANYBODY, NODE, OPERATOR, PROGRAM = (
+    CallerRole.ANYBODY,
+    CallerRole.NODE,
+    CallerRole.OPERATOR,
+    CallerRole.PROGRAM,
+)
+STRANGER, FORMER = CallerRole.STRANGER, CallerRole.FORMER
 
 HASH, ID = blob(32), blob(16)
-PAIR = Kind(
+PAIR = ArgumentType(
     "a volume id and text", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, str]
 )
-POINT = Kind(
+POINT = ArgumentType(
     "(run, nonce, position)",
     lambda v: v.__class__ is tuple and [*map(type, v)] == [int, bytes, int],
 )
-FORK = Kind("a fork", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, int, int])
+FORK = ArgumentType(
+    "a fork", lambda v: v.__class__ is tuple and [*map(type, v)] == [bytes, int, int]
+)
 COUNT, INT = number(), number(-(1 << 63))
-NONCES = Kind(
+NONCES = ArgumentType(
     "a tuple of up to 16 nonces",
     lambda v: v.__class__ is tuple and len(v) <= 16 and all(map(ID.test, v)),
 )
@@ -80,10 +87,10 @@ ROOMS = {
     "`dfs.chunks.format`.",
 }
 
-METHODS: dict[str, dict[str, Method]] = {
+METHODS: dict[str, dict[str, RpcMethod]] = {
     "Every daemon": {
-        "ping": Method(ANYBODY | FORMER, (), "(role, number, node_id, map_epoch)"),
-        "map.get": Method(
+        "ping": RpcMethod(ANYBODY | FORMER, (), "(role, number, node_id, map_epoch)"),
+        "map.get": RpcMethod(
             ANYBODY | FORMER,
             (("epoch", COUNT),),
             "(map,)",
@@ -91,7 +98,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "Errors: NotFound.",
             needed=0,
         ),
-        "node.status": Method(
+        "node.status": RpcMethod(
             ANYBODY,
             (),
             "({name: value},)",
@@ -109,19 +116,19 @@ METHODS: dict[str, dict[str, Method]] = {
             "server), to_move (misplaced chunks), single (misplaced chunks with replication factor 1, which would be "
             "lost with this server) and incomplete (incoming partitions that still lack chunks).",
         ),
-        "node.workers": Method(
+        "node.workers": RpcMethod(
             ANYBODY,
             (),
             "(({name: value}, ...),)",
             "Returns the state of the background workers; see `dfs.workers.STATUS`.",
         ),
-        "node.steer": Method(
+        "node.steer": RpcMethod(
             OPERATOR,
             (("worker", text()), ("action", one_of("run", "pause", "resume"))),
             "({name: value},)",
             "Runs, pauses or resumes a worker, and returns its new state. Errors: NotFound.",
         ),
-        "node.members": Method(
+        "node.members": RpcMethod(
             ANYBODY,
             (),
             "(({name: value}, ...),)",
@@ -129,7 +136,7 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Cluster map and life of nodes": {
-        "map.propose": Method(
+        "map.propose": RpcMethod(
             OPERATOR | NODE,
             (("epoch", COUNT), ("map", BYTES), ("note", text()), ("told", COUNT)),
             "(epoch,)",
@@ -137,17 +144,17 @@ METHODS: dict[str, dict[str, Method]] = {
             "request. Errors: StaleEpoch (with the newest map), NoQuorum, NotHome.",
             needed=2,
         ),
-        "map.history": Method(
+        "map.history": RpcMethod(
             ANYBODY,
             (),
             "(((epoch, digest, stamp_ns, note), ...),)",
             "Lists the maps that this node still stores.",
         ),
-        "map.progress": Method(NODE, (), "fields of `dfs.cluster.joint.Progress`"),
-        "map.waiting": Method(
+        "map.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint.MetadataProgress`"),
+        "map.waiting": RpcMethod(
             ANYBODY, (), "(epoch, (metadata_phase, chunk_phase), (reason, ...), drives)"
         ),
-        "node.boot": Method(
+        "node.boot": RpcMethod(
             NODE,
             (("number", COUNT), ("node_id", BYTES), ("boot", COUNT), ("nonce", BYTES),
              ("role", one_of("metadata", "chunk"))),
@@ -156,7 +163,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "ID was removed).",
             needed=4,
         ),
-        "node.lineage": Method(
+        "node.lineage": RpcMethod(
             NODE,
             (_FROM, ("to_node", COUNT), ("point", POINT), ("checked", POINT), ("yours", POINT),
              ("forks", many("forks (volume, node, node)", FORK))),
@@ -165,7 +172,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "position from another run is replaced only if it equals `checked`. `yours` is the position that the "
             "sender has stored for the receiver.",
         ),
-        "node.lsm": Method(
+        "node.lsm": RpcMethod(
             ANYBODY,
             (),
             "({name: value},)",
@@ -173,73 +180,73 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Admission": {
-        "auth.authority": Method(
+        "auth.authority": RpcMethod(
             ANYBODY | STRANGER,
             (),
             "(certificate,)",
             'Returns the PEM certificate of the cluster\'s certificate authority (CA), or b"" if there is none. A '
             "joining machine compares it with its invitation.",
         ),
-        "auth.invite": Method(
+        "auth.invite": RpcMethod(
             OPERATOR | NODE,
             (("node_id", ID), ("seconds", SECONDS)),
             "(token,)",
             "Returns a token for joining as that node. It is valid once, at this metadata node only, until `seconds` "
             "have passed or the daemon restarts.",
         ),
-        "auth.key": Method(
+        "auth.key": RpcMethod(
             OPERATOR,
             (),
             "(public_key,)",
             "Generates a key pair in a daemon without a credential, and returns the public key (DER). Chunkservers "
             "serve it too. Errors: AlreadyExists.",
         ),
-        "auth.adopt": Method(
+        "auth.adopt": RpcMethod(
             OPERATOR,
             (("certificates", BYTES),),
             "()",
             "Installs the certificates for the key from `auth.key`. The daemon restarts with them, and still accepts "
             "plain connections. Chunkservers serve it too.",
         ),
-        "auth.keep": Method(
+        "auth.keep": RpcMethod(
             OPERATOR,
             (("authority", BYTES),),
             "()",
             "Stores the key and certificate of the CA (PEM).",
         ),
-        "auth.plain": Method(
+        "auth.plain": RpcMethod(
             OPERATOR,
             (),
             "((peer, ...),)",
             "Lists the peers on other machines that are connected without a credential. Chunkservers serve it too.",
         ),
-        "auth.strict": Method(
+        "auth.strict": RpcMethod(
             OPERATOR,
             (),
             "()",
             "The daemon restarts, and then accepts plain connections only from its own machine. Chunkservers serve it "
             "too.",
         ),
-        "auth.certify": Method(
+        "auth.certify": RpcMethod(
             OPERATOR,
             (("name", text(256)), ("public_key", BYTES)),
             "(certificates,)",
             "Issues PEM certificates for a user's public key (DER). `name` is the credential's NAME/ID.",
         ),
-        "auth.operator": Method(
+        "auth.operator": RpcMethod(
             OPERATOR,
             (("id", ID), ("public_key", BYTES)),
             "(certificates,)",
             "Issues PEM certificates for an operator's public key (DER). They become valid when the cluster map lists "
             "that ID.",
         ),
-        "auth.volumes": Method(
+        "auth.volumes": RpcMethod(
             ANYBODY,
             (),
             "(((name, volume, writes), ...) or None,)",
             "Returns the grants of the calling user. None means unrestricted access.",
         ),
-        "auth.join": Method(
+        "auth.join": RpcMethod(
             ANYBODY | STRANGER,
             (("token", BYTES), ("public_key", BYTES)),
             "(certificates, authority)",
@@ -248,18 +255,18 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Blobs": {
-        "blob.put": Method(
+        "blob.put": RpcMethod(
             ANYBODY,
             (("blobs", many("(hash, length)")),),
             "(durable_count,)",
             "Verifies the blobs and syncs them in a group commit. Errors: Corrupt, DiskFull, StaleEpoch.",
             data="the concatenated blobs",
         ),
-        "blob.get": Method(
+        "blob.get": RpcMethod(
             ANYBODY, (("hashes", many("hashes", HASH)),), "((length or -1, ...),) and the concatenated blobs that were found"
         ),
-        "blob.has": Method(ANYBODY, (("hashes", many("hashes", HASH)),), "((bool, ...),)"),
-        "blob.arrived": Method(
+        "blob.has": RpcMethod(ANYBODY, (("hashes", many("hashes", HASH)),), "((bool, ...),)"),
+        "blob.arrived": RpcMethod(
             NODE,
             (("cursor", BYTES), ("round", COUNT), ("limit", COUNT)),
             "(cursor, ((hash, 0), ...))",
@@ -267,7 +274,7 @@ METHODS: dict[str, dict[str, Method]] = {
             'marks the end. Passing a cursor confirms that everything before it has been processed. With b"" or a '
             "cursor from another run of the node, the list covers all stored blobs.",
         ),
-        "blob.delete": Method(
+        "blob.delete": RpcMethod(
             NODE,
             (("hashes", many("hashes", HASH)), ("before", COUNT)),
             "((hash, ...),)",
@@ -276,27 +283,27 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Journals": {
-        "jrnl": Method(
+        "jrnl": RpcMethod(
             NODE,
             (_VOLUME, _FROM, ("message", many("fields"))),
             "",
             "Carries one message of `dfs.metadata.journal.replica`.",
         ),
-        "jrnl.genesis": Method(
+        "jrnl.genesis": RpcMethod(
             ANYBODY,
             (_VOLUME, ("entry", BYTES)),
             "(seq,)",
             "Writes the first entry of a journal. Idempotent, and allowed only while the volume's state in the "
             "registry is `creating`. Errors: AlreadyExists, VolumeDeleted.",
         ),
-        "jrnl.status": Method(ANYBODY, (_VOLUME,), "({name: value},)", "Errors: NotFound, VolumeDeleted."),
-        "jrnl.volumes": Method(
+        "jrnl.status": RpcMethod(ANYBODY, (_VOLUME,), "({name: value},)", "Errors: NotFound, VolumeDeleted."),
+        "jrnl.volumes": RpcMethod(
             NODE,
             (),
             "((volume, ...),)",
             "Lists the volumes that have a replica on this node, including empty replicas.",
         ),
-        "jrnl.forget": Method(
+        "jrnl.forget": RpcMethod(
             NODE,
             (_VOLUMES,),
             "()",
@@ -306,10 +313,10 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Registers": {
-        "kv.get": Method(
+        "kv.get": RpcMethod(
             ANYBODY, (_SPACE, ("key", BYTES), _OPTIONS, ("forwarded", FLAG)), "(values, context, info)", needed=3
         ),
-        "kv.put": Method(
+        "kv.put": RpcMethod(
             ANYBODY,
             (_SPACE, ("key", BYTES), ("value", or_none(BYTES)), ("context", or_none(BYTES)), _OPTIONS,
              ("forwarded", FLAG)),
@@ -317,20 +324,20 @@ METHODS: dict[str, dict[str, Method]] = {
             "A value of None deletes the key.",
             needed=5,
         ),
-        "kv.scan": Method(
+        "kv.scan": RpcMethod(
             ANYBODY,
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
             'The cursor b"" means the start in a request, and the end in a reply.',
         ),
-        "reg.batch": Method(
+        "reg.batch": RpcMethod(
             NODE,
             (_FROM, ("requests", many("requests"))),
             "(replies,)",
             'A request is ("g", row) to get, ("m", row, register) to merge, or ("h", row, register, target, written) '
             'to store a hint. The reply to a refused request is ("!", code, text, details).',
         ),
-        "reg.scan": Method(
+        "reg.scan": RpcMethod(
             NODE,
             (_FROM, _SPACE, ("prefix", BYTES), ("place", many("partitions as u16s, the row before")),
              ("limit", COUNT)),
@@ -338,7 +345,7 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Volumes": {
-        "vol.open": Method(
+        "vol.open": RpcMethod(
             PROGRAM,
             (_VOLUME, ("mode", one_of("rw", "ro", "rwx")), ("nonce", ID), ("name", text(256)), _HOPS),
             '(sid, seq, checkpoint_seq, root or b"", ((seq, entry), ...), owner, params)',
@@ -347,7 +354,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "`checkpoint_seq`. Errors: VolumeNotFound, VolumeDeleted, InUse.",
             needed=4,
         ),
-        "vol.succeed": Method(
+        "vol.succeed": RpcMethod(
             PROGRAM,
             (_VOLUME, ("mode", one_of("rw", "ro", "rwx")), ("nonce", ID), ("name", text(256)), ("before", NONCES), _HOPS),
             "as `vol.open`, and (outcome, ...)",
@@ -357,7 +364,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "means that the session had already ended and the result is unknown.",
             needed=5,
         ),
-        "vol.commit": Method(
+        "vol.commit": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("base", COUNT), ("have", COUNT), ("txns", many("transactions")),
              ("oldest", INT), ("epoch", COUNT), _HOPS),
@@ -378,7 +385,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "has ended, or `epoch` is outdated), InvalidArgument (effects on forbidden keys, or a bad encoding).",
             needed=7,
         ),
-        "vol.watch": Method(
+        "vol.watch": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), _HOPS),
             "(seq, ((seq, entry), ...), reset or None, owner, delegation)",
@@ -393,7 +400,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "poll, and the reply omits entries that the holder has acknowledged in a commit.",
             needed=4,
         ),
-        "vol.follow": Method(
+        "vol.follow": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)), _HOPS),
             "as `vol.watch`",
@@ -402,7 +409,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "with UnknownMethod.",
             needed=5,
         ),
-        "vol.held": Method(
+        "vol.held": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("seq", COUNT), _HOPS),
             "(read, told, (ino, ...), owner)",
@@ -413,7 +420,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "may then be open without being listed.",
             needed=3,
         ),
-        "vol.delegate": Method(
+        "vol.delegate": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, _HOPS),
             "(epoch, seq, wait, owner)",
@@ -425,7 +432,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "InvalidArgument (the session is read-only).",
             needed=2,
         ),
-        "vol.return": Method(
+        "vol.return": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("epoch", COUNT), _HOPS),
             "(seq, owner)",
@@ -433,14 +440,14 @@ METHODS: dict[str, dict[str, Method]] = {
             "does not count as a heartbeat. Errors: Fenced (the session has ended, for example by a revocation).",
             needed=3,
         ),
-        "vol.lead": Method(
+        "vol.lead": RpcMethod(
             PROGRAM,
             (_VOLUME,),
             "(owner,)",
             "The lease holder asks a replica that is closer than the leader to become the leader. For requests in "
             "progress, this is an ordinary failover. Errors: NotHome, Busy, DiskFull; the leader then stays the same.",
         ),
-        "vol.permit": Method(
+        "vol.permit": RpcMethod(
             NODE,
             (_VOLUME, ("epoch", COUNT), _HOPS),
             "(generation, (member, ...), round)",
@@ -448,7 +455,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "present).",
             needed=2,
         ),
-        "vol.replay": Method(
+        "vol.replay": RpcMethod(
             NODE,
             (_VOLUME, ("epoch", COUNT), ("upto", COUNT), _HOPS),
             "()",
@@ -456,7 +463,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "or will be acknowledged.",
             needed=3,
         ),
-        "vol.lock": Method(
+        "vol.lock": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("have", COUNT), ("whole", COUNT), ("asks", many("asks")), _HOPS),
             "(outcomes or None, epoch, seq, ((seq, entry), ...), owner)",
@@ -471,7 +478,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "watch before it uses the lock.",
             needed=6,
         ),
-        "vol.granted": Method(
+        "vol.granted": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("have", COUNT), ("tickets", many("tickets", COUNT)), ("wait", SECONDS), _HOPS),
             "(((ticket, granted), ...) or None, seq, ((seq, entry), ...), owner)",
@@ -480,15 +487,15 @@ METHODS: dict[str, dict[str, Method]] = {
             "in `vol.lock`.",
             needed=5,
         ),
-        "vol.sync": Method(
+        "vol.sync": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),
             "(seq, owner)",
             "Returns the last seq, confirmed by a majority.",
             needed=1,
         ),
-        "vol.close": Method(PROGRAM, (_VOLUME, _SID, _HOPS), "()", needed=2),
-        "vol.withdraw": Method(
+        "vol.close": RpcMethod(PROGRAM, (_VOLUME, _SID, _HOPS), "()", needed=2),
+        "vol.withdraw": RpcMethod(
             PROGRAM,
             (_VOLUME, ("nonce", ID), _HOPS),
             "()",
@@ -496,7 +503,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "request that arrive later, or after `vol.close`, fail with Fenced.",
             needed=2,
         ),
-        "vol.usage": Method(
+        "vol.usage": RpcMethod(
             PROGRAM,
             (_VOLUME, _HOPS),
             "(USAGE, QUOTA, COPIES, quota_bytes, quota_inodes)",
@@ -504,13 +511,13 @@ METHODS: dict[str, dict[str, Method]] = {
             "with. A majority confirms the reply. The request opens no session and recalls no write lease.",
             needed=1,
         ),
-        "vol.usages": Method(
+        "vol.usages": RpcMethod(
             PROGRAM,
             (_VOLUMES,),
             "(((answer or None, error or None), ...),)",
             "Runs `vol.usage` for each volume, in order. An error is (code, message, details).",
         ),
-        "vol.delete": Method(
+        "vol.delete": RpcMethod(
             OPERATOR,
             (_VOLUME, ("force", FLAG), ("name", text(256)), _HOPS),
             "()",
@@ -518,7 +525,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "caller in messages. Errors: InUse if a live session has the volume open and `force` is not set.",
             needed=3,
         ),
-        "vol.mark": Method(
+        "vol.mark": RpcMethod(
             ANYBODY,
             (_VOLUME, ("round", INT), _HOPS),
             "(round, marked, covered, root, stamp, ((name, tells_rounds), ...), owner)",
@@ -530,7 +537,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "open for writing.",
             needed=2,
         ),
-        "vol.wrote": Method(
+        "vol.wrote": RpcMethod(
             ANYBODY,
             (_VOLUME, _HOPS),
             "((name, ...), (name, ...), owner)",
@@ -538,7 +545,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "entries, then since the last one. The lists can be incomplete after a failover.",
             needed=1,
         ),
-        "vol.flush": Method(
+        "vol.flush": RpcMethod(
             OPERATOR,
             (_VOLUME, ("call", COUNT), _HOPS),
             "(call, ((sid, name), ...), owner)",
@@ -547,21 +554,21 @@ METHODS: dict[str, dict[str, Method]] = {
             "caller asks again.",
             needed=2,
         ),
-        "vol.flushed": Method(
+        "vol.flushed": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("call", COUNT), _HOPS),
             "()",
             "A session confirms a flush.",
             needed=3,
         ),
-        "vol.take": Method(
+        "vol.take": RpcMethod(
             OPERATOR,
             (_VOLUME, ("nonce", ID), ("name", text(256)), _HOPS),
             "as `vol.open`",
             'Like `vol.open` in mode "rwx", but ends all conflicting sessions, even live ones.',
             needed=3,
         ),
-        "vol.rollback": Method(
+        "vol.rollback": RpcMethod(
             OPERATOR,
             (_VOLUME, _SID, ("root", HASH), ("force", FLAG), _HOPS),
             "(seq, owner)",
@@ -572,14 +579,14 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Intents": {
-        "intent.open": Method(
+        "intent.open": RpcMethod(
             PROGRAM,
             (_VOLUME, ("epoch", COUNT)),
             "(generation, (member, ...), round)",
             "The lease holder asks the node to accept its intents for the returned generation. `round` is the GC "
             "cycle that applies throughout the generation. Errors: Busy, NotHome, DiskFull; the holder retries later.",
         ),
-        "intent.log": Method(
+        "intent.log": RpcMethod(
             PROGRAM,
             (_VOLUME, ("node", COUNT), ("generation", COUNT), ("after", COUNT), ("upto", COUNT), ("journaled", COUNT),
              ("effects", BYTES)),
@@ -588,7 +595,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "upto]. `journaled` is the last operation that the holder knows to be in the journal. Errors: Busy, "
             "DiskFull; the holder then calls `intent.open` again.",
         ),
-        "intent.seal": Method(
+        "intent.seal": RpcMethod(
             NODE,
             (_VOLUME, ("generation", COUNT)),
             "(node, ((epoch, generation, after, upto, effects), ...))",
@@ -596,48 +603,48 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Collection": {
-        "vol.ended": Method(
+        "vol.ended": RpcMethod(
             NODE,
             (_VOLUMES,),
             "((volume, ...),)",
             "Returns those of the volumes that, to this node's knowledge, have ended and have no session left.",
         ),
-        "vol.closed": Method(
+        "vol.closed": RpcMethod(
             NODE,
             (("volumes", many("(volume, why)", PAIR)),),
             "()",
             "Lists the volumes in which users have exceeded the quota. Users may only delete in these volumes. The "
             "restriction is lifted for all other volumes.",
         ),
-        "gc.status": Method(
+        "gc.status": RpcMethod(
             ANYBODY,
             (),
             "(collects, {name: value}, {name: value})",
             "Returns whether this node runs the collector, the report of its last GC cycle "
             "(`dfs.metadata.collect.round.Report`), and the state of the worker.",
         ),
-        "gc.run": Method(
+        "gc.run": RpcMethod(
             OPERATOR,
             (("dry", FLAG),),
             "()",
             "Runs GC cycles back to back until no garbage is left. With `dry`, runs one cycle that deletes nothing.",
             needed=0,
         ),
-        "gc.wanted": Method(
+        "gc.wanted": RpcMethod(
             ANYBODY,
             (),
             "()",
             "Reports that a client is waiting for disk space. If this node runs the collector, the next GC cycle "
             "starts soon.",
         ),
-        "gc.why": Method(
+        "gc.why": RpcMethod(
             ANYBODY,
             (("prefix", BYTES),),
             "(({name: value}, ...) or None,)",
-            "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.collect.counts.Counts.about`). None "
+            "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.collect.counts.RefCounts.about`). None "
             "means that this node does not run the collector.",
         ),
-        "gc.round": Method(
+        "gc.round": RpcMethod(
             NODE,
             (("round", COUNT),),
             "(round, level)",
@@ -646,21 +653,21 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Synchronisation": {
-        "sync.totals": Method(
+        "sync.totals": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("packed", BYTES), ("partitions", or_none(many("partitions", COUNT)))),
             "((partition, ...),)",
             "Returns the partitions whose totals differ. `packed` holds (partition u16, total) for each non-zero "
             "total. `partitions` = None compares all partitions that the two nodes share.",
         ),
-        "sync.buckets": Method(
+        "sync.buckets": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("partitions", many("partitions", COUNT))),
             "((packed, ...), (waiting, ...))",
             "`packed` holds (bucket u8, sum) for each non-zero sum. `waiting` means that the receiver is still "
             "pulling that partition.",
         ),
-        "sync.keys": Method(
+        "sync.keys": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("wants", many("(partition, bucket_mask)")), ("after", BYTES), ("until", BYTES),
              ("forced", FLAG)),
@@ -668,39 +675,39 @@ METHODS: dict[str, dict[str, Method]] = {
             'Lists the rows in (after, until] in ascending order. A digest of b"" marks a row that is too recent to '
             'compare. The cursor b"" marks the end.',
         ),
-        "sync.items": Method(
+        "sync.items": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("rows", many("rows", BYTES))),
             "(((row, value), ...), answered)",
             "`answered` is the number of requested rows that the reply covers. Absent rows have no item.",
         ),
-        "sync.push": Method(
+        "sync.push": RpcMethod(
             NODE,
             (_FROM, _TABLE, ("items", many("(row, value)")), ("sent", COUNT)),
             "(taken,)",
             "Stores the items durably. A request without items is a barrier. `sent` is the wall-clock time in "
             "microseconds; a request older than 3 hours is refused.",
         ),
-        "hints.deliver": Method(
+        "hints.deliver": RpcMethod(
             NODE,
             (_FROM, ("items", many("(row, register, written)"))),
             "(taken, refused)",
             "`refused` counts the hints that were too old.",
         ),
-        "hints.list": Method(ANYBODY, (), "(({name: value}, ...),)", "See `dfs.metadata.sync.hints.Hints.status`."),
-        "hints.drop": Method(
+        "hints.list": RpcMethod(ANYBODY, (), "(({name: value}, ...),)", "See `dfs.metadata.sync.hints.HintStore.status`."),
+        "hints.drop": RpcMethod(
             OPERATOR,
             (("target", COUNT),),
             "(dropped,)",
             "Drops the hints for a node. Anti-entropy then repairs that node instead.",
         ),
-        "tomb.prepare": Method(
+        "tomb.prepare": RpcMethod(
             NODE,
             (_FROM, ("partition", COUNT), ("items", many("(row, register)"))),
             '((value_digest or b"", ...),)',
             "The conditions of `tomb.purge` apply.",
         ),
-        "tomb.purge": Method(
+        "tomb.purge": RpcMethod(
             NODE,
             (_FROM, ("partition", COUNT), ("items", many("(row, value_digest)"))),
             "((gone, ...),)",
@@ -709,7 +716,7 @@ METHODS: dict[str, dict[str, Method]] = {
         ),
     },
     "Chunks": {
-        "chunk.put": Method(
+        "chunk.put": RpcMethod(
             ANYBODY,
             (_CHUNK, ("durable", FLAG), ("stamp", INT), ("copy", FLAG)),
             "(stored_new, run, round)",
@@ -721,7 +728,7 @@ METHODS: dict[str, dict[str, Method]] = {
             needed=3,
             data="the encoded chunk",
         ),
-        "chunk.touch": Method(
+        "chunk.touch": RpcMethod(
             ANYBODY,
             (_CHUNKS, ("stamp", INT), ("stamps", many("stamps", INT))),
             "((bool, ...), round)",
@@ -730,20 +737,20 @@ METHODS: dict[str, dict[str, Method]] = {
             "time and ignores `stamp`.",
             needed=2,
         ),
-        "chunk.sync": Method(
+        "chunk.sync": RpcMethod(
             ANYBODY,
             (),
             "(run,)",
             "Makes all previously acknowledged puts durable. `run` is a random number that changes when the server "
             "restarts. If it differs from the `run` of a put, the client must repeat that put.",
         ),
-        "chunk.get": Method(
+        "chunk.get": RpcMethod(
             ANYBODY,
             (_CHUNK, ("first_block", COUNT), ("blocks", INT)),
             "(plain_length, stamp) and the header with those stored blocks",
             "`blocks` = -1 reads to the end of the chunk. Errors: NotFound, Corrupt.",
         ),
-        "chunk.door": Method(
+        "chunk.door": RpcMethod(
             PROGRAM,
             (),
             "(run, machine, socket, token)",
@@ -751,25 +758,25 @@ METHODS: dict[str, dict[str, Method]] = {
             'host (`dfs.rpc.descriptors.machine`), and is b"" if there is no such socket. `socket` is its abstract '
             "name, and `token` is the value that a reader must present.",
         ),
-        "chunk.locate": Method(
+        "chunk.locate": RpcMethod(
             PROGRAM,
             (_CHUNKS,),
             "(run, ((segment, offset, stored_length, plain_length) or None, ...))",
             "Returns the current positions of encoded chunks, for readers that have a descriptor of the segment.",
         ),
-        "chunk.report": Method(
+        "chunk.report": RpcMethod(
             ANYBODY,
             (_CHUNK,),
             "(action,)",
             'A reader reports a corrupt replica. The action is "ok", "quarantined" or "absent".',
         ),
-        "chunk.list": Method(
+        "chunk.list": RpcMethod(
             ANYBODY,
             (("after_id", BYTES), ("limit", COUNT), ("last_partition", COUNT)),
             "(((chunk_id, plain_length, stored_length, stamp), ...),)",
             needed=2,
         ),
-        "chunk.summary": Method(
+        "chunk.summary": RpcMethod(
             ANYBODY,
             (("copies", COUNT),),
             "(4096, (copies, ...)) and (count u32, sum of id[:16] mod 2**128) for each partition",
@@ -777,7 +784,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "lists the replication factors that occur.",
             needed=0,
         ),
-        "chunk.delete": Method(
+        "chunk.delete": RpcMethod(
             OPERATOR | NODE,
             (_CHUNKS, ("before", COUNT)),
             "((chunk_id, ...),)",
@@ -785,13 +792,13 @@ METHODS: dict[str, dict[str, Method]] = {
             "stay, and are returned. `before` = 0 deletes all the listed chunks.",
             needed=1,
         ),
-        "chunk.arrived": Method(
+        "chunk.arrived": RpcMethod(
             NODE,
             (("cursor", BYTES), ("round", COUNT), ("limit", COUNT)),
             "(cursor, ((chunk_id, stored_length), ...))",
             "Like `blob.arrived`, for chunks.",
         ),
-        "chunk.accounts": Method(
+        "chunk.accounts": RpcMethod(
             NODE,
             (("at", COUNT), ("limit", COUNT), ("named", many("chunk ids", HASH))),
             "(at, ((chunk_id, hurry), ...))",
@@ -799,7 +806,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "`at` is the position to continue from, starting with 0; an unchanged position marks the end. `named` "
             "reports chunks that are referenced. `hurry` marks a chunk whose user is close to the limit.",
         ),
-        "chunk.fence": Method(
+        "chunk.fence": RpcMethod(
             NODE,
             (("epoch", COUNT),),
             "(fenced, (partition, ...))",
@@ -807,7 +814,7 @@ METHODS: dict[str, dict[str, Method]] = {
             "`fenced` is in progress. The partitions are those with a chunk that awaits repair here and that another "
             "server may have.",
         ),
-        "chunk.progress": Method(NODE, (), "fields of `dfs.cluster.joint.ChunkProgress`"),
+        "chunk.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint.ChunkProgress`"),
     },
 }  # fmt: skip
 
@@ -862,7 +869,7 @@ def _wrap(paragraph: str, indent: str) -> list[str]:
     )
 
 
-def _senders(senders: Sender) -> str:
+def _senders(senders: CallerRole) -> str:
     words = {PROGRAM: "clients", OPERATOR: "operators", NODE: "nodes"}
     return " and ".join(word for sender, word in words.items() if sender in senders)
 

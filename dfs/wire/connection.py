@@ -41,14 +41,14 @@ _GREETING_LIMIT = 64 << 10  # nobody gets more memory than this before the hands
 Event = tuple[int, int, int, int, int, Any, memoryview]
 
 
-class Role(Enum):
+class ConnectionRole(Enum):
     """Which side of the connection we are."""
 
     CLIENT = "client"
     SERVER = "server"
 
 
-class State(Enum):
+class ConnectionState(Enum):
     """Where a connection stands."""
 
     GREETING = "greeting"  # the peer's HELLO has not come
@@ -57,17 +57,31 @@ class State(Enum):
 
 
 # All transitions: kinds that may arrive or leave in a state, and the state they lead to.
-_RECEIVE: dict[tuple[Role, State], dict[int, State]] = {
-    (Role.CLIENT, State.GREETING): {HELLO: State.OPEN, GOODBYE: State.CLOSED},
-    (Role.CLIENT, State.OPEN): {REPLY: State.OPEN, ERROR: State.OPEN, GOODBYE: State.CLOSED},
-    (Role.CLIENT, State.CLOSED): {},
-    (Role.SERVER, State.GREETING): {HELLO: State.OPEN, GOODBYE: State.CLOSED},
-    (Role.SERVER, State.OPEN): {REQUEST: State.OPEN, CAST: State.OPEN, GOODBYE: State.CLOSED},
-    (Role.SERVER, State.CLOSED): {},
+_RECEIVE: dict[tuple[ConnectionRole, ConnectionState], dict[int, ConnectionState]] = {
+    (ConnectionRole.CLIENT, ConnectionState.GREETING): {
+        HELLO: ConnectionState.OPEN,
+        GOODBYE: ConnectionState.CLOSED,
+    },
+    (ConnectionRole.CLIENT, ConnectionState.OPEN): {
+        REPLY: ConnectionState.OPEN,
+        ERROR: ConnectionState.OPEN,
+        GOODBYE: ConnectionState.CLOSED,
+    },
+    (ConnectionRole.CLIENT, ConnectionState.CLOSED): {},
+    (ConnectionRole.SERVER, ConnectionState.GREETING): {
+        HELLO: ConnectionState.OPEN,
+        GOODBYE: ConnectionState.CLOSED,
+    },
+    (ConnectionRole.SERVER, ConnectionState.OPEN): {
+        REQUEST: ConnectionState.OPEN,
+        CAST: ConnectionState.OPEN,
+        GOODBYE: ConnectionState.CLOSED,
+    },
+    (ConnectionRole.SERVER, ConnectionState.CLOSED): {},
 }
-_SEND: dict[tuple[Role, State], frozenset[int]] = {
-    (Role.CLIENT, State.OPEN): frozenset({REQUEST, CAST}),
-    (Role.SERVER, State.OPEN): frozenset({REPLY, ERROR}),
+_SEND: dict[tuple[ConnectionRole, ConnectionState], frozenset[int]] = {
+    (ConnectionRole.CLIENT, ConnectionState.OPEN): frozenset({REQUEST, CAST}),
+    (ConnectionRole.SERVER, ConnectionState.OPEN): frozenset({REPLY, ERROR}),
 }
 
 
@@ -96,20 +110,22 @@ class Connection:
         "state",
     )
 
-    def __init__(self, role: Role, cluster_id: bytes, name: str, secret: bytes = b"") -> None:
+    def __init__(
+        self, role: ConnectionRole, cluster_id: bytes, name: str, secret: bytes = b""
+    ) -> None:
         """Start greeting; a client's HELLO is queued at once."""
         self.role = role
         self.peer: Greeting | None = None
         self.refusal: DfsError | None = None  # what a greeting is answered with instead
         self.queue = SendQueue()
-        self._decoder = frame.Decoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
+        self._decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
         self._me = Greeting(PROTOCOL, cluster_id, name, secret)
         self._error: DfsError | None = None
-        self._enter(State.GREETING)
-        if role is Role.CLIENT:
+        self._enter(ConnectionState.GREETING)
+        if role is ConnectionRole.CLIENT:
             self._greet()
 
-    def _enter(self, state: State) -> None:
+    def _enter(self, state: ConnectionState) -> None:
         self.state = state
         self._expected = _RECEIVE[self.role, state]
         self._sendable = _SEND.get((self.role, state), frozenset())
@@ -165,9 +181,9 @@ class Connection:
 
     def goodbye(self, reason: DfsError) -> None:
         """Queue the reason why we end this connection; nothing may be sent after it."""
-        if self.state is not State.CLOSED:
+        if self.state is not ConnectionState.CLOSED:
             self.queue.put(0, frame.encode(GOODBYE, 0, pack(to_wire(reason))), (), 0)
-            self._enter(State.CLOSED)
+            self._enter(ConnectionState.CLOSED)
 
     # --------------------------------------------------------------------------------- receiving
 
@@ -209,10 +225,12 @@ class Connection:
         """
         events: list[Event] = []
         try:
-            greeting = self.state is State.GREETING
+            greeting = self.state is ConnectionState.GREETING
             for received in self._decoder.received(n):
                 events.append(self._event(received))  # noqa: PERF401 - those before an error count
-            if greeting and self.state is State.OPEN:  # what follows HELLO has other limits
+            if (
+                greeting and self.state is ConnectionState.OPEN
+            ):  # what follows HELLO has other limits
                 events.extend(map(self._event, self._decoder.received(0)))
         except DfsError as e:
             self._refuse(e)
@@ -226,10 +244,10 @@ class Connection:
         self._decoder.eof()
 
     def _refuse(self, error: DfsError) -> None:
-        if self.role is Role.SERVER:
+        if self.role is ConnectionRole.SERVER:
             self.goodbye(error)
         else:
-            self._enter(State.CLOSED)
+            self._enter(ConnectionState.CLOSED)
 
     def _event(self, received: frame.Frame) -> Event:
         kind, stream, priority, epoch, deadline, meta, data = received
@@ -279,7 +297,7 @@ class Connection:
                 "run the same release of dfs on both sides"
             )
         if peer.cluster_id != me.cluster_id:
-            client, server = (peer, me) if self.role is Role.SERVER else (me, peer)
+            client, server = (peer, me) if self.role is ConnectionRole.SERVER else (me, peer)
             # COMPAT(0.2): its clients parse "belongs to cluster ID, 'NAME' to ID".
             raise WrongCluster(
                 f"{peer.name!r} belongs to cluster {peer.cluster_id.hex() or '(none)'}, "
@@ -294,7 +312,7 @@ class Connection:
                 "a working node's cluster file"
             )
         self.peer = peer
-        if self.role is Role.SERVER:
+        if self.role is ConnectionRole.SERVER:
             self._greet()
         self._decoder.limit(frame.MAX_META, frame.MAX_DATA)
         return peer

@@ -91,7 +91,7 @@ def gather(data: Buffers) -> tuple[Sequence[Buffer], int]:
     return views, sum(map(len, views))
 
 
-class Decoder:
+class FrameDecoder:
     """Turns received bytes into frames.  Fill `next_buffer()`, then tell `received(n)`."""
 
     __slots__ = (

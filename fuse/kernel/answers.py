@@ -3,7 +3,7 @@
 import os
 from typing import Any
 
-from dfs.fuse.forms import Forms
+from dfs.fuse.forms import ReplyForms
 from dfs.fuse.kernel import protocol as wire
 
 NS = 1_000_000_000
@@ -13,7 +13,7 @@ _DIRENT, _ENTRY_DIRENT = wire.DIRENT.pack, wire.ENTRY_DIRENT.pack
 ABSENT = bytes(wire.ENTRY_OUT.size)  # node 0 stands for ENOENT
 
 
-class Attributes:
+class ReplyAttributes:
     """Attributes of an inode, with the names of pyfuse3's `EntryAttributes` and half the cost."""
 
     __slots__ = (
@@ -43,7 +43,7 @@ class Attributes:
         self.generation = 0
 
 
-class Bare:
+class NameOnlyEntry:
     """An entry of a listing of which only the inode's number and type are told."""
 
     __slots__ = ("ino", "kind")
@@ -52,13 +52,13 @@ class Bare:
         """To be filled before each use."""
         self.ino = self.kind = 0
 
-    def fill(self, ino: int, kind: int) -> "Bare":
+    def fill(self, ino: int, kind: int) -> "NameOnlyEntry":
         """`kind` is the inode's `S_IFMT >> 12`."""
         self.ino, self.kind = ino, kind
         return self
 
 
-class Page:
+class DirectoryPage:
     """The answer to READDIRPLUS while it is being filled."""
 
     __slots__ = ("parts", "room")
@@ -104,7 +104,7 @@ def attributes(of: Any) -> bytes:
     )  # fmt: skip
 
 
-def extended(of: Any, birth: int) -> bytes:
+def statx(of: Any, birth: int) -> bytes:
     """`fuse_statx_out`: attributes, and the time at which the inode was made."""
     valid, valid_ns = _valid(of.attr_timeout)
     times = (of.st_atime_ns, birth, of.st_ctime_ns, of.st_mtime_ns)
@@ -116,14 +116,14 @@ def extended(of: Any, birth: int) -> bytes:
     )
 
 
-def listed(page: Page, name: bytes, of: Any, cookie: int) -> bool:
-    """Put an entry into a page, `Attributes` or `Bare`; False if there is no room."""
+def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
+    """Put an entry into a page, `ReplyAttributes` or `NameOnlyEntry`; False if there is no room."""
     length = len(name)
     room = page.room - 152 - (length + 7 & ~7)  # fuse_entry_out, fuse_dirent and the name
     if room < 0:
         return False
     page.room = room
-    if of.__class__ is Bare:
+    if of.__class__ is NameOnlyEntry:
         head = ABSENT + _DIRENT(of.ino, cookie, length, of.kind)
     else:  # as `entry`, in one go: large directories are made of this
         ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
@@ -150,7 +150,7 @@ def opened(info: Any) -> bytes:
     return wire.OPEN_OUT.pack(info.fh, flags)
 
 
-def statistics(of: Any) -> bytes:
+def statfs(of: Any) -> bytes:
     """`fuse_statfs_out` of a pyfuse3 `StatvfsData`."""
     return wire.STATFS_OUT.pack(
         *(of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree),
@@ -158,4 +158,4 @@ def statistics(of: Any) -> bytes:
     )
 
 
-FORMS = Forms(Attributes, listed, Bare)
+FORMS = ReplyForms(ReplyAttributes, add_entry, NameOnlyEntry)

@@ -16,17 +16,17 @@ if TYPE_CHECKING:
     from dfs.fuse.kernel.requests import Handler, Head
 
 
-class Desk:
+class RequestBuffer:
     """The request that was read last is in `buffer`; those read before are only parked."""
 
     buffer: Buffer
-    agreement: wire.Agreement | None = None  # with the kernel, if another process has made it
+    agreement: wire.InitAgreement | None = None  # with the kernel, if another process has made it
 
     def __init__(self) -> None:
         """Empty."""
         self.buffer = bytearray(wire.MAX_REQUEST)
 
-    def agreed(self, agreement: wire.Agreement) -> None:
+    def agreed(self, agreement: wire.InitAgreement) -> None:
         """INIT was answered."""
 
     def park(self, size: int, by: "trio.lowlevel.Task | None" = None) -> None:

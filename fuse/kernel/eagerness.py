@@ -10,11 +10,11 @@ import os
 from collections.abc import Callable
 from time import perf_counter
 
-MOMENT = 100e-6  # seconds
-MOST = 64  # looks that are left out after one in vain
+SPIN_SECONDS = 100e-6  # seconds
+MAX_SKIPS = 64  # looks that are left out after one in vain
 
 
-class Eagerness:
+class BusyPoller:
     """Of one device; `ready(0)` says without waiting whether it has a request."""
 
     __slots__ = ("_pause", "_ready", "_skip")
@@ -30,10 +30,10 @@ class Eagerness:
         if self._skip:
             self._skip -= 1
             return bool(self._ready(0))
-        ready, until = self._ready, perf_counter() + MOMENT
+        ready, until = self._ready, perf_counter() + SPIN_SECONDS
         while not ready(0):
             if perf_counter() > until:
-                self._skip, self._pause = self._pause, min(2 * self._pause + 1, MOST)
+                self._skip, self._pause = self._pause, min(2 * self._pause + 1, MAX_SKIPS)
                 return False
         self._pause >>= 1
         return True

@@ -6,7 +6,7 @@
 from typing import NamedTuple, Protocol
 
 
-class Lock(NamedTuple):
+class KernelLock(NamedTuple):
     """A lock on a range of bytes as fcntl(2) has it, or a flock(2) on all of a file."""
 
     start: int
@@ -15,18 +15,20 @@ class Lock(NamedTuple):
     pid: int  # of who has it, by the numbers of this machine
 
 
-class Locks(Protocol):
+class KernelLocks(Protocol):
     """The table of locks; errors are `DfsError`.
 
     An `owner` is a number that the kernel gives to a process (fcntl) or to an open file description
     (flock, and the locks of F_OFD_SETLK).
     """
 
-    async def test(self, ino: int, handle: int, owner: int, wanted: Lock) -> Lock | None:
+    async def test(
+        self, ino: int, handle: int, owner: int, wanted: KernelLock
+    ) -> KernelLock | None:
         """F_GETLK: a lock that is in the way of this one, None if it could be had."""
 
     async def set(
-        self, ino: int, handle: int, owner: int, lock: Lock, *, flock: bool, wait: bool
+        self, ino: int, handle: int, owner: int, lock: KernelLock, *, flock: bool, wait: bool
     ) -> None:
         """Take a lock or give it back; raises EAGAIN if another is in the way.
 

@@ -15,7 +15,7 @@ listener waits for a request it also takes the answers of the cluster (`dfs.poll
 A request that only waits for a commit (`beginners`) needs no worker at all: whoever learns that the
 commit has taken place answers it, in the same step.  Only if that is not the outcome it is handled.
 
-Requests that may take for ever (`PATIENT`, for a lock) are none of the workers' business: each
+Requests that may take for ever (`INTERRUPTIBLE`, for a lock) are none of the workers' business: each
 waits in a task of its own, until a signal to who asked cancels it.  The kernel tells of any signal,
 also of those that a program handles and goes on, so nothing else is cancelled by them: a `write`
 that fails with EINTR is none that programs expect.
@@ -34,17 +34,17 @@ import trio
 from dfs.codec import Buffer
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.desk import Desk
-from dfs.fuse.kernel.eagerness import Eagerness
-from dfs.fuse.kernel.protocol import Feature, Opcode
-from dfs.fuse.kernel.requests import NESTING, PATIENT, Beginner, Handler, Head
+from dfs.fuse.kernel.desk import RequestBuffer
+from dfs.fuse.kernel.eagerness import BusyPoller
+from dfs.fuse.kernel.protocol import InitFeature, Opcode
+from dfs.fuse.kernel.requests import INTERRUPTIBLE, NESTING, CallbackHandler, Handler, Head
 from dfs.poller import current_poller
 
 log = logging.getLogger(__name__)
 
 WORKERS = 64  # requests that are being handled at once
 STREAK = 16  # requests taken in a row before other tasks get a turn
-LEFT = 2.0  # seconds that new requests wait for those that another process had read
+REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # bytes of an answer that are rather copied than given to the kernel apart
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED)  # nobody waits for that answer any more
 
@@ -56,17 +56,17 @@ class RequestLoop:
         self,
         device: int,
         handlers: Sequence[Handler | None],
-        wanted: Feature = Feature(0),  # noqa: B008 - it is a constant
+        wanted: InitFeature = InitFeature(0),  # noqa: B008 - it is a constant
         *,
         workers: int = WORKERS,
-        patient: Container[int] = PATIENT,
-        beginners: Mapping[int, Beginner] | None = None,
-        desk: Desk | None = None,
+        patient: Container[int] = INTERRUPTIBLE,
+        beginners: Mapping[int, CallbackHandler] | None = None,
+        desk: RequestBuffer | None = None,
     ) -> None:
         """`device` is open, `handlers` go by opcode, `wanted` is asked for in INIT."""
         os.set_blocking(device, False)
         self.device = device
-        self.agreement = wire.Agreement(0, Feature(0))  # with the kernel, once it serves
+        self.agreement = wire.InitAgreement(0, InitFeature(0))  # with the kernel, once it serves
         self.answered: Callable[[], None] | None = None  # called by who has answered a request
         self._handlers = handlers
         self._wanted = wanted
@@ -74,12 +74,12 @@ class RequestLoop:
         self._patient = patient
         self._beginners = beginners or {}
         self._begun: set[int] = set()  # requests that no worker has, by their number
-        self._desk = desk or Desk()
+        self._desk = desk or RequestBuffer()
         self._buffer = self._desk.buffer
         self._size = 0  # of the request in it
         self._poll = select.poll()
         self._poll.register(device, select.POLLIN)
-        self._eagerness = Eagerness(self._poll.poll)
+        self._eagerness = BusyPoller(self._poll.poll)
         self._poller = current_poller()
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
@@ -152,7 +152,7 @@ class RequestLoop:
             if self._over:
                 return
             await self.wait_request()
-        head = wire.Head(*wire.HEAD.unpack_from(self._buffer))
+        head = wire.RequestHeader(*wire.HEAD.unpack_from(self._buffer))
         if head.opcode != Opcode.INIT:
             raise OSError(errno.EPROTO, f"the kernel sent request {head.opcode} instead of INIT")
         body = memoryview(self._buffer)[wire.HEAD.size : size]
@@ -191,7 +191,7 @@ class RequestLoop:
             else:
                 nursery.start_soon(serve, number, handler, head, body)
         if under_way:
-            with trio.move_on_after(LEFT):
+            with trio.move_on_after(REPLAY_WAIT):
                 await done.wait()
 
     def _is_asked(self, request: Buffer) -> bool:
@@ -317,7 +317,9 @@ class RequestLoop:
 
     # ------------------------------------------------------------------ requests
 
-    def _begin(self, begin: Beginner, handler: Handler, head: Head, body: memoryview) -> bool:
+    def _begin(
+        self, begin: CallbackHandler, handler: Handler, head: Head, body: memoryview
+    ) -> bool:
         """Have a request answered by who learns that it is done; False: it is to be handled."""
         begun, unique, copy = self._begun, head[2], bytes(body)
 
@@ -336,7 +338,7 @@ class RequestLoop:
         try:
             taken = begin(head, body, learned)
         except Exception:
-            log.exception("request %s could not be started", wire.Head(*head))
+            log.exception("request %s could not be started", wire.RequestHeader(*head))
             taken = unique not in begun  # it may have been answered before
         if not taken:
             begun.discard(unique)
@@ -359,11 +361,11 @@ class RequestLoop:
         except FUSEError as e:
             self._refuse(head[2], e.errno)
         except trio.Cancelled:
-            log.warning("request %s was cancelled and gets EIO", wire.Head(*head))
+            log.warning("request %s was cancelled and gets EIO", wire.RequestHeader(*head))
             self._refuse(head[2], errno.EIO)
             raise
         except Exception:
-            log.exception("request %s failed", wire.Head(*head))
+            log.exception("request %s failed", wire.RequestHeader(*head))
             self._refuse(head[2], errno.EIO)
         else:
             if reply is not None:
@@ -394,7 +396,7 @@ class RequestLoop:
                 self._refuse(unique, errno.EINTR)
                 raise
             except Exception:
-                log.exception("request %s failed", wire.Head(*head))
+                log.exception("request %s failed", wire.RequestHeader(*head))
                 self._refuse(unique, errno.EIO)
             else:
                 self._answer(unique, reply or b"")

@@ -16,7 +16,7 @@ from dfs.errors import ConfigError
 
 DEVICE = "/dev/fuse"
 HELPER = "fusermount3"  # is root when it runs; it is in Debian's package fuse3
-PATIENCE = 20.0  # seconds that it may take
+HELPER_TIMEOUT = 20.0  # seconds that it may take
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_NOATIME = 1, 2, 4, 8, 1024
 MNT_DETACH = 2
 _FLAGS = {"ro": MS_RDONLY, "noexec": MS_NOEXEC, "noatime": MS_NOATIME}
@@ -75,7 +75,7 @@ def _mount_by_helper(mountpoint: str, options: Collection[str]) -> int:
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 check=False,
-                timeout=PATIENCE,
+                timeout=HELPER_TIMEOUT,
             )
         except (OSError, subprocess.TimeoutExpired) as e:
             raise ConfigError(f"cannot mount on {mountpoint}: {HELPER}: {e}") from e

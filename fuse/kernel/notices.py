@@ -13,12 +13,12 @@ from struct import pack
 
 from dfs.codec import Buffer
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.protocol import Notice
+from dfs.fuse.kernel.protocol import NotifyCode
 
 _UNREADABLE = memoryview(mmap.mmap(-1, 1, flags=mmap.MAP_PRIVATE, prot=0))
 
 
-def _tell(device: int, what: Notice, *parts: Buffer) -> None:
+def _tell(device: int, what: NotifyCode, *parts: Buffer) -> None:
     size = wire.OUT.size + sum(map(len, parts))
     os.writev(device, (wire.OUT.pack(size, what, 0), *parts))
 
@@ -26,7 +26,7 @@ def _tell(device: int, what: Notice, *parts: Buffer) -> None:
 def invalidate_inode(device: int, ino: int, *, attr_only: bool = False) -> None:
     """Forget an inode's attributes, and its pages unless only those are meant."""
     start = -1 if attr_only else 0
-    _tell(device, Notice.INVALIDATE_INODE, wire.INVALIDATE_INODE.pack(ino, start, 0))
+    _tell(device, NotifyCode.INVALIDATE_INODE, wire.INVALIDATE_INODE.pack(ino, start, 0))
 
 
 def invalidate_entry(device: int, parent: int, name: bytes) -> None:
@@ -35,17 +35,17 @@ def invalidate_entry(device: int, parent: int, name: bytes) -> None:
     Before Linux 6.2 the name is forgotten, and with it what is mounted below it.
     """
     head = wire.INVALIDATE_ENTRY.pack(parent, len(name), wire.EXPIRE_ONLY)
-    _tell(device, Notice.INVALIDATE_ENTRY, head, name + b"\0")
+    _tell(device, NotifyCode.INVALIDATE_ENTRY, head, name + b"\0")
 
 
 def delete(device: int, parent: int, name: bytes, ino: int) -> None:
     """A name is gone that stood for this inode; who watches the directory (inotify) is told."""
-    _tell(device, Notice.DELETE, wire.DELETE.pack(parent, ino, len(name)), name + b"\0")
+    _tell(device, NotifyCode.DELETE, wire.DELETE.pack(parent, ino, len(name)), name + b"\0")
 
 
 def store(device: int, ino: int, offset: int, data: Buffer) -> None:
     """Here is what a file contains there: put it into its pages."""
-    _tell(device, Notice.STORE, wire.STORE.pack(ino, offset, len(data)), data)
+    _tell(device, NotifyCode.STORE, wire.STORE.pack(ino, offset, len(data)), data)
 
 
 def extend(device: int, ino: int, size: int) -> None:
@@ -64,4 +64,4 @@ def extend(device: int, ino: int, size: int) -> None:
 
 def prune(device: int, inos: Sequence[int]) -> None:
     """Drop what is cached of these inodes if nobody uses them; EINVAL before Linux 6.18."""
-    _tell(device, Notice.PRUNE, pack(f"=I4xQ{len(inos)}Q", len(inos), 0, *inos))
+    _tell(device, NotifyCode.PRUNE, pack(f"=I4xQ{len(inos)}Q", len(inos), 0, *inos))

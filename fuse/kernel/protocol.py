@@ -78,7 +78,7 @@ class Opcode(IntEnum):
 OPCODES = 64  # more than there are
 
 
-class Notice(IntEnum):
+class NotifyCode(IntEnum):
     """What we tell the kernel unasked."""
 
     INVALIDATE_INODE = 2
@@ -88,7 +88,7 @@ class Notice(IntEnum):
     PRUNE = 9
 
 
-class Feature(IntFlag):
+class InitFeature(IntFlag):
     """What a side can do, as INIT has it."""
 
     ASYNC_READ = 1 << 0
@@ -156,7 +156,7 @@ LOCK_FLOCK = 1  # in the flags of a lock
 RELEASE_FLOCK = 2  # in those of RELEASE: the handle may have one
 
 
-class Head(NamedTuple):
+class RequestHeader(NamedTuple):
     """The header of a request, by name: for tests and messages, since a tuple is cheaper."""
 
     length: int
@@ -171,7 +171,7 @@ class Head(NamedTuple):
 
 # ------------------------------------------------------------------ answers
 
-OUT = Struct("=IiQ")  # length, error (0 or -errno) or `Notice`, unique
+OUT = Struct("=IiQ")  # length, error (0 or -errno) or `NotifyCode`, unique
 _ATTR = (
     "3Q3q10I"  # ino size blocks, times, their nanoseconds, mode nlink uid gid rdev blksize flags
 )
@@ -185,7 +185,7 @@ GETXATTR_OUT = Struct("=I4x")  # size
 LOCK_OUT = Struct("=QQII")  # start end kind pid
 LSEEK_OUT = Struct("=Q")  # offset
 COPIED_OUT = Struct("=Q")  # length; that of a WRITE to who asks in the old way
-STATX_OUT = Struct("=QI20xIIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")  # see `answers.extended`
+STATX_OUT = Struct("=QI20xIIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")  # see `answers.statx`
 DIRENT = Struct("=QQII")  # ino cookie, length of the name, type; the name, padded to 8 bytes
 ENTRY_DIRENT = Struct(ENTRY_OUT.format + DIRENT.format[1:])  # both, for READDIRPLUS
 INIT_OUT = Struct("=IIIIHHIIHHI4x24x")  # see `negotiate`
@@ -202,14 +202,14 @@ DELETE = Struct("=QQI4x")  # parent, node, length of the name; the name
 STORE = Struct("=QQI4x")  # node offset size; the data
 
 
-class Agreement(NamedTuple):
+class InitAgreement(NamedTuple):
     """What INIT ended with."""
 
     minor: int  # version that both know
-    features: Feature  # that both have
+    features: InitFeature  # that both have
 
 
-def negotiate(offer: Buffer, wanted: Feature) -> tuple[Agreement, bytes]:
+def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]:
     """Agree to what the kernel offers and we want; returns that and the answer to INIT.
 
     Raises `ConfigError` if the kernel is too old.
@@ -220,13 +220,13 @@ def negotiate(offer: Buffer, wanted: Feature) -> tuple[Agreement, bytes]:
             f"this kernel supports FUSE {major}.{minor}, but {MAJOR}.{OLDEST} (Linux 5.15) is"
             " required: `--transport pyfuse3` works with older kernels"
         )
-    if offered & Feature.INIT_EXT:
+    if offered & InitFeature.INIT_EXT:
         offered |= MORE_FEATURES.unpack_from(offer, INIT_IN.size)[0] << 32
-    features = Feature(offered) & wanted
+    features = InitFeature(offered) & wanted
     agreed = min(minor, MINOR)
     answer = INIT_OUT.pack(
         *(MAJOR, agreed, readahead, features & 0xFFFFFFFF),
         *(MAX_BACKGROUND, CONGESTION, MAX_WRITE),
         *(1, MAX_WRITE // PAGE, 0, features >> 32),  # nanoseconds of times, pages of a request
     )
-    return Agreement(agreed, features), answer
+    return InitAgreement(agreed, features), answer

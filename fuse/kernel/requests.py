@@ -18,11 +18,11 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
 from dfs.fuse.kernel import answers
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import Lock
-from dfs.fuse.kernel.protocol import Feature, Opcode
+from dfs.fuse.kernel.locks import KernelLock
+from dfs.fuse.kernel.protocol import InitFeature, Opcode
 from dfs.fuse.listen import first_wait
 from dfs.fuse.ofd import wait_for_lock
-from dfs.fuse.validity import Keeps
+from dfs.fuse.validity import ListingCache
 
 if TYPE_CHECKING:
     from dfs.fuse.operations import Operations
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Head = tuple[int, ...]  # a `protocol.Head`
+Head = tuple[int, ...]  # a `protocol.RequestHeader`
 Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: there is no answer
 # Begins a request that somebody else will answer; False: it is to be handled.
-Beginner = Callable[[Head, memoryview, Callable[[bool], None]], bool]
+CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
 _SMALL = wire.HANDLE_IN.unpack_from
 _DONE = b""
 _KEEPS = {
-    Keeps.NOTHING: 0,
-    Keeps.NEXT: wire.OPEN_CACHE_DIRECTORY,
-    Keeps.OLD: wire.OPEN_CACHE_DIRECTORY | wire.OPEN_KEEP_CACHE,
+    ListingCache.NOTHING: 0,
+    ListingCache.NEXT: wire.OPEN_CACHE_DIRECTORY,
+    ListingCache.OLD: wire.OPEN_CACHE_DIRECTORY | wire.OPEN_KEEP_CACHE,
 }
 
 
@@ -84,7 +84,7 @@ def _fitting(value: bytes, room: int) -> Buffer:
     return value
 
 
-class Requests:
+class RequestDecoder:
     """Each kind of request by its name; `table` has them by number."""
 
     def __init__(self, operations: "Operations") -> None:
@@ -98,11 +98,11 @@ class Requests:
             found[opcode] = getattr(self, opcode.name.lower(), None)
         return found
 
-    def beginners(self) -> dict[int, Beginner]:
+    def beginners(self) -> dict[int, CallbackHandler]:
         """What can be answered by who learns that it is done, by opcode."""
         return {Opcode.FSYNC: self.fsync_soon}
 
-    def wanted(self) -> Feature:
+    def wanted(self) -> InitFeature:
         """What is asked of the kernel: what libfuse asks for, and several requests a directory.
 
         With AUTO_INVAL_DATA the kernel drops all pages of a file whose times have changed, also by
@@ -110,28 +110,28 @@ class Requests:
         process is stopped or cut off: it is the flag that has each read ask for valid attributes.
         """
         features = (
-            Feature.ASYNC_READ
-            | Feature.ATOMIC_O_TRUNC
-            | Feature.AUTO_INVAL_DATA
-            | Feature.BIG_WRITES
-            | Feature.DO_READDIRPLUS
-            | Feature.ASYNC_DIO
-            | Feature.PARALLEL_DIROPS
-            | Feature.MAX_PAGES
-            | Feature.INIT_EXT
-            | Feature.DIRECT_IO_ALLOW_MMAP  # else what `Appends.contested` says cannot be mapped
+            InitFeature.ASYNC_READ
+            | InitFeature.ATOMIC_O_TRUNC
+            | InitFeature.AUTO_INVAL_DATA
+            | InitFeature.BIG_WRITES
+            | InitFeature.DO_READDIRPLUS
+            | InitFeature.ASYNC_DIO
+            | InitFeature.PARALLEL_DIROPS
+            | InitFeature.MAX_PAGES
+            | InitFeature.INIT_EXT
+            | InitFeature.DIRECT_IO_ALLOW_MMAP  # else what `AppendTracker.contested` says cannot be mapped
         )
         if self._operations.enable_acl:
-            features |= Feature.POSIX_ACL | Feature.DONT_MASK  # lists are inherited instead
+            features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # lists are inherited instead
         if self._operations.enable_writeback_cache:
-            features |= Feature.WRITEBACK_CACHE
+            features |= InitFeature.WRITEBACK_CACHE
         if self._operations.xattrs:
             # Else the kernel asks for `security.capability` before every write.
-            features |= Feature.HANDLE_KILLPRIV_V2
+            features |= InitFeature.HANDLE_KILLPRIV_V2
         if self._operations.locks is not None:
-            features |= Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS
+            features |= InitFeature.POSIX_LOCKS | InitFeature.FLOCK_LOCKS
         if self._operations.idmappable:
-            features |= Feature.ALLOW_IDMAP
+            features |= InitFeature.ALLOW_IDMAP
         return features
 
     # ------------------------------------------------------------------ names
@@ -216,12 +216,12 @@ class Requests:
 
     async def statx(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is attributes and a birth time, whatever is asked for."""
-        return answers.extended(*await self._operations.statx(head[3], _caller(head)))
+        return answers.statx(*await self._operations.statx(head[3], _caller(head)))
 
     async def setattr(self, head: Head, body: memoryview) -> Buffer:
         """New attributes; where a time is to be now, the kernel has filled in its own."""
         valid, handle, size, *times, mode, uid, gid = wire.SETATTR_IN.unpack_from(body)
-        new: Any = answers.Attributes()
+        new: Any = answers.ReplyAttributes()
         new.st_mode, new.st_uid, new.st_gid, new.st_size = mode, uid, gid, size
         atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns = times
         new.st_atime_ns = atime * answers.NS + atime_ns
@@ -236,7 +236,7 @@ class Requests:
 
     async def statfs(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is for statvfs(3)."""
-        return answers.statistics(await self._operations.statfs(_caller(head)))
+        return answers.statfs(await self._operations.statfs(_caller(head)))
 
     async def access(self, head: Head, body: memoryview) -> Buffer:
         """What access(2) is asked for."""
@@ -366,7 +366,7 @@ class Requests:
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, cookie and length; the answer is entries."""
         handle, cookie, room, *_ = wire.READ_IN.unpack_from(body)
-        page = answers.Page(room)
+        page = answers.DirectoryPage(room)
         await self._operations.readdir(handle, cookie, page)
         return b"".join(page.parts)
 
@@ -398,15 +398,15 @@ class Requests:
         handle, owner, *wanted, _, _ = wire.LOCK_IN.unpack_from(body)
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
-        other = await self._asked(locks.test(head[3], handle, owner, Lock(*wanted)))
-        return wire.LOCK_OUT.pack(*(other or Lock(0, 0, fcntl.F_UNLCK, 0)))
+        other = await self._asked(locks.test(head[3], handle, owner, KernelLock(*wanted)))
+        return wire.LOCK_OUT.pack(*(other or KernelLock(0, 0, fcntl.F_UNLCK, 0)))
 
     async def setlk(self, head: Head, body: memoryview) -> Buffer:
         """A lock that is to be had now or not at all."""
         return await self._lock(head, body, wait=False)
 
     async def setlkw(self, head: Head, body: memoryview) -> Buffer:
-        """A lock that is waited for; see `PATIENT`."""
+        """A lock that is waited for; see `INTERRUPTIBLE`."""
         return await self._lock(head, body, wait=True)
 
     async def _lock(self, head: Head, body: memoryview, *, wait: bool) -> Buffer:
@@ -416,12 +416,12 @@ class Requests:
         flock = bool(flags & wire.LOCK_FLOCK)
 
         def attempt() -> Coroutine[Any, Any, None]:
-            return locks.set(head[3], handle, owner, Lock(*lock), flock=flock, wait=wait)
+            return locks.set(head[3], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
 
         await self._asked(wait_for_lock(attempt, head[6]) if wait else attempt())
         return _DONE
 
 
-PATIENT = frozenset({Opcode.SETLKW})  # may take for ever, and a signal ends them
+INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # may take for ever, and a signal ends them
 # Their handlers may have the kernel write pages or fetch attributes, and wait for those requests.
 NESTING = frozenset({Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK})

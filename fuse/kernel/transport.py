@@ -7,23 +7,23 @@ from typing import TYPE_CHECKING
 from dfs.codec import Buffer
 from dfs.fuse.kernel import answers, mounting, notices
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.desk import Desk
+from dfs.fuse.kernel.desk import RequestBuffer
 from dfs.fuse.kernel.loop import RequestLoop
-from dfs.fuse.kernel.requests import Requests
-from dfs.fuse.transport import Transport
+from dfs.fuse.kernel.requests import RequestDecoder
+from dfs.fuse.transport import FuseTransport
 
 if TYPE_CHECKING:
     from dfs.fuse.operations import Operations
 
 
-class KernelTransport(Transport):
+class KernelTransport(FuseTransport):
     """Mounts, and serves with a `RequestLoop`."""
 
     forms = answers.FORMS
     _loop: RequestLoop | None = None
     _mountpoint = ""
 
-    def __init__(self, desk: Desk | None = None) -> None:
+    def __init__(self, desk: RequestBuffer | None = None) -> None:
         """`desk`: where requests lie, if that is no matter of this process alone."""
         self._desk = desk
 
@@ -33,7 +33,7 @@ class KernelTransport(Transport):
 
     def adopt(self, operations: "Operations", mountpoint: str, device: int) -> None:
         """Serve what is mounted already."""
-        requests = Requests(operations)
+        requests = RequestDecoder(operations)
         self.device, self._mountpoint = device, mountpoint
         self._loop = RequestLoop(
             device,

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from dfs.errors import DfsError, UnknownMethod
-from dfs.metadata.collect.counts import CHUNK, Counts
+from dfs.metadata.collect.counts import CHUNK, RefCounts
 
 PAGE = 1000  # chunks in one answer
 
@@ -15,7 +15,7 @@ Ask = Callable[[int, tuple[Any, ...]], Awaitable[tuple[int, tuple[tuple[bytes, b
 
 
 async def settle(
-    counts: Counts, servers: Iterable[int], ask: Ask, *, believe: bool
+    counts: RefCounts, servers: Iterable[int], ask: Ask, *, believe: bool
 ) -> dict[int, DfsError]:
     """Look at all accounts; errors by server.  `ask` sends `chunk.accounts` to one.
 

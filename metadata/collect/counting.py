@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
-from dfs.metadata.collect.counts import CHUNK, HOMES, NODE, Counts, Reference, Waiting
+from dfs.metadata.collect.counts import AT_REPLICAS, CHUNK, NODE, Garbage, RefCounts, Reference
 from dfs.volume.items import EXTENT, decode_extent
-from dfs.volume.node import Node, decode
+from dfs.volume.node import TreeNode, decode
 
 AT_ONCE = 256  # nodes in memory, besides the names of their children
 
@@ -22,10 +22,10 @@ class Unreadable(DfsError):
     """A tree has a node that cannot be read, so nobody knows what it names."""
 
 
-class Tally:
+class RootCounter:
     """Keeps `counts` true to a changing set of roots."""
 
-    def __init__(self, counts: Counts, fetch: Fetch) -> None:
+    def __init__(self, counts: RefCounts, fetch: Fetch) -> None:
         """`fetch` gets encoded nodes; it raises `NotFound` or `NoQuorum` if it cannot."""
         self._counts = counts
         self._fetch = fetch
@@ -52,7 +52,7 @@ class Tally:
             todo = self._counts.unref_nodes({root: 1})
             while todo:
                 self._counts.add_garbage(
-                    Waiting(NODE, name, HOMES, family, 0, 0) for name in todo[-AT_ONCE:]
+                    Garbage(NODE, name, AT_REPLICAS, family, 0, 0) for name in todo[-AT_ONCE:]
                 )
                 try:
                     children, gone = await self._look(root, todo)
@@ -60,7 +60,7 @@ class Tally:
                     raise _unreadable(root, e) from e
                 dead = self._counts.unref_chunks(gone)
                 self._counts.add_garbage(
-                    Waiting(CHUNK, r.chunk_id, HOMES, family, 0, r.size) for r in dead
+                    Garbage(CHUNK, r.chunk_id, AT_REPLICAS, family, 0, r.size) for r in dead
                 )
                 todo += self._counts.unref_nodes(children)
             self._counts.drop_root(root)
@@ -90,7 +90,7 @@ def _unreadable(root: bytes, why: DfsError) -> Unreadable:
     return Unreadable(f"tree {root.hex()[:16]} cannot be read: {why}")
 
 
-def references(leaf: Node) -> Iterator[Reference]:
+def references(leaf: TreeNode) -> Iterator[Reference]:
     """Chunks that the extents in a leaf name, each as often as it is named."""
     for key, value in zip(leaf.keys, leaf.values, strict=True):
         if key[8] == EXTENT:

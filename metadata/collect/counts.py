@@ -19,7 +19,7 @@ FORMAT = 1
 SHORT = 16  # bytes of a name
 CACHE = 32 << 10  # KiB
 NODE, CHUNK = 0, 1
-HOMES = -1
+AT_REPLICAS = -1
 _PAGE = 500  # names in one query
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
@@ -53,7 +53,7 @@ class Reference(NamedTuple):
     ino: int
 
 
-class Waiting(NamedTuple):
+class Garbage(NamedTuple):
     """Something that nothing names, and that is not deleted yet."""
 
     kind: int
@@ -64,7 +64,7 @@ class Waiting(NamedTuple):
     size: int
 
 
-class Counts:
+class RefCounts:
     """The table; `path` may be ":memory:"."""
 
     def __init__(self, path: str) -> None:
@@ -270,18 +270,18 @@ class Counts:
 
     # -- garbage
 
-    def add_garbage(self, rows: Iterable[Waiting]) -> None:
+    def add_garbage(self, rows: Iterable[Garbage]) -> None:
         """Note what nothing names; what is noted already keeps its age."""
         self._db.executemany("INSERT OR IGNORE INTO waiting VALUES (?, ?, ?, ?, ?, ?)", rows)
 
-    def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Waiting]:
+    def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Garbage]:
         """Garbage after a name and place, in their order."""
         rows = self._db.execute(
             "SELECT * FROM waiting WHERE kind = ? AND (id, place) > (?, ?)"
             " ORDER BY id, place LIMIT ?",
             (kind, *after, limit),
         )
-        return [Waiting(*row) for row in rows]
+        return [Garbage(*row) for row in rows]
 
     def end_grace(self, kind: int, names: Sequence[bytes]) -> None:
         """What nothing ever named, as far as is known, is not spared any more."""
@@ -289,7 +289,7 @@ class Counts:
             "UPDATE waiting SET since = 0 WHERE kind = ? AND id = ?", [(kind, i) for i in names]
         )
 
-    def remove_garbage(self, rows: Iterable[Waiting]) -> None:
+    def remove_garbage(self, rows: Iterable[Garbage]) -> None:
         """It is deleted, or named again."""
         self._db.executemany(
             "DELETE FROM waiting WHERE kind = ? AND id = ? AND place = ?", [row[:3] for row in rows]
@@ -339,10 +339,10 @@ class Counts:
 
 
 @contextlib.contextmanager
-def opened(path: str) -> Iterator[Counts]:
+def opened(path: str) -> Iterator[RefCounts]:
     """The table in the file `path`; raises `DiskFull`, and `Corrupt` if it has to begin anew."""
     try:
-        with contextlib.closing(Counts(path)) as counts:
+        with contextlib.closing(RefCounts(path)) as counts:
             yield counts
     except (sqlite3.Error, ExceptionGroup) as group:
         error = next(leaves(group))

@@ -10,17 +10,17 @@ from dfs.client.membership import Membership
 from dfs.clock import SystemClock
 from dfs.cluster.map import ClusterMap
 from dfs.metadata.collect import retentionclock
-from dfs.metadata.collect.counts import Counts, opened
-from dfs.metadata.collect.report import Report
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import RefCounts, opened
+from dfs.metadata.collect.report import GcReport
+from dfs.metadata.collect.round import GcCycle
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import refuse_banned
+from dfs.rpc.credentials import revocation_reason
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 
 
 def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
-    """See `Counts.about`."""
+    """See `RefCounts.about`."""
     with opened(path) as counts:
         return counts.about(prefix)
 
@@ -38,7 +38,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
         clock=clock,
         random=random,
         epoch=lambda: keeper.current.epoch,
-        welcome=lambda peer: refuse_banned(keeper.current, peer),
+        welcome=lambda peer: revocation_reason(keeper.current, peer),
     )
     keeper = MapKeeper(first, rpc=endpoint, clock=clock, random=random)
     with opened(path) as counts:
@@ -46,17 +46,17 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
             await nursery.start(endpoint.run)
             blobs = BlobClient(endpoint, keeper, clock)
             cluster = Cluster(endpoint, keeper, blobs, clock, random)
-            report = await run_round(cluster, counts, urgent=urgent, dry=dry)
+            report = await run_cycle(cluster, counts, urgent=urgent, dry=dry)
             nursery.cancel_scope.cancel()
     return report.as_dict()
 
 
-async def run_round(cluster: Cluster, counts: Counts, *, urgent: bool, dry: bool) -> Report:
+async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: bool) -> GcReport:
     """One round, with the cluster's settings and its retention clock."""
     rate = (await Membership(cluster).settings()).gc_rate
     reading = await retentionclock.tick(cluster)
     now = reading.now
-    report = await Round(
+    report = await GcCycle(
         cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now
     ).run()
     if (minutes := (reading.wall - now) // (60 * 10**9)) > 0:

@@ -10,7 +10,7 @@ from dfs.volume.items import ROUND_KEY
 WRITERS = 8  # names of sessions that a state tells
 
 
-def inheriting(kept: Sequence[State], gone: Container[int]) -> list[State]:
+def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:
     """States that stay and tell now who wrote for those before them that go; `gone`: their seqs."""
     found: list[State] = []
     names: dict[str, None] = {}
@@ -25,7 +25,7 @@ def inheriting(kept: Sequence[State], gone: Container[int]) -> list[State]:
     return found
 
 
-def changing(
+def history_transaction(
     volume_id: bytes,
     new: Sequence[State],
     gone: Sequence[State],

@@ -18,9 +18,9 @@ from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError
-from dfs.grants import PREFIX, merged
+from dfs.grants import PREFIX, merge_siblings
 from dfs.ids import CLUSTER_SPACE
-from dfs.metadata.collect.counts import OVER, Counts
+from dfs.metadata.collect.counts import OVER, RefCounts
 from dfs.metadata.collect.sizes import measure
 from dfs.volume import items, tree
 from dfs.volume.effects import ADD, INT_MIN
@@ -40,19 +40,19 @@ async def writable(cluster: Cluster) -> set[bytes]:
     """Volumes that some user may write; raises `NoQuorum` and the like."""
     found: set[bytes] = set()
     async for entry in KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT).scan(PREFIX):
-        grants = merged(entry.values)
+        grants = merge_siblings(entry.values)
         if grants is not None and not grants.admin:
             found.update(volume for volume, (_, writes) in grants.volumes.items() if writes)
     return found
 
 
-class Quotas:
+class QuotaEnforcer:
     """Of all volumes, in one round of the collector."""
 
     def __init__(
         self,
         cluster: Cluster,
-        counts: Counts,
+        counts: RefCounts,
         volumes: Sequence[VolumeInfo],
         roots: Mapping[bytes, bytes],
         users: set[bytes],

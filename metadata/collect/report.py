@@ -1,18 +1,18 @@
-"""`Report`: what a round of the collector came to."""
+"""`GcReport`: what a round of the collector came to."""
 
 from dataclasses import dataclass, field
 from typing import Any
 
 
 @dataclass(slots=True)
-class Report:
+class GcReport:
     """What a round came to; `as_dict` is what `dfs gc status` shows."""
 
     round: int = 0
     began: int = 0  # ns of wall time
     took: float = 0.0
     need: bool = False  # a disk has passed its first level
-    level: int = 0  # of the fullest disk, as `dfs.limits.Level`
+    level: int = 0  # of the fullest disk, as `dfs.limits.DiskLevel`
     volumes: int = 0
     states: int = 0  # kept by history, after this round
     dropped: int = 0  # states of history given up

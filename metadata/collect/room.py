@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from dfs.client.connect import Cluster
 from dfs.errors import DfsError
-from dfs.metadata.collect.counts import Counts
+from dfs.metadata.collect.counts import RefCounts
 from dfs.volume import items, tree
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
@@ -16,7 +16,7 @@ from dfs.volume.nodecache import NodeCache
 TIMEOUT = 10.0  # seconds
 
 
-async def reclaimable(cluster: Cluster, counts: Counts, stays: Mapping[bytes, bytes]) -> int:
+async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]) -> int:
     """Plain bytes of chunks that can be given up; `stays`: roots that cannot -> their family."""
     known, needed = counts.sizes(), dict[bytes, int]()
     left = counts.families()

@@ -15,23 +15,23 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.pins import expired
 from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
-from dfs.client.session.marking import Marked, mark, wrote
+from dfs.client.session.marking import ForcedCheckpoint, force_checkpoint, recent_writers
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
 from dfs.cluster import chunkhomes
-from dfs.cluster.map import CHUNK, METADATA, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.hashing import partition_of
 from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.collect import accounts, endings, orphans, room
 from dfs.metadata.collect import counts as table
-from dfs.metadata.collect.counting import Tally, Unreadable
-from dfs.metadata.collect.counts import HOMES, Counts, Waiting
-from dfs.metadata.collect.keeping import WRITERS, changing, inheriting
-from dfs.metadata.collect.quotas import Quotas, writable
-from dfs.metadata.collect.report import Report
-from dfs.rounds import round_of, stamp_of
+from dfs.metadata.collect.counting import RootCounter, Unreadable
+from dfs.metadata.collect.counts import AT_REPLICAS, Garbage, RefCounts
+from dfs.metadata.collect.keeping import WRITERS, history_transaction, inherit_writers
+from dfs.metadata.collect.quotas import QuotaEnforcer, writable
+from dfs.metadata.collect.report import GcReport
+from dfs.rounds import gc_cycle_of, gc_epoch_of
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.history import least_useful, policy_of, surplus
 
@@ -53,21 +53,21 @@ _ROLES = {table.CHUNK: CHUNK, table.NODE: METADATA}
 _METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
 
 
-class Server(NamedTuple):
+class GcServer(NamedTuple):
     """A daemon in one of its roles, as `counts` numbers them."""
 
     kind: int
     number: int
 
 
-class Roots(NamedTuple):
+class GcRoots(NamedTuple):
     """Trees that are kept."""
 
     named: dict[bytes, bytes]  # root -> family of its volume: its salt
     heads: dict[bytes, tuple[bytes, bytes]]  # volume -> newest root, and the one before
 
 
-class Round:
+class GcCycle:
     """Runs one round over `counts`; make a new one for the next."""
 
     KNOWN = 1  # a server deletes if it was told of the round so many before this one
@@ -77,7 +77,7 @@ class Round:
     def __init__(
         self,
         cluster: Cluster,
-        counts: Counts,
+        counts: RefCounts,
         *,
         urgent: bool = False,
         dry: bool = False,
@@ -95,17 +95,17 @@ class Round:
         self._clock = cluster.clock
         self._retention_time = retention_time
         self._urgent = urgent
-        self.report = Report(rate=rate)
+        self.report = GcReport(rate=rate)
         self._blocked: set[bytes] = set()  # families of volumes of which not all is known
         self._dry = dry
         self._asked: set[bytes] = set()  # volumes that were to be marked
         self._waits = False  # nothing at all is deleted in this round
 
-    async def run(self) -> Report:
+    async def run(self) -> GcReport:
         """Raises `DfsError` if the round cannot begin, or its number may be somebody else's."""
         report, clock = self.report, self._clock
         report.began, started = clock.time_ns(), clock.monotonic()
-        own = await mark(self._cluster, SYSTEM_VOLUME, NEXT, deadline=FOLD)
+        own = await force_checkpoint(self._cluster, SYSTEM_VOLUME, NEXT, deadline=FOLD)
         report.round = number = own.gc_cycle
         if self._counts.note("round") != number - 1:
             self._counts.forget_cursors()  # what others judged meanwhile is not known here
@@ -129,7 +129,7 @@ class Round:
             await self._keep_history(session, volumes, marks)
             # Whoever asked for a tree before its volume was marked lists it by now, or has to ask
             # again (`dfs.client.snapshots`).
-            await mark(self._cluster, SYSTEM_VOLUME, BARRIER, deadline=FOLD)
+            await force_checkpoint(self._cluster, SYSTEM_VOLUME, BARRIER, deadline=FOLD)
             volumes = await registry.list()
             late = [info for info in volumes if info.volume_id not in self._asked]
             marks |= await self._mark_all(late, number)
@@ -166,11 +166,11 @@ class Round:
 
     # ------------------------------------------------------------------------- rounds and marks
 
-    async def _tell(self, number: int) -> set[Server]:
+    async def _tell(self, number: int) -> set[GcServer]:
         """Tell all daemons of the round; those that knew the one before, which may delete."""
-        ready: set[Server] = set()
+        ready: set[GcServer] = set()
 
-        async def tell(kind: int, node: Node) -> None:
+        async def tell(kind: int, node: ClusterNode) -> None:
             name = f"{_ROLES[kind]} daemon of {node.name}"
             try:
                 (before, level), _ = await self._call(
@@ -185,7 +185,7 @@ class Round:
                 self.report.need |= level > 0
                 self.report.level = max(self.report.level, level)
                 if before >= number - self.KNOWN:
-                    ready.add(Server(kind, node.number))
+                    ready.add(GcServer(kind, node.number))
 
         async with trio.open_nursery() as nursery:
             for node in self._cluster.get_map().nodes:
@@ -195,15 +195,17 @@ class Round:
                     nursery.start_soon(tell, table.CHUNK, node)
         return ready
 
-    async def _mark_all(self, volumes: Sequence[VolumeInfo], number: int) -> dict[bytes, Marked]:
-        marks: dict[bytes, Marked] = {}
+    async def _mark_all(
+        self, volumes: Sequence[VolumeInfo], number: int
+    ) -> dict[bytes, ForcedCheckpoint]:
+        marks: dict[bytes, ForcedCheckpoint] = {}
         slots = trio.Semaphore(VOLUMES)
 
         async def one(info: VolumeInfo) -> None:
             self._asked.add(info.volume_id)
             async with slots:
                 try:
-                    found = await mark(
+                    found = await force_checkpoint(
                         self._cluster, info.volume_id, number, deadline=FOLD, patience=ANSWER
                     )
                 except (VolumeNotFound, VolumeDeleted):
@@ -227,7 +229,9 @@ class Round:
         self.report.volumes += len(volumes)
         return marks
 
-    async def _purge(self, volumes: Sequence[VolumeInfo], marks: dict[bytes, Marked]) -> None:
+    async def _purge(
+        self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
+    ) -> None:
         """Remove what programs that are gone had open of deleted files, where nobody else can."""
         for info in volumes:
             found = marks.get(info.volume_id)
@@ -248,7 +252,7 @@ class Round:
     # ------------------------------------------------------------------------- what is kept
 
     async def _keep_history(
-        self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, Marked]
+        self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
     ) -> None:
         """Add the states of this round, and give up what the policies or the disks ask for."""
         now = self._clock.time_ns()
@@ -257,7 +261,7 @@ class Round:
 
         def in_round() -> bool:
             """Whether no other collector has begun one since: it may have collected these trees."""
-            return round_of(session.least_stamp) < self.report.round
+            return gc_cycle_of(session.least_stamp) < self.report.round
 
         for info in volumes:
             found = marks.get(info.volume_id)
@@ -265,7 +269,7 @@ class Round:
             new: list[State] = []
             last = kept[-1].root if kept else b""
             if found is not None and info.state == CREATED and found.root not in (b"", last):
-                names, _ = await wrote(self._cluster, info.volume_id)
+                names, _ = await recent_writers(self._cluster, info.volume_id)
                 new = [
                     State(found.seq, now, found.root, made_by=tuple(dict.fromkeys(names))[:WRITERS])
                 ]
@@ -275,8 +279,8 @@ class Round:
             gone = [state for state in gone if state in kept]
             pins = await session.read(partial(expired, volume_id=info.volume_id, now=expiry))
             if new or gone or pins:
-                heirs = inheriting([*kept, *new], gone_seqs)
-                change = changing(info.volume_id, [*new, *heirs], gone, pins, in_round)
+                heirs = inherit_writers([*kept, *new], gone_seqs)
+                change = history_transaction(info.volume_id, [*new, *heirs], gone, pins, in_round)
                 await session.transact(change)
             self.report.states += len(kept) + len(new) - len(gone)
             self.report.dropped += len(gone)
@@ -304,9 +308,9 @@ class Round:
         self,
         session: Session,
         volumes: Sequence[VolumeInfo],
-        marks: dict[bytes, Marked],
-        own: Marked,
-    ) -> Roots:
+        marks: dict[bytes, ForcedCheckpoint],
+        own: ForcedCheckpoint,
+    ) -> GcRoots:
         """Everything that keeps something, as the system volume has it now."""
         before = self._counts.heads()
         heads: dict[bytes, tuple[bytes, bytes]] = {}
@@ -333,9 +337,9 @@ class Round:
             for listed in (states.history, states.snapshots):
                 kept = await session.read(partial(listed, volume_id=info.volume_id))
                 roots.update((state.root, family) for state in kept if state.root)
-        return Roots(roots, heads)
+        return GcRoots(roots, heads)
 
-    async def _count(self, roots: Roots) -> None:
+    async def _count(self, roots: GcRoots) -> None:
         """Have the table count these roots and no others."""
         try:
             await self._recount(roots)
@@ -344,14 +348,14 @@ class Round:
             self._counts.reset()
             await self._recount(roots)
 
-    async def _recount(self, roots: Roots) -> None:
+    async def _recount(self, roots: GcRoots) -> None:
         """Births come before deaths: what both trees have does not die."""
 
         async def fetch(names: Sequence[bytes]) -> dict[bytes, bytes]:
             return await self._cluster.blobs.get_many(names, timeout=REQUEST)
 
         counts, report = self._counts, self.report
-        tally = Tally(counts, fetch)
+        tally = RootCounter(counts, fetch)
         with counts.transaction():
             old = counts.roots()
             for root in sorted(roots.named.keys() - old.keys()):
@@ -367,7 +371,7 @@ class Round:
         report.read_bytes += tally.read_bytes
 
     async def _look_after_users(
-        self, volumes: Sequence[VolumeInfo], marks: dict[bytes, Marked], roots: Roots
+        self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint], roots: GcRoots
     ) -> None:
         """Take off their accounts what is named, and see who writes past a quota."""
         try:
@@ -386,7 +390,7 @@ class Round:
         servers = [node.number for node in self._cluster.get_map().nodes if node.chunk_addr]
         failed = await accounts.settle(self._counts, servers, ask, believe=bool(self._blocked))
         self.report.held_up += [f"accounts at node {number}: {e}" for number, e in failed.items()]
-        quotas = Quotas(self._cluster, self._counts, volumes, roots.named, users)
+        quotas = QuotaEnforcer(self._cluster, self._counts, volumes, roots.named, users)
         ready = [info.volume_id for info in volumes if info.state == CREATED]
         closed = await quotas.check({v: marks[v].root for v in ready if v in marks})
         self.report.closed = [*closed.values()]
@@ -394,7 +398,7 @@ class Round:
 
     # ------------------------------------------------------------------------- what goes
 
-    async def _judge(self, ready: set[Server], number: int) -> None:
+    async def _judge(self, ready: set[GcServer], number: int) -> None:
         """Look whether anything names what has come to each server up to two rounds ago."""
         for server in sorted(ready):
             cursor = self._counts.cursor(*server)
@@ -411,26 +415,33 @@ class Round:
                 if not found:
                     break
 
-    def _note(self, server: Server, found: Sequence[tuple[bytes, int]]) -> None:
+    def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
         """Note as garbage what nothing names of the things that came to a server."""
         kind, number = server
         named = self._counts.referenced(kind, [name for name, _ in found])
         now = self._clock.time_ns()
         self._counts.add_garbage(
-            Waiting(kind, name, HOMES if number in self._homes(kind, name) else number, b"", now, n)
+            Garbage(
+                kind,
+                name,
+                AT_REPLICAS if number in self._homes(kind, name) else number,
+                b"",
+                now,
+                n,
+            )
             for name, n in found
             if name not in named
         )
         self.report.judged += len(found)
 
-    async def _sweep(self, ready: set[Server], number: int) -> None:
+    async def _sweep(self, ready: set[GcServer], number: int) -> None:
         """Delete garbage where it is, but what may be in use there."""
         report = self.report
         rate = 0.0 if self._urgent or report.need else report.rate
         most = min(PAGE, max(1, int(rate))) if rate else PAGE
         until = self._clock.monotonic() + SPREAD
         for kind in (table.CHUNK, table.NODE):
-            after = b"", HOMES
+            after = b"", AT_REPLICAS
             while page := self._counts.garbage(kind, after, most):
                 after = page[-1].id, page[-1].place
                 named = self._counts.referenced(kind, [row.id for row in page])
@@ -446,7 +457,7 @@ class Round:
                         return
                     await trio.sleep(len(due) / rate)
 
-    def _due(self, row: Waiting) -> bool:
+    def _due(self, row: Garbage) -> bool:
         if self._blocked and (
             row.kind == table.NODE or not row.family or row.family in self._blocked
         ):
@@ -455,18 +466,18 @@ class Round:
         return not row.since or hurry or self._expiry_time() - row.since > DAY
 
     async def _delete(
-        self, kind: int, rows: Sequence[Waiting], ready: set[Server], number: int
+        self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int
     ) -> set[bytes]:
         """Ask for deletion; what stays somewhere since it was put or touched lately."""
         stayed: set[bytes] = set()
         before = number - self.SPARED
-        before = stamp_of(before) if kind == table.CHUNK else before
+        before = gc_epoch_of(before) if kind == table.CHUNK else before
         places: dict[int, list[bytes]] = {}
         for row in rows:
-            for node in self._homes(kind, row.id) if row.place == HOMES else (row.place,):
+            for node in self._homes(kind, row.id) if row.place == AT_REPLICAS else (row.place,):
                 places.setdefault(node, []).append(row.id)
         for node, names in places.items():
-            if Server(kind, node) not in ready:
+            if GcServer(kind, node) not in ready:
                 self._counts.put_cursor(kind, node, b"")  # it is judged anew when it is back
                 continue
             try:
@@ -485,7 +496,7 @@ class Round:
         homes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
         homes += cluster.out(role)
         if kind == table.CHUNK:
-            return tuple(dict.fromkeys((*homes, *chunkhomes.homes_of(cluster, name))))
+            return tuple(dict.fromkeys((*homes, *chunkhomes.replicas_of(cluster, name))))
         return homes
 
     async def _call(

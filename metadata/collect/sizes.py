@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from dfs.codec import unpack
 from dfs.ids import copies_of
-from dfs.metadata.collect.counts import Counts
+from dfs.metadata.collect.counts import RefCounts
 from dfs.volume.items import EXTENT, F_KIND, F_SIZE, GROUP_SIZE, INODE, REG
-from dfs.volume.node import Node, decode
+from dfs.volume.node import TreeNode, decode
 
 AT_ONCE = 256  # nodes in memory, for each level
 MOST = 1 << 62  # users put any number into an inode
@@ -28,7 +28,7 @@ class Size(NamedTuple):
     items: int = 0  # of the tree itself
 
 
-async def measure(counts: Counts, fetch: Fetch, root: bytes, copies: int) -> Size:
+async def measure(counts: RefCounts, fetch: Fetch, root: bytes, copies: int) -> Size:
     """What the tree `root` holds; raises what `fetch` does, and `Corrupt`.
 
     `copies`: as many as the cluster keeps of what asks for no other number.
@@ -36,7 +36,7 @@ async def measure(counts: Counts, fetch: Fetch, root: bytes, copies: int) -> Siz
     return await _sum(counts, fetch, (root,), copies) if root else Size()
 
 
-async def _sum(counts: Counts, fetch: Fetch, names: Sequence[bytes], copies: int) -> Size:
+async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: int) -> Size:
     """The same of some nodes of one level."""
     known = counts.sizes_of(names)
     found = [Size(*size) for size in known.values()]
@@ -60,7 +60,7 @@ def _total(sizes: Iterable[Size]) -> Size:
     return Size(*(min(sum(column), MOST) for column in zip(Size(), *sizes, strict=True)))
 
 
-def _leaf(node: Node, copies: int) -> Size:
+def _leaf(node: TreeNode, copies: int) -> Size:
     files = inodes = stored = size = 0
     for key, value in zip(node.keys, node.values, strict=True):
         size += len(key) + len(value)

@@ -5,14 +5,14 @@ from typing import Any
 from dfs.metadata.home.requests import Commit, Request
 from dfs.volume.effects import Effect
 
-Verdicts = tuple[bool, ...]
+CommitResults = tuple[bool, ...]
 Answer = (
     Any  # Commit: (seq, verdicts); Open: sid; DelegationChange: epoch; else (); or the DfsError
 )
 Answers = list[tuple[Request, Answer]]
 
 
-class Formed:
+class FormedBatch:
     """Result of forming a batch."""
 
     __slots__ = ("answers", "confirm", "payload")
@@ -26,7 +26,7 @@ class Formed:
         self.confirm = confirm
 
 
-class Flight:
+class InFlightBatch:
     """A batch that was handed out to be proposed."""
 
     __slots__ = ("answers", "control", "parts", "payload")
@@ -41,7 +41,7 @@ class Flight:
         self.control = answers[0][0] if parts is None else None
 
 
-def accepted(request: Commit, verdicts: Verdicts) -> tuple[Effect, ...]:
+def accepted_effects(request: Commit, verdicts: CommitResults) -> tuple[Effect, ...]:
     """Effects of the accepted transactions, in order."""
     txns = request.txns
     if len(txns) == 1:

@@ -5,8 +5,8 @@ stores the new nodes on W homes each *before* it returns, so that a root that re
 can be read.  It is a pure function of its arguments (equal content, equal tree): two folds of the
 same entries, at two homes or twice at one, store the same blobs and return the same root.
 
-Folding may hold the GIL for seconds, so production runs it in another process (`process_folder`),
-unless there is next to nothing to fold; the simulator and tests run it in place (`inline_folder`).
+Folding may hold the GIL for seconds, so production runs it in another process (`process_builder`),
+unless there is next to nothing to fold; the simulator and tests run it in place (`inline_builder`).
 It goes through the keys in slices (`dfs.volume.slices`): it holds a part of the effects and the
 nodes of one slice, however many nodes of a large tree the entries touch, and the entries lie
 outside the process (`metadata.home.spool`).
@@ -23,15 +23,15 @@ from dfs.cluster.map import ClusterMap
 from dfs.env import Processes
 from dfs.metadata.home.spool import Spooled, spool
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import refuse_banned
+from dfs.rpc.credentials import revocation_reason
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume import entries as journal
 from dfs.volume.effects import Effect, of_entry
-from dfs.volume.fold import fold as fold_effects
-from dfs.volume.node import GetNode, Missing, Node
+from dfs.volume.fold import build_checkpoint as fold_effects
+from dfs.volume.node import GetNode, Missing, TreeNode
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.slices import settle, slices
+from dfs.volume.slices import slices, split_final
 
 CACHE_BYTES = 16 << 20  # of nodes; a slice touches some 10 MiB, and needs them at the same time
 ROUNDS = 16  # of fetching nodes for one slice, after which it gets twice the room
@@ -39,9 +39,9 @@ PUT_BYTES = 512 << 10  # of nodes that are stored at a time: commits queue behin
 SMALL = 16 << 10  # bytes of entries: folded within milliseconds, where a process takes a second
 TIMEOUT = 60.0  # seconds for each exchange of blobs
 SAMPLE = 256  # nodes of a level that an estimate looks at
-WORKER = "dfs.metadata.home.checkpoint:fold_in_worker"
+WORKER = "dfs.metadata.home.checkpoint:build_in_worker"
 
-Folder = Callable[[bytes, bytes, Sequence[bytes]], Awaitable[tuple[bytes, int]]]
+TreeBuilder = Callable[[bytes, bytes, Sequence[bytes]], Awaitable[tuple[bytes, int]]]
 # (root, salt, DATA entries) -> (new root, estimated bytes of the tree); its nodes are durable then
 
 
@@ -56,7 +56,7 @@ class _Effects:
             yield from of_entry(journal.decode(entry))
 
 
-async def fold(
+async def build_tree(
     blobs: BlobClient, root: bytes, salt: bytes, entries: Iterable[bytes]
 ) -> tuple[bytes, int]:
     """(new root, estimated bytes of the tree) after the effects of DATA entries, oldest first.
@@ -83,7 +83,7 @@ async def fold(
                 cache.budget *= 2
         cache.add(nodes)
         held.update(nodes)
-        final, held = settle(held, root, beyond)
+        final, held = split_final(held, root, beyond)
         made.update(final)
         if not beyond or sum(map(len, made.values())) >= PUT_BYTES:
             await _store(blobs, made.values())
@@ -122,8 +122,8 @@ def estimate(get_node: GetNode, root: bytes) -> int:
     return int(total)
 
 
-def _held(get_node: GetNode, names: Sequence[bytes]) -> list[Node]:
-    nodes: list[Node] = []
+def _held(get_node: GetNode, names: Sequence[bytes]) -> list[TreeNode]:
+    nodes: list[TreeNode] = []
     for name in names:
         try:
             nodes.append(get_node(name))
@@ -134,24 +134,24 @@ def _held(get_node: GetNode, names: Sequence[bytes]) -> list[Node]:
     return nodes
 
 
-def _size(node: Node) -> int:
+def _size(node: TreeNode) -> int:
     return sum(map(len, node.keys)) + sum(map(len, node.values))
 
 
-def inline_folder(blobs: BlobClient) -> Folder:
+def inline_builder(blobs: BlobClient) -> TreeBuilder:
     """Fold in this process, over `blobs`."""
 
     async def folder(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
-        return await fold(blobs, root, salt, entries)
+        return await build_tree(blobs, root, salt, entries)
 
     return folder
 
 
-def process_folder(
+def process_builder(
     processes: Processes, get_map: Callable[[], ClusterMap], blobs: BlobClient
-) -> Folder:
+) -> TreeBuilder:
     """Fold in a worker process, which connects to the cluster itself; in place what is `SMALL`."""
-    in_place = inline_folder(blobs)
+    in_place = inline_builder(blobs)
 
     async def folder(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
         if sum(map(len, entries)) <= SMALL:
@@ -163,7 +163,7 @@ def process_folder(
     return folder
 
 
-async def fold_in_worker(
+async def build_in_worker(
     map_bytes: bytes, root: bytes, salt: bytes, path: str
 ) -> tuple[bytes, int]:
     """`fold` of spooled entries, for a process that has nothing but its arguments."""
@@ -174,13 +174,13 @@ async def fold_in_worker(
         name="checkpoint",
         clock=clock,
         random=random,
-        welcome=lambda peer: refuse_banned(keeper.current, peer),
+        welcome=lambda peer: revocation_reason(keeper.current, peer),
     )
     # homes may move meanwhile
     keeper = MapKeeper(cluster, rpc=endpoint, clock=clock, random=random)
     async with trio.open_nursery() as nursery:
         await nursery.start(endpoint.run)
         blobs = BlobClient(endpoint, keeper, clock)
-        result = await fold(blobs, root, salt, Spooled(path))
+        result = await build_tree(blobs, root, salt, Spooled(path))
         nursery.cancel_scope.cancel()
     return result

@@ -10,13 +10,13 @@ import trio
 
 from dfs.clock import Clock
 from dfs.errors import DfsError
-from dfs.metadata.home.checkpoint import Folder
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.pace import Pace
+from dfs.metadata.home.checkpoint import TreeBuilder
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.pace import CommitThrottle
 from dfs.metadata.home.requests import Checkpoint
 from dfs.metadata.home.tail import kind_of
-from dfs.metadata.home.term import Term
-from dfs.metadata.home.volume import READ_BYTES, VolumeHome
+from dfs.metadata.home.term import LeaderTerm
+from dfs.metadata.home.volume import READ_BYTES, VolumeReplica
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,9 @@ CHECKPOINT_BYTES = 16 << 20  # of journal, or a hundredth of the tree if that is
 CHECKPOINT_AGE = 300.0  # seconds, if there is anything to fold
 REST_AFTER = 5.0  # seconds without any session: who opens the volume next wants a short journal
 REST_BYTES = 256 << 10  # of journal that are worth that
-FOLD_BYTES = 32 << 20  # of entries in one fold, at most: it takes some eight times that in memory
+MAX_CHECKPOINT_BYTES = (
+    32 << 20
+)  # of entries in one fold, at most: it takes some eight times that in memory
 WINDOW_NAMES = 500_000  # keys and groups in the conflict window: fold to shorten it
 SLOWED = 1.0  # seconds that a commit waits for checkpoints, at most
 LOOKS = (0.001, 0.05)  # seconds between looks whether it still has to: shortest and longest
@@ -35,14 +37,14 @@ class Checkpointer:
     """Of one volume at one home; idle while another home owns the ballot."""
 
     def __init__(
-        self, home: VolumeHome, clock: Clock, nursery: trio.Nursery, folder: Folder
+        self, home: VolumeReplica, clock: Clock, nursery: trio.Nursery, folder: TreeBuilder
     ) -> None:
         """Nothing happens before `tick`."""
         self._home = home
         self._clock = clock
         self._nursery = nursery
         self._folder = folder
-        self._pace = Pace()
+        self._pace = CommitThrottle()
         self._folding = False
         self._in_use_at = 0.0  # when a look found a session last
 
@@ -57,14 +59,14 @@ class Checkpointer:
             self._folding = True
             self._nursery.start_soon(self._checkpoint, term)
 
-    def _due(self, core: HomeCore, now: float) -> bool:
+    def _due(self, core: LeaderCore, now: float) -> bool:
         home, tail = self._home, self._home.tail
         if not tail.uncovered or now < self._pace.retry_at:
             return False
         return (
             core.marked > core.covered
             or now - home.checkpoint_at >= CHECKPOINT_AGE
-            or tail.uncovered_bytes >= fold_bytes(core)
+            or tail.uncovered_bytes >= checkpoint_bytes(core)
             or core.window_names > WINDOW_NAMES
             or (
                 now - max(self._in_use_at, home.control_entry_at) >= REST_AFTER
@@ -72,13 +74,13 @@ class Checkpointer:
             )
         )
 
-    async def _to_fold(self, core: HomeCore) -> tuple[int, int, list[bytes]]:
+    async def _to_fold(self, core: LeaderCore) -> tuple[int, int, list[bytes]]:
         """The oldest entries after the last checkpoint: (seq of the last, bytes, DATA entries).
 
         They end at a MARK, if there is one among them: that state is kept.
         """
         upto, size, data = core.covered, 0, []
-        most = fold_bytes(core)
+        most = checkpoint_bytes(core)
         while upto < core.seq and size < most:
             for seq, entry in self._home.journal.entries(upto, READ_BYTES):
                 upto = seq
@@ -91,7 +93,7 @@ class Checkpointer:
             await trio.lowlevel.checkpoint()  # reading may touch the disk
         return upto, size, data
 
-    async def _checkpoint(self, term: Term) -> None:
+    async def _checkpoint(self, term: LeaderTerm) -> None:
         """Fold the oldest entries into the tree and record it; harmless if another home does."""
         core, pace, name = term.core, self._pace, self._home.volume.hex()
         began, number = self._clock.monotonic(), core.gc_cycle
@@ -120,9 +122,9 @@ class Checkpointer:
 
     # ------------------------------------------------------------------------ the pace of commits
 
-    def unthrottled(self, core: HomeCore) -> bool:
+    def unthrottled(self, core: LeaderCore) -> bool:
         """Whether no commit has to wait."""
-        return self._pace.unthrottled(self._home.tail.uncovered_bytes, fold_bytes(core))
+        return self._pace.unthrottled(self._home.tail.uncovered_bytes, checkpoint_bytes(core))
 
     async def throttle(self, size: int) -> None:
         """Let checkpoints catch up, for a while, before a commit of `size` bytes.
@@ -132,7 +134,7 @@ class Checkpointer:
         """
         began, pace = self._clock.monotonic(), self._pace
         while (term := self._home.term) is not None:
-            loose, fold = self._home.tail.uncovered_bytes, fold_bytes(term.core)
+            loose, fold = self._home.tail.uncovered_bytes, checkpoint_bytes(term.core)
             waited = self._clock.monotonic() - began
             wanted = SLOWED if pace.stalled(loose, fold) else pace.delay(size, loose, fold)
             if waited >= min(wanted, SLOWED):
@@ -140,6 +142,6 @@ class Checkpointer:
             await trio.sleep(min(max(LOOKS[0], wanted - waited), LOOKS[1]))
 
 
-def fold_bytes(core: HomeCore) -> int:
+def checkpoint_bytes(core: LeaderCore) -> int:
     """Bytes of entries that are worth a fold, and that go into one."""
-    return min(max(CHECKPOINT_BYTES, core.tree_bytes // 100), FOLD_BYTES)
+    return min(max(CHECKPOINT_BYTES, core.tree_bytes // 100), MAX_CHECKPOINT_BYTES)

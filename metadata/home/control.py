@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dfs.errors import Busy, InvalidArgument, Outdated
 from dfs.ids import SessionId
 from dfs.metadata.home.batches import Answer
-from dfs.metadata.home.delegation import busy, change
-from dfs.metadata.home.deletion import deleted, over, users
+from dfs.metadata.home.delegation import lease_busy, lease_entry
+from dfs.metadata.home.deletion import client_sessions, deleted, session_ended
 from dfs.metadata.home.exclusion import Excluded
 from dfs.metadata.home.requests import (
     NONCE_SIZE,
     Checkpoint,
     Close,
     Configure,
-    Delegate,
-    DelegationChange,
     Delete,
     Flush,
+    GrantLease,
+    LeaseChange,
     Mark,
     Open,
     Replay,
@@ -31,16 +31,16 @@ from dfs.metadata.home.requests import (
     Succeed,
 )
 from dfs.metadata.home.sessions import DELETED, EXCLUSIVE
-from dfs.metadata.home.succession import hand_over, known, replaces
+from dfs.metadata.home.succession import hand_over, predecessor_outcome, replaces
 from dfs.volume import entries
 
 if TYPE_CHECKING:
-    from dfs.metadata.home.core import HomeCore
+    from dfs.metadata.home.core import LeaderCore
 
 MAX_SESSIONS = 4096
 
 
-class Plan(NamedTuple):
+class ControlPlan(NamedTuple):
     """The answer to a request: final already, or once an entry of that kind and body is chosen."""
 
     answer: Answer
@@ -48,85 +48,89 @@ class Plan(NamedTuple):
     body: tuple[Any, ...] | None = None  # None: no entry
 
 
-def plan(core: "HomeCore", request: Request) -> Plan | None:
+def plan(core: "LeaderCore", request: Request) -> ControlPlan | None:
     """What to do about a request whose turn has come; None: see `settled`, after a Confirm."""
     if isinstance(request, Open):
         return _plan_open(core, request)
     if isinstance(request, Delete):
         if core.deletion is not None:
-            return Plan(core.deletion.sid)
+            return ControlPlan(core.deletion.sid)
         if core.sessions and not request.force:
-            return Plan(Excluded(users(core.sessions.values())))
+            return ControlPlan(Excluded(client_sessions(core.sessions.values())))
         nonce = request.sid.to_bytes(NONCE_SIZE)
-        return Plan(request.sid, entries.SESSION, (request.sid, DELETED, nonce, request.name))
+        return ControlPlan(
+            request.sid, entries.SESSION, (request.sid, DELETED, nonce, request.name)
+        )
     if isinstance(request, Close):
         sids = _closing(core, request)
-        return Plan((), entries.CLOSE, (sids,)) if sids else None
+        return ControlPlan((), entries.CLOSE, (sids,)) if sids else None
     if isinstance(request, Succeed):
         found = _succession(core, request)
-        return None if found is None else Plan(*found)
-    if isinstance(request, DelegationChange):
-        body = change(request, core.epoch, core.holder, core.sessions)
-        return None if body is None else Plan(body[0], entries.DELEGATION, body)
+        return None if found is None else ControlPlan(*found)
+    if isinstance(request, LeaseChange):
+        body = lease_entry(request, core.epoch, core.holder, core.sessions)
+        return None if body is None else ControlPlan(body[0], entries.DELEGATION, body)
     if isinstance(request, Checkpoint):
         if request.covered <= core.covered:
-            return Plan(())
+            return ControlPlan(())
         if request.round < core.gc_cycle - 1:  # nobody names its nodes yet: some may be collected
-            return Plan(
+            return ControlPlan(
                 Outdated(
                     f"the checkpoint began in GC cycle {request.round}, but cycle {core.gc_cycle} has"
                     " started"
                 )
             )
         control = core.control_state(request.tree_bytes)
-        return Plan((), entries.CHECKPOINT, (request.covered, request.root, control))
+        return ControlPlan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
-        return Plan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
-    if isinstance(request, Replay):  # it has had one if there was need: see `Generations`
-        return Plan(())
+        return ControlPlan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
+    if isinstance(request, Replay):  # it has had one if there was need: see `IntentGenerations`
+        return ControlPlan(())
     if isinstance(request, Rollback):
         return _plan_rollback(core, request)
     if isinstance(request, Mark):
         number = core.gc_cycle + 1 if request.round == entries.NEXT else request.round
         number = core.gc_cycle if number in (entries.SAME, entries.BARRIER) else number
         if 0 < request.round <= core.gc_cycle:
-            return Plan(core.gc_cycle)
+            return ControlPlan(core.gc_cycle)
         if request.round >= 0 and not core.needs_mark(request):
             return None
-        return Plan(number, entries.MARK, ((), number))
+        return ControlPlan(number, entries.MARK, ((), number))
     if isinstance(request, Configure):
-        return Plan((), entries.CONFIG, (request.version, request.members))
+        return ControlPlan((), entries.CONFIG, (request.version, request.members))
     raise TypeError(f"unknown request {type(request).__name__}")
 
 
-def _plan_open(core: "HomeCore", request: Open) -> Plan | None:
+def _plan_open(core: "LeaderCore", request: Open) -> ControlPlan | None:
     if core.deletion is not None:  # that is final: nobody has to confirm it
-        return Plan(deleted(core.params, core.deletion))
+        return ControlPlan(deleted(core.params, core.deletion))
     sid = core.nonces.get(request.nonce)
     if sid is None and (rivals := core.conflicting_sessions(request)):
-        return Plan(Excluded(rivals))  # before the delegation: who is refused does not recall it
+        return ControlPlan(
+            Excluded(rivals)
+        )  # before the delegation: who is refused does not recall it
     if _held_by_others(core, request, sid):
-        return Plan(busy(core.holder))
+        return ControlPlan(lease_busy(core.holder))
     if sid is not None:
         return None
     if len(core.sessions) >= MAX_SESSIONS:
-        return Plan(Busy(_TOO_MANY_SESSIONS))
+        return ControlPlan(Busy(_TOO_MANY_SESSIONS))
     body = (request.sid, request.mode, request.nonce, request.name)
-    return Plan(request.sid, entries.SESSION, body)
+    return ControlPlan(request.sid, entries.SESSION, body)
 
 
-def _held_by_others(core: "HomeCore", request: Open, sid: SessionId | None) -> bool:
+def _held_by_others(core: "LeaderCore", request: Open, sid: SessionId | None) -> bool:
     return core.holder not in (0, sid) and not replaces(request, core.holder, core.sessions)
 
 
-def _succession(core: "HomeCore", request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
+def _succession(core: "LeaderCore", request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
     old = core.nonces.get(request.nonce)
     if old is None or core.deletion is not None:  # that ends all sessions, and is none itself
         return None
     return hand_over(request, old, core.sessions, core.epoch, core.holder)
 
 
-def _plan_rollback(core: "HomeCore", request: Rollback) -> Plan | None:
+def _plan_rollback(core: "LeaderCore", request: Rollback) -> ControlPlan | None:
     """A checkpoint of all there is, with the old tree: whoever read before that is in conflict.
 
     The volume's *timeline* changes, by which clients find out that what they kept back is void.
@@ -136,36 +140,36 @@ def _plan_rollback(core: "HomeCore", request: Rollback) -> Plan | None:
         return None
     others = tuple(s for s in core.sessions.values() if s is not session)
     if others:
-        return Plan(Excluded(others))
+        return ControlPlan(Excluded(others))
     if session.mode != EXCLUSIVE or core.holder:  # its commits would not be judged
-        return Plan(InvalidArgument(_NOT_ALONE))
+        return ControlPlan(InvalidArgument(_NOT_ALONE))
     control = core.control_state(core.tree_bytes, timeline=core.seq + 1)
-    return Plan((), entries.CHECKPOINT, (core.seq, request.root, control))
+    return ControlPlan((), entries.CHECKPOINT, (core.seq, request.root, control))
 
 
-def settled(core: "HomeCore", request: Request) -> Answer:
+def confirmed_answer(core: "LeaderCore", request: Request) -> Answer:
     """The outcome of a request without a plan, once confirmed; None: it has to be planned anew."""
     if isinstance(request, Open):
         sid = core.nonces.get(request.nonce)
-        return busy(core.holder) if _held_by_others(core, request, sid) else sid
+        return lease_busy(core.holder) if _held_by_others(core, request, sid) else sid
     if isinstance(request, Succeed):
-        return None if _succession(core, request) else known(request, core.sessions)
-    if isinstance(request, DelegationChange):
-        if change(request, core.epoch, core.holder, core.sessions) is not None:
+        return None if _succession(core, request) else predecessor_outcome(request, core.sessions)
+    if isinstance(request, LeaseChange):
+        if lease_entry(request, core.epoch, core.holder, core.sessions) is not None:
             return None
-        return Busy(_NOT_NOW) if isinstance(request, Delegate) else core.epoch
+        return Busy(_NOT_NOW) if isinstance(request, GrantLease) else core.epoch
     if isinstance(request, Close):
         return None if _closing(core, request) else ()
     if isinstance(request, Rollback):
         if request.sid not in core.sessions:
-            return over(request.sid, core.params, core.deletion)
+            return session_ended(request.sid, core.params, core.deletion)
         return () if core.is_current_root(request.root) else None
     if isinstance(request, Mark):
         return None if core.needs_mark(request) else request.round or core.gc_cycle
     raise TypeError(f"{type(request).__name__} needs no confirmation")
 
 
-def _closing(core: "HomeCore", request: Close) -> tuple[SessionId, ...]:
+def _closing(core: "LeaderCore", request: Close) -> tuple[SessionId, ...]:
     """What of a request is open; the end of a volume is for ever."""
     end = core.deletion and core.deletion.sid
     return tuple(sid for sid in request.sids if sid in core.sessions and sid != end)

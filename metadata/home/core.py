@@ -19,7 +19,7 @@ Three rules follow, and each has a mutant that breaks it (`dfs.testing.scenario_
 - Whether a request was seen before is decided when the batch is formed, not when it arrives: its
   first copy may sit in the queue or in flight.
 - What is said about *now* (a read is still valid, a session is unknown) needs a `Confirm` of the
-  ballot begun after the request arrived; the core hands such requests back in `Formed.confirm`.
+  ballot begun after the request arrived; the core hands such requests back in `FormedBatch.confirm`.
 
 While a session holds the volume's *delegation* (`metadata.home.delegation`), its commits that name
 the epoch are accepted as they are: nobody else can have written since it last looked.  Other
@@ -38,27 +38,34 @@ from typing import Any
 
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.ids import SessionId
-from dfs.metadata.home.batches import Answer, Answers, Flight, Formed, Verdicts, accepted
-from dfs.metadata.home.control import plan, settled
-from dfs.metadata.home.delegation import refuse
-from dfs.metadata.home.deletion import over, users
-from dfs.metadata.home.exclusion import rivals
-from dfs.metadata.home.generations import Generations
+from dfs.metadata.home.batches import (
+    Answer,
+    Answers,
+    CommitResults,
+    FormedBatch,
+    InFlightBatch,
+    accepted_effects,
+)
+from dfs.metadata.home.control import confirmed_answer, plan
+from dfs.metadata.home.delegation import lease_rejection
+from dfs.metadata.home.deletion import client_sessions, session_ended
+from dfs.metadata.home.exclusion import conflicting
+from dfs.metadata.home.generations import IntentGenerations
 from dfs.metadata.home.requests import (
     Close,
     Commit,
-    Delegate,
+    GrantLease,
     Mark,
     Open,
     Request,
-    Revoke,
+    RevokeLease,
     Succeed,
 )
-from dfs.metadata.home.sessions import DELETED, Control, Session
-from dfs.rounds import ROUNDS, round_of
+from dfs.metadata.home.sessions import DELETED, ControlState, SessionRecord
+from dfs.rounds import CYCLE_BASE, gc_cycle_of
 from dfs.volume import entries
 from dfs.volume.validation import sets_limits
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
 MAX_CHUNK_AGE = 12 * 3600 * 10**9  # ns; half of the time that unreferenced chunks are kept
@@ -67,7 +74,7 @@ UNBOUNDED = 1 << 62  # the window forgets by checkpoint only, see the module's d
 WRITERS = 100  # sessions whose names are kept for people
 
 
-class HomeCore:
+class LeaderCore:
     """One volume at the home that owns its ballot; see the module's docstring.
 
     Feed it the journal from a genesis or from anywhere at or before the `covered` number of a
@@ -88,21 +95,21 @@ class HomeCore:
         self.writers: dict[SessionId, str] = {}  # names of who wrote since the last round began
         self.previous_writers: dict[SessionId, str] = {}  # in the round before
         self.tree_bytes = 0
-        self.sessions: dict[SessionId, Session] = {}
+        self.sessions: dict[SessionId, SessionRecord] = {}
         self.epoch = 0  # of the delegation
         self.holder = 0  # session that holds it, 0 for nobody
-        self.deletion: Session | None = None  # stands for the volume's deletion
+        self.deletion: SessionRecord | None = None  # stands for the volume's deletion
         self.batches_proposed = 0  # batches that were handed out to be proposed
         self.batches_chosen = 0  # number of the last of them that was chosen
         self.nonces: dict[bytes, SessionId] = {}  # by which a resent open is recognised
         # Called with (old, heir) in the step in which a session takes another's place: what a home
         # remembers of the old one, and is in no entry, is the heir's from then on.
         self.on_succeeded: list[Callable[[SessionId, SessionId], None]] = []
-        self.intents = Generations()
-        self._window = Window(seq, UNBOUNDED)
+        self.intents = IntentGenerations()
+        self._window = ConflictWindow(seq, UNBOUNDED)
         self._data: deque[Commit] = deque()
         self._control: deque[Request] = deque()
-        self._flight: Flight | None = None
+        self._flight: InFlightBatch | None = None
 
     # -------------------------------------------------------------------------- chosen entries
 
@@ -126,7 +133,7 @@ class HomeCore:
         self._decode_and_apply(seq, entry)
         return []
 
-    def _answers_of(self, flight: Flight) -> Answers:
+    def _answers_of(self, flight: InFlightBatch) -> Answers:
         seq = self.seq
         return [
             (request, (seq, answer) if type(request) is Commit else answer)
@@ -146,12 +153,12 @@ class HomeCore:
             self._apply_data(body[0])
         elif kind == entries.CHECKPOINT:
             self._apply_checkpoint(*body)
-        elif kind == entries.MARK and entries.marked(entries.Entry(kind, stamp, body)) >= 0:
+        elif kind == entries.MARK and entries.marked(entries.JournalEntry(kind, stamp, body)) >= 0:
             self._apply_mark(seq, body[1])
         elif kind == entries.SESSION:
             self._window.opened(seq)  # as with a mark
             if self.complete:
-                self._add(Session(*body))
+                self._add(SessionRecord(*body))
         elif kind not in _KINDS:
             raise Corrupt(
                 f"journal entry {seq} is of kind {kind}, which this program does not know:"
@@ -186,7 +193,7 @@ class HomeCore:
 
     def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
         if not self.complete:
-            state = Control.decode(control)
+            state = ControlState.decode(control)
             self._set_gc_cycle(state.params.get("round", 0), state.params)
             self.epoch, self.holder = state.epoch, state.holder
             for session in state.sessions:
@@ -195,7 +202,7 @@ class HomeCore:
         if covered > self.covered:
             self.covered = covered
             self.root = root
-            state = Control.decode(control)
+            state = ControlState.decode(control)
             self.tree_bytes = state.tree_bytes
             if (timeline := state.params.get(entries.TIMELINE)) == self.seq:  # a rollback
                 self.params = {**self.params, entries.TIMELINE: timeline}
@@ -229,10 +236,10 @@ class HomeCore:
         if self._written > self.covered:
             return True
         return request.round > 0 and (
-            bool(self.writers) or any(s.writes for s in users(self.sessions.values()))
+            bool(self.writers) or any(s.writes for s in client_sessions(self.sessions.values()))
         )
 
-    def _add(self, session: Session) -> None:
+    def _add(self, session: SessionRecord) -> None:
         self.sessions[session.sid] = session
         self.nonces[session.nonce] = session.sid
         if session.mode == DELETED:
@@ -258,7 +265,7 @@ class HomeCore:
         """Who has the delegation, or may have it by an entry that is not chosen yet; 0: nobody."""
         if self.holder:
             return self.holder
-        return next((r.sid for r in self._pending_control() if isinstance(r, Delegate)), 0)
+        return next((r.sid for r in self._pending_control() if isinstance(r, GrantLease)), 0)
 
     def is_being_fenced(self, sid: SessionId) -> bool:
         """Whether an entry that is not chosen yet ends `sid`, or takes the delegation from it.
@@ -268,7 +275,7 @@ class HomeCore:
         delegation.  A holder that returns it knows what it does.
         """
         return bool(sid) and any(
-            (isinstance(r, Revoke) and sid == self.holder and r.epoch == self.epoch)
+            (isinstance(r, RevokeLease) and sid == self.holder and r.epoch == self.epoch)
             or (isinstance(r, Close) and sid in r.sids)
             or (isinstance(r, Succeed) and sid == self.nonces.get(r.nonce))
             for r in self._pending_control()
@@ -334,7 +341,7 @@ class HomeCore:
         """Every request without an outcome, when the ballot is lost; the core is over."""
         return self.retract()
 
-    def form_batch(self, now: int) -> Formed:
+    def form_batch(self, now: int) -> FormedBatch:
         """Form the next batch from what waits; `now` is the wall clock in ns.
 
         Must not be called while a batch is in flight.  Control requests go first: they are rare
@@ -342,7 +349,7 @@ class HomeCore:
         """
         if self._flight is not None or not self.complete:
             raise RuntimeError("a batch is in flight or the core is incomplete")
-        formed = Formed(None, [], [])
+        formed = FormedBatch(None, [], [])
         while self._control and formed.payload is None:
             self._form_control(self._control.popleft(), now, formed)
         if formed.payload is None and self._data:
@@ -351,7 +358,7 @@ class HomeCore:
 
     def _start_batch(
         self,
-        formed: Formed,
+        formed: FormedBatch,
         kind: int,
         now: int,
         body: tuple[Any, ...],
@@ -362,16 +369,18 @@ class HomeCore:
         formed.payload = entries.encode(kind, self.stamp, *body)
         parts = body[0] if kind == entries.DATA else None
         self.batches_proposed += 1
-        self._flight = Flight(formed.payload, answers, parts)
+        self._flight = InFlightBatch(formed.payload, answers, parts)
 
     # --------------------------------------------------------------------------- data requests
 
-    def _form_data(self, now: int, formed: Formed) -> None:
+    def _form_data(self, now: int, formed: FormedBatch) -> None:
         parts: list[tuple[Any, ...]] = []
         answers: Answers = []
         waiting: deque[Commit] = deque()
         seen: set[SessionId] = set()
-        batch = Window(0, brief=True)  # what this batch writes, all of it at sequence number 1
+        batch = ConflictWindow(
+            0, brief=True
+        )  # what this batch writes, all of it at sequence number 1
         size = 0
         queue = self._data
         while queue:
@@ -394,7 +403,7 @@ class HomeCore:
             if verdicts is None:
                 waiting.append(request)
                 continue
-            effects = accepted(request, verdicts)
+            effects = accepted_effects(request, verdicts)
             if effects:
                 batch.record(1, effects)
                 parts.append((request.sid, request.no, verdicts, effects))
@@ -409,7 +418,7 @@ class HomeCore:
         if parts:
             self._start_batch(formed, entries.DATA, now, (tuple(parts),), answers)
 
-    def _known_result(self, session: Session, request: Commit) -> Answer:
+    def _known_result(self, session: SessionRecord, request: Commit) -> Answer:
         """The outcome of a request that the journal holds already; None if it does not."""
         if request.no > session.no:
             return None
@@ -422,13 +431,13 @@ class HomeCore:
             f" request {session.no}"
         )
 
-    def _rejection(self, session: Session, request: Commit, now: int) -> DfsError | None:
+    def _rejection(self, session: SessionRecord, request: Commit, now: int) -> DfsError | None:
         if request.writing and not session.writes and not _sets_limits(request):
             return InvalidArgument(f"session {request.sid} is read-only")
         oldest = request.oldest
         # Before the first round, servers stamp with the time of day: that is round 0.
-        if oldest and (oldest >= ROUNDS or (session.reports_gc_cycle and self.gc_cycle > 1)):
-            if (told := round_of(oldest)) < self.gc_cycle - 1:
+        if oldest and (oldest >= CYCLE_BASE or (session.reports_gc_cycle and self.gc_cycle > 1)):
+            if (told := gc_cycle_of(oldest)) < self.gc_cycle - 1:
                 return Outdated(
                     f"chunks of this commit were stored or touched in GC cycle {told}, but cycle"
                     f" {self.gc_cycle} has started: touch them and send the commit again",
@@ -439,9 +448,9 @@ class HomeCore:
                 f"the oldest chunk of this commit was put or touched {age // 10**9} s ago,"
                 f" more than {MAX_CHUNK_AGE // 10**9}: touch its chunks again"
             )
-        return refuse(request, self.epoch, self.holder)
+        return lease_rejection(request, self.epoch, self.holder)
 
-    def _validate(self, request: Commit, batch: Window) -> Verdicts | None:
+    def _validate(self, request: Commit, batch: ConflictWindow) -> CommitResults | None:
         """One verdict per transaction; None if one depends on an entry that is not chosen yet.
 
         Transactions of one request read the same base, so a later one that read what an earlier
@@ -451,7 +460,7 @@ class HomeCore:
         if request.epoch:
             return (True,) * len(request.txns)
         base, changed, clashes = request.base, self._changed, batch.changed_since
-        own: Window | None = None
+        own: ConflictWindow | None = None
         verdicts = []
         for keys, groups, effects in request.txns:
             if changed(base, keys, groups):
@@ -461,7 +470,7 @@ class HomeCore:
                 return None
             ok = own is None or not own.changed_since(0, keys, groups)
             if ok and effects and len(request.txns) > 1:
-                own = own or Window(0, brief=True)
+                own = own or ConflictWindow(0, brief=True)
                 own.record(1, effects)
             verdicts.append(ok)
         return tuple(verdicts)
@@ -471,32 +480,32 @@ class HomeCore:
         return self._window.changed_since(base, keys, groups)
 
     def answer_confirmed(self, request: Request) -> Answer:
-        """The outcome of a request of `Formed.confirm`, or one without effects, once confirmed.
+        """The outcome of a request of `FormedBatch.confirm`, or one without effects, once confirmed.
 
         None: the request has work for the journal after all and was queued again.
         """
         if type(request) is Commit:
             session = self.sessions.get(request.sid)
             if session is None:
-                return over(request.sid, self.params, self.deletion)
+                return session_ended(request.sid, self.params, self.deletion)
             known = self._known_result(session, request)
-            known = known or refuse(request, self.epoch, self.holder)
+            known = known or lease_rejection(request, self.epoch, self.holder)
             if known is not None:
                 return known
             changed, base, guarded = self._changed, request.base, request.epoch
             verdicts = tuple(bool(guarded) or not changed(base, t[0], t[1]) for t in request.txns)
-            if accepted(request, verdicts):
+            if accepted_effects(request, verdicts):
                 self.submit(request)
                 return None
             return self.seq, verdicts
-        answer = settled(self, request)
+        answer = confirmed_answer(self, request)
         if answer is None:
             self.submit(request)
         return answer
 
     # ------------------------------------------------------------------------ control requests
 
-    def _form_control(self, request: Request, now: int, formed: Formed) -> None:
+    def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
         if self.intents.needs_replay(self, request):
             self.intents.waiting.append(request)
             return
@@ -508,10 +517,10 @@ class HomeCore:
         else:
             self._start_batch(formed, planned.kind, now, planned.body, [(request, planned.answer)])
 
-    def conflicting_sessions(self, request: Open) -> tuple[Session, ...]:
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
         """Sessions beside which one may not be opened."""
         others = (s for s in self.sessions.values() if s.nonce not in request.before)
-        return rivals(request.mode, others)
+        return conflicting(request.mode, others)
 
     def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
         """Control state after the last entry, for a checkpoint entry.
@@ -519,7 +528,7 @@ class HomeCore:
         `timeline`: the number of that entry if it rolls the volume back.
         """
         params = {**self.params, entries.TIMELINE: timeline} if timeline else self.params
-        state = Control(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)
+        state = ControlState(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)
         return state.encode()
 
 

@@ -7,7 +7,7 @@ holder that was fenced names an epoch that no home accepts any more (a fencing t
 Cheriton's leases, 1989, and Burrows' Chubby, 2006).
 
 Times are one-sided.  The holder serves until 12 s after it *sent* the last request whose answer
-named it; a home takes the delegation away when it has heard nothing for `SILENCE` since then, or
+named it; a home takes the delegation away when it has heard nothing for `SESSION_TIMEOUT` since then, or
 since it took over, because what the owner before it heard is not known.  That leaves room for
 clocks that differ by a tenth in rate.  A recall that makes no progress is longer than any lease,
 because each answer since told the holder to stop.
@@ -19,9 +19,9 @@ from collections.abc import Collection, Container, Iterable
 
 from dfs.errors import Busy, DfsError, Fenced
 from dfs.ids import SessionId
-from dfs.metadata.home.requests import Commit, Delegate, DelegationChange, Return, Revoke
+from dfs.metadata.home.requests import Commit, GrantLease, LeaseChange, ReturnLease, RevokeLease
 
-SILENCE = 15.0  # seconds without a sign of a session after which it serves nothing any more
+SESSION_TIMEOUT = 15.0  # seconds without a sign of a session after which it serves nothing any more
 NO_PROGRESS = 30.0  # seconds of a recall in which the holder commits nothing
 RECALL_MAX = 120.0  # seconds of a recall, whatever the holder commits
 BACKOFF_MIN = 1.0  # seconds after a recall until the volume is delegated again
@@ -33,20 +33,20 @@ class Delegated(Busy):
     """Another session has the volume's delegation: it is asked to return it; try again."""
 
 
-def change(
-    request: DelegationChange, epoch: int, holder: SessionId, sessions: Container[SessionId]
+def lease_entry(
+    request: LeaseChange, epoch: int, holder: SessionId, sessions: Container[SessionId]
 ) -> tuple[int, ...] | None:
     """Body of the DELEGATION entry that a request makes; None if it changes nothing."""
-    if isinstance(request, Delegate):
+    if isinstance(request, GrantLease):
         return None if holder or request.sid not in sessions else (epoch + 1, request.sid)
-    if isinstance(request, Return):
+    if isinstance(request, ReturnLease):
         return (epoch + 1, 0) if (holder, epoch) == (request.sid, request.epoch) else None
-    if isinstance(request, Revoke):
+    if isinstance(request, RevokeLease):
         return (epoch + 1, 0, holder) if holder and epoch == request.epoch else None
     raise TypeError(f"{type(request).__name__} does not change a write lease")
 
 
-def refuse(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
+def lease_rejection(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
     """Why a commit may not be judged now; None if it may.
 
     Final when the request's epoch is not above `epoch`: epochs only grow.
@@ -58,17 +58,17 @@ def refuse(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
             f"the write lease of epoch {request.epoch} no longer belongs to session {request.sid}:"
             f" the epoch is {epoch}; uncommitted changes made under that lease are lost"
         )
-    return busy(holder) if holder not in (0, request.sid) else None
+    return lease_busy(holder) if holder not in (0, request.sid) else None
 
 
-def busy(holder: SessionId) -> Delegated:
+def lease_busy(holder: SessionId) -> Delegated:
     """What a session is told while another one has the delegation."""
     return Delegated(
         f"session {holder} holds the volume's write lease, which is being recalled: try again"
     )
 
 
-class Standing:
+class LeaseTimers:
     """What the owner of a ballot remembers of its sessions; it is lost with the ballot.
 
     Signs of life (*beats*) of all sessions, and the recall of the delegation: since when it is
@@ -82,9 +82,9 @@ class Standing:
         "_moved_at",
         "_not_before",
         "_progress",
-        "since",
         "recall_sent",
         "recalled_at",
+        "since",
     )
 
     def __init__(self, now: float) -> None:
@@ -131,7 +131,7 @@ class Standing:
         wait = self._not_before - now
         for other in sessions:
             if other != sid:
-                wait = max(wait, SILENCE - self.idle_time(other, now))
+                wait = max(wait, SESSION_TIMEOUT - self.idle_time(other, now))
         return max(0.0, wait)
 
     # ---------------------------------------------------------------------------------- recalls
@@ -163,6 +163,6 @@ class Standing:
             return RECALL_MAX
         if progress != self._progress:
             self._progress, self._moved_at = progress, now
-        silent = SILENCE - self.idle_time(holder, now)
+        silent = SESSION_TIMEOUT - self.idle_time(holder, now)
         stuck = min(self._moved_at + NO_PROGRESS, self.recalled_at + RECALL_MAX) - now
         return min(silent, stuck)

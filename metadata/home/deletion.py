@@ -19,7 +19,7 @@ from typing import Any
 
 from dfs.errors import Fenced, InUse, VolumeDeleted
 from dfs.ids import SessionId
-from dfs.metadata.home.sessions import DELETED, Session
+from dfs.metadata.home.sessions import DELETED, SessionRecord
 
 # Requests of sessions, which are over; and those that want what is so already.
 _OF_SESSIONS = frozenset(
@@ -40,12 +40,12 @@ _DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed"))
 NAMED = 5  # users that a refusal names; the rest is counted
 
 
-def users(sessions: Iterable[Session]) -> tuple[Session, ...]:
+def client_sessions(sessions: Iterable[SessionRecord]) -> tuple[SessionRecord, ...]:
     """The sessions of somebody who uses the volume."""
     return tuple(session for session in sessions if session.mode != DELETED)
 
 
-def in_use(volume: str, found: list[tuple[Session, float | None]]) -> InUse:
+def in_use(volume: str, found: list[tuple[SessionRecord, float | None]]) -> InUse:
     """Why a volume is not deleted: sessions and how many seconds ago each was heard of."""
     names = [_who(session, silence) for session, silence in found[:NAMED]]
     if len(found) > NAMED:
@@ -58,25 +58,25 @@ def in_use(volume: str, found: list[tuple[Session, float | None]]) -> InUse:
     )
 
 
-def _who(session: Session, silence: float | None) -> str:
+def _who(session: SessionRecord, silence: float | None) -> str:
     name = session.name or f"session {session.sid} without a name"
     return name if silence is None else f"{name}, last seen {silence:.1f} s ago"
 
 
-def deleted(params: dict[str, Any], end: Session) -> VolumeDeleted:
+def deleted(params: dict[str, Any], end: SessionRecord) -> VolumeDeleted:
     """What is told who opens a volume that `end` stands at the end of."""
     by = f" by {end.name}" if end.name else ""
     return VolumeDeleted(f"volume {params.get('name', '')} was deleted{by}")
 
 
-def over(sid: SessionId, params: dict[str, Any], end: Session | None) -> Fenced:
+def session_ended(sid: SessionId, params: dict[str, Any], end: SessionRecord | None) -> Fenced:
     """What is told a session that is not open; `end`: see `deleted`, None for a volume that is."""
     if end is not None:
         return Fenced(f"session {sid} has ended: {deleted(params, end)}")
     return Fenced(f"session {sid} has ended or never existed: open the volume again")
 
 
-def answer(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
+def answer_for_deleted(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
     """The answer to a request about a volume of which only that it has ended is known.
 
     `own`: the method's arguments.  Raises `Fenced` or `VolumeDeleted`, as before it was forgotten.

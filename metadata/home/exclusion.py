@@ -6,7 +6,7 @@ control state, so every home judges an open alike: in the order of the journal, 
 Readers do not count.
 
 A session that keeps others out and is silent for longer than a delegation would be left to it
-(`metadata.home.delegation.SILENCE`) is closed in favour of the one that asks: from then on it is
+(`metadata.home.delegation.SESSION_TIMEOUT`) is closed in favour of the one that asks: from then on it is
 fenced, by the rules for every session that is over.
 
 Nothing here waits, reads a clock or does I/O.
@@ -15,19 +15,19 @@ Nothing here waits, reads a clock or does I/O.
 from collections.abc import Iterable
 
 from dfs.errors import DfsError, InUse
-from dfs.metadata.home.sessions import EXCLUSIVE, READ_ONLY, Session
+from dfs.metadata.home.sessions import EXCLUSIVE, READ_ONLY, SessionRecord
 
 
 class Excluded(DfsError):
     """Sessions that are open keep another from being opened; the core's answer to `Open`."""
 
-    def __init__(self, rivals: tuple[Session, ...]) -> None:
+    def __init__(self, rivals: tuple[SessionRecord, ...]) -> None:
         """`rivals`: the sessions that are in the way."""
         super().__init__(f"{len(rivals)} sessions conflict with this one")
         self.rivals = rivals
 
 
-def rivals(mode: str, sessions: Iterable[Session]) -> tuple[Session, ...]:
+def conflicting(mode: str, sessions: Iterable[SessionRecord]) -> tuple[SessionRecord, ...]:
     """Open sessions beside which none of `mode` may be opened."""
     if mode == READ_ONLY:
         return ()
@@ -36,7 +36,7 @@ def rivals(mode: str, sessions: Iterable[Session]) -> tuple[Session, ...]:
     return tuple(s for s in sessions if s.mode == EXCLUSIVE)
 
 
-def in_use(volume: str, mode: str, rival: Session, silence: float | None) -> InUse:
+def in_use(volume: str, mode: str, rival: SessionRecord, silence: float | None) -> InUse:
     """What a client is told that asked for `mode`; `silence`: seconds, None if it is not known."""
     who = f"session {rival.sid} ({rival.name or 'without a name'})"
     heard = "" if silence is None else f", last seen {silence:.1f} s ago"

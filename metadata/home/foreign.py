@@ -13,7 +13,7 @@ import trio
 
 from dfs.ids import SessionId, first_ino
 from dfs.metadata.home.sessionids import SessionIds
-from dfs.metadata.home.volume import VolumeHome
+from dfs.metadata.home.volume import VolumeReplica
 from dfs.rpc.blobs import BlobClient
 from dfs.volume import tree
 from dfs.volume.entries import FOREIGN, TIMELINE
@@ -24,7 +24,7 @@ CACHE_BYTES = 4 << 20
 TIMEOUT = 5.0  # seconds to fetch nodes
 
 
-class FreeIds:
+class UnusedSessionIds:
     """Mints session ids whose inode numbers a volume does not have."""
 
     def __init__(self, sids: SessionIds, blobs: BlobClient) -> None:
@@ -33,7 +33,7 @@ class FreeIds:
         self._blobs = blobs
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
 
-    async def mint(self, home: VolumeHome) -> SessionId:
+    async def mint(self, home: VolumeReplica) -> SessionId:
         """A new id for a session at this volume; raises what `SessionIds.mint` raises.
 
         Nothing is waited for between the last look at the tree and the return.
@@ -44,7 +44,7 @@ class FreeIds:
                 return sid
             await trio.lowlevel.checkpoint()  # there may be thousands of them
 
-    async def _is_free(self, home: VolumeHome, sid: SessionId) -> bool:
+    async def _is_free(self, home: VolumeReplica, sid: SessionId) -> bool:
         start, end = (first_ino(one).to_bytes(8, "big") for one in (sid, sid + 1))
         while True:
             core = home.current_term().core

@@ -6,13 +6,13 @@ Nothing here waits, reads a clock or does I/O.
 from typing import TYPE_CHECKING
 
 from dfs.errors import Busy
-from dfs.metadata.home.requests import Close, Configure, Mark, Replay, Request, Revoke, Succeed
+from dfs.metadata.home.requests import Close, Configure, Mark, Replay, Request, RevokeLease, Succeed
 
 if TYPE_CHECKING:
-    from dfs.metadata.home.core import HomeCore
+    from dfs.metadata.home.core import LeaderCore
 
 
-class Generations:
+class IntentGenerations:
     """Whether witnesses may hold what the journal lacks; `waiting`: for that to be replayed."""
 
     __slots__ = ("_begun", "_epoch", "_floor", "replaying", "waiting")
@@ -25,11 +25,11 @@ class Generations:
         self._begun = 0  # the generation that this owner has begun in it, 0 for none
         self._floor = 0  # no generation up to this one may be begun
 
-    def inherit(self, core: "HomeCore") -> None:
+    def inherit(self, core: "LeaderCore") -> None:
         """A term begins: whoever owned the ballot before may have given permits."""
         self._epoch, self._floor = core.epoch, core.seq
 
-    def permit(self, core: "HomeCore", epoch: int) -> int:
+    def permit(self, core: "LeaderCore", epoch: int) -> int:
         """The generation under which the holder of an epoch may log; raises `Busy`."""
         if not core.holder or epoch != core.epoch:
             raise Busy(f"the volume has no write lease in epoch {epoch}")
@@ -43,7 +43,7 @@ class Generations:
             self._epoch, self._begun = epoch, core.seq
         return self._begun
 
-    def needs_replay(self, core: "HomeCore", request: Request) -> bool:
+    def needs_replay(self, core: "LeaderCore", request: Request) -> bool:
         """Whether a request whose turn has come has to wait for a replay."""
         if not core.holder or self._epoch != core.epoch:
             return False
@@ -51,9 +51,9 @@ class Generations:
             return core.holder in request.sids
         if isinstance(request, Succeed):
             return core.holder == core.nonces.get(request.nonce)
-        return isinstance(request, Revoke | Configure | Mark | Replay)
+        return isinstance(request, RevokeLease | Configure | Mark | Replay)
 
-    def seal(self, core: "HomeCore") -> int:
+    def seal(self, core: "LeaderCore") -> int:
         """A replay begins; the generation up to which witnesses are to be sealed."""
         self.replaying, self._begun, self._floor = True, 0, core.seq
         return core.seq

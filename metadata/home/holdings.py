@@ -6,7 +6,7 @@ has read the entry that removed the name, and none has the file open: nobody can
 
 So sessions tell up to which entry they have read, and which orphans they have open, in one piece
 (`vol.follow`).  Nothing of it is durable: who takes over knows nothing, and lets nobody purge
-before each session has told again.  One that is silent for `SILENT` is not waited for.
+before each session has told again.  One that is silent for `REPORT_TIMEOUT` is not waited for.
 
 Nothing here waits, reads a clock or does I/O.
 """
@@ -15,13 +15,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from dfs.ids import SessionId
-from dfs.metadata.home.sessions import Session
+from dfs.metadata.home.sessions import SessionRecord
 
-SILENT = 540.0  # seconds; with a round of purging their space is back within 10 minutes
+REPORT_TIMEOUT = 540.0  # seconds; with a round of purging their space is back within 10 minutes
 SPARE = 16  # sessions that are over and remembered all the same
 
 
-class Held(NamedTuple):
+class OrphanUsage(NamedTuple):
     """What may be purged: the answer of `vol.held`."""
 
     read: bool  # whether everybody has read so far; else the rest says nothing
@@ -29,7 +29,7 @@ class Held(NamedTuple):
     inos: tuple[int, ...]  # orphans that somebody has open
 
 
-class Holdings:
+class OpenOrphanReports:
     """What sessions told in one term."""
 
     __slots__ = ("_told",)
@@ -53,20 +53,20 @@ class Holdings:
             self._told = {s: told for s, told in self._told.items() if s in sessions}
 
     def usage(
-        self, seq: int, sessions: Iterable[Session], silence: Callable[[SessionId], float]
-    ) -> Held:
+        self, seq: int, sessions: Iterable[SessionRecord], silence: Callable[[SessionId], float]
+    ) -> OrphanUsage:
         """What is known of orphans that were removed up to entry `seq`."""
         told: Mapping[SessionId, tuple[int, tuple[int, ...]]] = self._told
         inos: dict[int, None] = {}
         tells = True
         for session in sessions:
-            if silence(session.sid) > SILENT:
+            if silence(session.sid) > REPORT_TIMEOUT:
                 continue
             if not session.reports_orphans:
                 tells = tells and not session.writes
                 continue
             have, held = told.get(session.sid, (-1, ()))
             if have < seq:
-                return Held(read=False, told=False, inos=())
+                return OrphanUsage(read=False, told=False, inos=())
             inos.update(dict.fromkeys(held))
-        return Held(read=True, told=tells, inos=tuple(inos))
+        return OrphanUsage(read=True, told=tells, inos=tuple(inos))

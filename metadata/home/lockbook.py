@@ -15,13 +15,13 @@ from collections.abc import Container, Iterable, Sequence
 
 from dfs.errors import InvalidArgument
 from dfs.ids import SessionId
-from dfs.volume.lockasks import GRANTING, Ask, Outcome, answer, parts
+from dfs.volume.lockasks import GRANTING, LockRequestTuple, LockResult, apply_request, parts
 from dfs.volume.locks import LockTable
 
-Outcomes = tuple[Outcome, ...]
+Outcomes = tuple[LockResult, ...]
 
 
-class LockBook:
+class LeaderLockTable:
     """The table of all sessions, and who has not told what belongs there."""
 
     def __init__(self, sessions: Iterable[SessionId], number: int = 1) -> None:
@@ -74,16 +74,16 @@ class LockBook:
             raise InvalidArgument(f"request {no} for locks was answered before request {last}")
         return outcomes if no == last else None
 
-    def report(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
+    def report(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
         """Take what a session has for all that it has."""
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
         self._unheard.discard(sid)
         self._last[sid] = no, ()
         return ()
 
-    def apply(self, sid: SessionId, no: int, asks: Sequence[Ask]) -> Outcomes:
+    def apply(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
         """Do what a session asks."""
-        outcomes = tuple(answer(self.table, sid, asked) for asked in asks)
+        outcomes = tuple(apply_request(self.table, sid, asked) for asked in asks)
         self._last[sid] = no, outcomes
         return outcomes
 
@@ -101,7 +101,9 @@ class LockBook:
 
     # ------------------------------------------------------------------ others
 
-    def blockers(self, sid: SessionId, asks: Sequence[Ask] = ()) -> dict[SessionId, None]:
+    def blockers(
+        self, sid: SessionId, asks: Sequence[LockRequestTuple] = ()
+    ) -> dict[SessionId, None]:
         """Sessions that have locked what a session asks or waits for."""
         wanted = [(place, want) for (s, _), place, want in self.table.waiting() if s == sid]
         wanted += [parts(sid, asked) for asked in asks if asked[0] in GRANTING]

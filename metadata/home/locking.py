@@ -1,9 +1,9 @@
 """Locks of a volume's sessions, as `vol.lock` and `vol.granted` ask for them.
 
-`LockBook` decides; here is what has to be waited for.  Before a session is told that it has a lock,
+`LeaderLockTable` decides; here is what has to be waited for.  Before a session is told that it has a lock,
 
 - nobody else answers from a view of his own: the delegation is back;
-- every other session has told what it has (see `LockBook`);
+- every other session has told what it has (see `LeaderLockTable`);
 - who is in the way and was silent for longer than any answer may be relied on is closed.  From then
   on its commits are refused, so what it wrote under its lock cannot come after the next owner's;
 - a majority has confirmed that the ballot was ours when it was granted.
@@ -20,21 +20,21 @@ import trio
 from dfs.clock import Clock
 from dfs.errors import Busy
 from dfs.ids import SessionId
-from dfs.metadata.home.delegation import SILENCE
-from dfs.metadata.home.deletion import over
+from dfs.metadata.home.delegation import SESSION_TIMEOUT
+from dfs.metadata.home.deletion import session_ended
 from dfs.metadata.home.recall import RECALL_WAIT
-from dfs.metadata.home.sessions import Session
-from dfs.metadata.home.term import Term
-from dfs.metadata.home.volume import VolumeHome
-from dfs.volume.lockasks import GRANTING, Ask, check
+from dfs.metadata.home.sessions import SessionRecord
+from dfs.metadata.home.term import LeaderTerm
+from dfs.metadata.home.volume import VolumeReplica
+from dfs.volume.lockasks import GRANTING, LockRequestTuple, check
 
-Close = Callable[[Term, tuple[Session, ...], str], Awaitable[None]]
+CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable[None]]
 
 
-class Locking:
+class LockService:
     """The locks of one volume at its home; raises what `VolumeService` raises."""
 
-    def __init__(self, home: VolumeHome, clock: Clock, close: Close) -> None:
+    def __init__(self, home: VolumeReplica, clock: Clock, close: CloseSessions) -> None:
         """`close` ends sessions in favour of others."""
         self._home = home
         self._clock = clock
@@ -42,7 +42,7 @@ class Locking:
         self._changed = trio.Event()  # somebody told, or gave up, something
 
     async def lock(
-        self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[Ask]
+        self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[LockRequestTuple]
     ) -> tuple[Any, ...]:
         """Do what a session asks, or learn all that it has; the answer of `vol.lock`."""
         check(asks, whole=whole > 0)
@@ -106,23 +106,25 @@ class Locking:
 
     # ------------------------------------------------------------------ what has to be so
 
-    async def _admitted(self, term: Term, sid: SessionId, give_up: float) -> None:
+    async def _admitted(self, term: LeaderTerm, sid: SessionId, give_up: float) -> None:
         """Until `sid` may be told about now, with the locks of those that are open."""
         if sid not in term.core.sessions:
             await term.confirm_leadership()
         await term.wait_may_answer(sid, give_up)
         if sid not in term.core.sessions:
-            raise over(sid, term.core.params, term.core.deletion)
+            raise session_ended(sid, term.core.params, term.core.deletion)
         term.locks.retain(term.core.sessions)
 
-    async def _confirmed(self, term: Term, sid: SessionId, mark: int) -> None:
+    async def _confirmed(self, term: LeaderTerm, sid: SessionId, mark: int) -> None:
         """Until what was just decided may be told; `mark`: batches launched by then."""
         if term.core.batches_chosen <= mark:
             await term.confirm_leadership()
         await self._admitted(term, sid, self._clock.monotonic() + RECALL_WAIT)
         term.recall.touch(sid)
 
-    async def _clear(self, term: Term, sid: SessionId, asks: Sequence[Ask], give_up: float) -> bool:
+    async def _clear(
+        self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], give_up: float
+    ) -> bool:
         """See to it that nothing unknown or dead is in the way; whether that took a wait."""
         book, sessions = term.locks, term.core.sessions
         unheard = book.unreported(sid)
@@ -140,12 +142,14 @@ class Locking:
         await self._wait(left)
         return True
 
-    def _silent(self, term: Term, sids: dict[SessionId, None]) -> tuple[Session, ...]:
+    def _silent(self, term: LeaderTerm, sids: dict[SessionId, None]) -> tuple[SessionRecord, ...]:
         """Those of some sessions that rely on nothing that they were told."""
         standing, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
-        return tuple(sessions[sid] for sid in sids if standing.idle_time(sid, now) > SILENCE)
+        return tuple(
+            sessions[sid] for sid in sids if standing.idle_time(sid, now) > SESSION_TIMEOUT
+        )
 
-    async def _end(self, term: Term, dead: tuple[Session, ...]) -> None:
+    async def _end(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
         """Close silent sessions: whatever they still send is refused from then on."""
         await self._close(term, dead, "a conflicting lock request")
 

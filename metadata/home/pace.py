@@ -3,23 +3,25 @@
 What is in no checkpoint yet is kept in memory, at the home and in every session, so commits must
 not outrun folds for ever.  A limit alone would let them run at full speed and then stand still
 until a fold ends, over and over.  Here each waits a little longer the more there is, from
-`EASY` folds' worth on, such that at half the way to `BEHIND` they come as fast as they are folded;
-only beyond `BEHIND` they stand.  (LSM engines slow their writers in the same way while compaction
+`THROTTLE_AT` folds' worth on, such that at half the way to `STALL_AT` they come as fast as they are folded;
+only beyond `STALL_AT` they stand.  (LSM engines slow their writers in the same way while compaction
 lags: the "delayed write rate" of RocksDB.)
 """
 
-EASY = 2.0  # folds' worth of journal since the last checkpoint from which on commits are slowed
-BEHIND = 3.0  # from which on they wait for a fold
+THROTTLE_AT = (
+    2.0  # folds' worth of journal since the last checkpoint from which on commits are slowed
+)
+STALL_AT = 3.0  # from which on they wait for a fold
 RETRY = (1.0, 30.0)  # seconds after a fold that failed: first and longest
 
 
-class Pace:
+class CommitThrottle:
     """Of one volume; knows how fast the last folds were."""
 
     __slots__ = ("_failures", "rate", "retry_at")
 
     def __init__(self) -> None:
-        """Nothing was folded yet: nothing is slowed before `BEHIND`."""
+        """Nothing was folded yet: nothing is slowed before `STALL_AT`."""
         self.rate = 0.0  # bytes of journal folded in a second, lately
         self.retry_at = 0.0  # no fold before; monotonic seconds
         self._failures = 0
@@ -40,15 +42,15 @@ class Pace:
 
     def unthrottled(self, loose: int, fold: int) -> bool:
         """Whether nothing has to wait; `loose`: bytes in no checkpoint, `fold`: bytes of one."""
-        return loose <= EASY * fold
+        return loose <= THROTTLE_AT * fold
 
     def stalled(self, loose: int, fold: int) -> bool:
         """Whether commits have to wait for a fold."""
-        return loose > BEHIND * fold
+        return loose > STALL_AT * fold
 
     def delay(self, size: int, loose: int, fold: int) -> float:
         """Seconds that a commit of `size` bytes waits while not `behind`."""
         if not self.rate:
             return 0.0
-        over = (loose / fold - EASY) / (BEHIND - EASY)
+        over = (loose / fold - THROTTLE_AT) / (STALL_AT - THROTTLE_AT)
         return max(0.0, 2.0 * over) * size / self.rate

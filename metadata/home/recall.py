@@ -1,6 +1,6 @@
 """The recall of a volume's delegation: who waits for it, and the pressure on its holder.
 
-One `Recall` lives as long as its home owns the ballot.  The rules and their times are those of
+One `LeaseRecall` lives as long as its home owns the ballot.  The rules and their times are those of
 `metadata.home.delegation`; here are the tasks and the waiting.  What is looked at and what follows
 from it happen without an await in between: whether a session may be told something, whether
 everybody else is silent, whether the holder is.
@@ -16,10 +16,10 @@ import trio
 from dfs.clock import Clock
 from dfs.errors import DfsError
 from dfs.ids import SessionId
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import BACKOFF_MIN, SILENCE, Standing, busy
-from dfs.metadata.home.requests import Request, Revoke
-from dfs.metadata.home.waiter import Waiter
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import BACKOFF_MIN, SESSION_TIMEOUT, LeaseTimers, lease_busy
+from dfs.metadata.home.requests import Request, RevokeLease
+from dfs.metadata.home.waiter import AnswerWaiter
 
 log = logging.getLogger(__name__)
 
@@ -29,25 +29,25 @@ RETRY = 1.0  # seconds after a revocation that failed
 REMEMBERED = 100  # sessions that have an heir: their requests wait for seconds at most
 
 
-class Recall:
+class LeaseRecall:
     """One volume's delegation at the home that owns the ballot; see the module's docstring."""
 
     def __init__(
         self,
-        core: HomeCore,
+        core: LeaderCore,
         clock: Clock,
         nursery: trio.Nursery,
         submit: Callable[[Request], Awaitable[Any]],
         alert: Callable[[SessionId], None],
     ) -> None:
         """`submit` gets a request into the journal; `alert` answers a session's watches now."""
-        self.timers = Standing(clock.monotonic())
+        self.timers = LeaseTimers(clock.monotonic())
         self._core = core
         self._clock = clock
         self._nursery = nursery
         self._submit = submit
         self._alert = alert
-        self._waiting: dict[Waiter, None] = {}
+        self._waiting: dict[AnswerWaiter, None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=REMEMBERED)
         self._unheard: dict[SessionId, bool] = {}  # whose locks are wanted; if an answer said so
         self._pressing = False
@@ -103,7 +103,7 @@ class Recall:
     def grant_delay(self, sid: SessionId) -> float:
         """Seconds until `sid` may be granted the delegation if nobody stirs; 0 for now."""
         if self._core.claimant:
-            return SILENCE
+            return SESSION_TIMEOUT
         wait = self.timers.grant_delay(sid, self._core.sessions, self._clock.monotonic())
         return max(wait, BACKOFF_MIN) if self._waiting else wait
 
@@ -128,8 +128,8 @@ class Recall:
                 self._begin_recall()
             left = give_up - self._clock.monotonic()
             if left <= 0:
-                raise busy(claimant)
-            waiter = Waiter()
+                raise lease_busy(claimant)
+            waiter = AnswerWaiter()
             self._waiting[waiter] = None
             try:
                 with trio.move_on_after(left):
@@ -186,7 +186,7 @@ class Recall:
                     silence,
                 )
                 try:
-                    await self._submit(Revoke(core.epoch))
+                    await self._submit(RevokeLease(core.epoch))
                 except DfsError as e:
                     log.info("cannot revoke a write lease now: %s", e)
                     await trio.sleep(RETRY)

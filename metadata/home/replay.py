@@ -36,7 +36,7 @@ class Intent(NamedTuple):
 Seal = Callable[[bytes, tuple[int, ...], int], Awaitable[list[Intent]]]
 
 
-def sealing(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
+def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
     """Seals witnesses by `intent.seal`; raises `NoQuorum`."""
 
     async def seal(volume: bytes, members: tuple[int, ...], generation: int) -> list[Intent]:
@@ -78,7 +78,7 @@ def enough(sealed: set[int], members: tuple[int, ...]) -> bool:
     return len(sealed.intersection(members)) > len(members) // 2
 
 
-def lacking(
+def missing_intents(
     intents: Iterable[Intent], epoch: int, have: int, *, system: bool
 ) -> Iterator[tuple[Intent, tuple[Effect, ...]]]:
     """Those of an epoch that follow operation `have` without a gap, in order, and their effects.
@@ -98,7 +98,7 @@ def lacking(
         yield intent, effects
 
 
-def pieces(
+def group_into_commits(
     intents: Iterable[tuple[Intent, tuple[Effect, ...]]],
 ) -> Iterator[tuple[int, tuple[Effect, ...]]]:
     """(number, effects) of commits that hold what is `lacking`."""

@@ -110,13 +110,13 @@ class Delete(Request):
         self.force = force
 
 
-class DelegationChange(Request):
+class LeaseChange(Request):
     """What gives the volume's delegation to somebody, or takes it away."""
 
     __slots__ = ()
 
 
-class Delegate(DelegationChange):
+class GrantLease(LeaseChange):
     """A session gets the delegation, as soon as `metadata.home.delegation` admits it."""
 
     __slots__ = ("sid",)
@@ -127,7 +127,7 @@ class Delegate(DelegationChange):
         self.sid = sid
 
 
-class Return(DelegationChange):
+class ReturnLease(LeaseChange):
     """The holder gives the delegation back."""
 
     __slots__ = ("epoch", "sid")
@@ -139,7 +139,7 @@ class Return(DelegationChange):
         self.epoch = epoch
 
 
-class Revoke(DelegationChange):
+class RevokeLease(LeaseChange):
     """The home takes the delegation of an epoch away and ends its holder's session."""
 
     __slots__ = ("epoch",)
@@ -219,7 +219,7 @@ def check_commit(args: tuple[Any, ...]) -> int:
     """The number of effects in (sid, no, base, have, txns, oldest, epoch), as on the wire.
 
     Checks the transactions but not the effects themselves; raises `InvalidArgument`.  What passes
-    this and `checks` can neither make the core fail nor, once `made_commit` takes it, grow its
+    this and `checks` can neither make the core fail nor, once `parse_commit` takes it, grow its
     memory beyond `MAX_REQUEST`.
     """
     txns = args[4]
@@ -237,7 +237,7 @@ def check_commit(args: tuple[Any, ...]) -> int:
     return count
 
 
-def checks(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
+def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
     """Check the effects of what passed `check_commit`; yields after some `MANY` of them each time.
 
     `system` admits items of the system volume.  Raises `InvalidArgument`.
@@ -253,7 +253,7 @@ def checks(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
                 yield
 
 
-def made_commit(args: tuple[Any, ...]) -> tuple[Commit, int]:
+def parse_commit(args: tuple[Any, ...]) -> tuple[Commit, int]:
     """The request and `have`, of arguments that passed the checks; or it is too large."""
     sid, no, base, have, txns, oldest, epoch = args
     request = Commit(sid, no, base, txns, oldest, epoch)

@@ -2,7 +2,7 @@
 
 Any home of a volume answers for it.  The one that owns the journal's ballot serves; another
 forwards to the owner, once (a request carries how often it was forwarded), and takes the ballot
-over only when its own calls to the owner failed for `PATIENCE`, or a ping for `DOUBT` when others
+over only when its own calls to the owner failed for `FAILOVER_TIMEOUT`, or a ping for `SUSPECT_TIMEOUT` when others
 found the owner silent, too; or at once when no owner is known and the homes before it in the map's
 order cannot be reached; or when somebody near has the volume to himself (`vol.lead`).  So a volume
 has one owner as long as nothing fails, and nobody needs a
@@ -24,7 +24,7 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Context, Deferred, Env, Handler, Priority, Reply
+from dfs.env import Deferred, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -41,30 +41,30 @@ from dfs.errors import (
 )
 from dfs.hashing import digest, partition_of
 from dfs.ids import NodeNumber
-from dfs.metadata.home.checkpoint import Folder, inline_folder
+from dfs.metadata.home.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.home.checkpointer import Checkpointer
-from dfs.metadata.home.deletion import answer
-from dfs.metadata.home.foreign import FreeIds
-from dfs.metadata.home.replay import sealing
+from dfs.metadata.home.deletion import answer_for_deleted
+from dfs.metadata.home.foreign import UnusedSessionIds
+from dfs.metadata.home.replay import rpc_sealer
 from dfs.metadata.home.requests import Open
 from dfs.metadata.home.service import LONG_WATCH, MAX_WATCH, VolumeService
 from dfs.metadata.home.sessionids import SessionIds
 from dfs.metadata.home.sessions import EXCLUSIVE
 from dfs.metadata.home.term import OwnershipLost
 from dfs.metadata.home.usage import WRITE_BACK, UsageReader
-from dfs.metadata.home.users import Closed, check_user
-from dfs.metadata.home.volume import VolumeHome
+from dfs.metadata.home.users import DeleteOnlyVolume, check_user
+from dfs.metadata.home.volume import VolumeReplica
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 log = logging.getLogger(__name__)
 
-PATIENCE = 1.0  # seconds of failing calls to the owner before its ballot is taken
+FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the owner before its ballot is taken
 FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
-DOUBT = 0.4  # seconds for a ping to a node that gossip or another call found silent
+SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that gossip or another call found silent
 PROBE = 1.0  # seconds between pings to the other homes while requests are forwarded
 FORGET = 3.0  # seconds without another failure after which failed calls no longer count
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
@@ -87,7 +87,7 @@ _UNDECIDED = (
     StoreFailed,
 )
 
-__all__ = ["Folder", "Homes"]
+__all__ = ["TreeBuilder", "VolumeDispatcher"]
 
 Local = Callable[[VolumeService], Awaitable[tuple[Any, ...]]]
 
@@ -101,7 +101,7 @@ class _Route:
         self.owner: NodeNumber | None = None  # whom the rest is about
         self.failing_since: float | None = None
         self.failed_at = 0.0  # the last time
-        self.patience = PATIENCE
+        self.patience = FAILOVER_TIMEOUT
         self.unreachable: set[NodeNumber] = set()
         self.stays_until = float("-inf")  # it was brought here; nobody does so again before
 
@@ -111,7 +111,7 @@ class _Route:
         self.unreachable.clear()
 
 
-class Homes:
+class VolumeDispatcher:
     """All the volumes this node is a home of; see the module's docstring.
 
     `folder` computes checkpoints; by default inline, on this node's own blob client.
@@ -126,7 +126,7 @@ class Homes:
         blobs: BlobClient,
         store: Store,
         *,
-        folder: Folder | None = None,
+        folder: TreeBuilder | None = None,
         is_up: Callable[[NodeNumber], bool] = lambda number: True,
     ) -> None:
         """Nothing is served before `run`.  `is_up`: whether gossip knows of nothing against it."""
@@ -134,19 +134,19 @@ class Homes:
         self._number = number
         self._get_map = get_map
         self._journals = journals
-        self._folder = folder or inline_folder(blobs)
+        self._folder = folder or inline_builder(blobs)
         self._is_up = is_up
-        self._seal = sealing(env.rpc, get_map)
-        self._silence = silence_of(env.rpc, env.clock)
+        self._seal = rpc_sealer(env.rpc, get_map)
+        self._silence = unresponsive_nodes_of(env.rpc, env.clock)
         self._latencies = latencies_of(env.rpc, env.clock)
         self.quorum = Latency(env.clock.monotonic)  # of majorities, for any volume led here
         self._sids = SessionIds(store, number)
-        self._free_ids = FreeIds(self._sids, blobs)
+        self._free_ids = UnusedSessionIds(self._sids, blobs)
         self._usage_reader = UsageReader(blobs)
         self._services: dict[bytes, VolumeService] = {}
         self._routes: dict[bytes, _Route] = {}
         self._nursery: trio.Nursery | None = None
-        self._closed: dict[bytes, Closed] = {}  # volumes to which users add nothing
+        self._closed: dict[bytes, DeleteOnlyVolume] = {}  # volumes to which users add nothing
         self.forwarded = 0
         journals.on_end = self._drop
 
@@ -216,7 +216,7 @@ class Homes:
 
     # -------------------------------------------------------------------------------- handlers
 
-    async def _open(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 3)
         mode, nonce, name = own
 
@@ -226,7 +226,9 @@ class Homes:
 
         return await self._serve(ctx, "vol.open", volume, own, hops, local)
 
-    async def _succeed(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _succeed(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, own, hops = _parse(args, 4)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
@@ -237,7 +239,7 @@ class Homes:
         return await self._serve(ctx, "vol.succeed", volume, own, hops, local)
 
     def _commit(
-        self, ctx: Context, args: tuple[Any, ...], _data: memoryview
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Deferred | Awaitable[Reply]:
         """Without a task where nothing has to be waited for but the entry; see `commit_with_callback`."""
         if len(args) == 7:  # without the epoch, which is optional unless a home forwards
@@ -262,7 +264,7 @@ class Homes:
         return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
 
     async def _commit_again(
-        self, later: Deferred, ctx: Context, volume: bytes, own: tuple[Any, ...], hops: int
+        self, later: Deferred, ctx: RequestContext, volume: bytes, own: tuple[Any, ...], hops: int
     ) -> None:
         try:
             later.answer(
@@ -271,7 +273,7 @@ class Homes:
         except DfsError as e:
             later.answer(e)
 
-    async def _watch(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _watch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 3)
         sid, have, wait = own
         waits = self._watch_time(ctx, wait)
@@ -281,7 +283,7 @@ class Homes:
 
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
-    async def _follow(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _follow(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 4)
         sid, have, wait, held = own
         waits = self._watch_time(ctx, wait)
@@ -291,20 +293,22 @@ class Homes:
 
         return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
 
-    def _watch_time(self, ctx: Context, wait: float) -> float:
+    def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch.  An older home forwards long ones with a short deadline."""
         left = ctx.deadline - self._env.clock.monotonic()
         return min(wait, LONG_WATCH, max(MAX_WATCH, left - FORWARD_TIMEOUT))
 
-    async def _held(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _held(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         return await self._serve(ctx, "vol.held", volume, own, hops, lambda s: s.open_orphans(*own))
 
-    async def _sync(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _sync(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)
         return await self._serve(ctx, "vol.sync", volume, own, hops, VolumeService.sync)
 
-    async def _delegate(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _delegate(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, own, hops = _parse(args, 1)
         if (
             ctx.grants is not None and volume in self._closed
@@ -314,14 +318,14 @@ class Homes:
             ctx, "vol.delegate", volume, own, hops, lambda s: s.grant_lease(own[0])
         )
 
-    async def _return(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _return(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         sid, epoch = own
         return await self._serve(
             ctx, "vol.return", volume, own, hops, lambda s: s.return_lease(sid, epoch)
         )
 
-    async def _lead(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _lead(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Who has the volume to itself is near: own the ballot."""
         (volume,) = args
         service = self._find(volume)
@@ -339,19 +343,21 @@ class Homes:
             route.reset()
         return (self._number,), b""
 
-    async def _permit(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _permit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(ctx, "vol.permit", volume, own, hops, lambda s: s.permit(*own))
 
-    async def _replay(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _replay(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         return await self._serve(ctx, "vol.replay", volume, own, hops, lambda s: s.replay(*own))
 
-    async def _lock(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _lock(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 5)
         return await self._serve(ctx, "vol.lock", volume, own, hops, lambda s: s.locks.lock(*own))
 
-    async def _granted(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _granted(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, (sid, have, tickets, wait), hops = _parse(args, 4)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
@@ -360,15 +366,17 @@ class Homes:
         own = (sid, have, tickets, wait)
         return await self._serve(ctx, "vol.granted", volume, own, hops, local, waits=MAX_WATCH)
 
-    async def _close(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _close(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(ctx, "vol.close", volume, own, hops, lambda s: s.close(own))
 
-    async def _withdraw(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _withdraw(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(ctx, "vol.withdraw", volume, own, hops, lambda s: s.withdraw(*own))
 
-    async def _usage(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _usage(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
@@ -376,7 +384,7 @@ class Homes:
 
         return await self._serve(ctx, "vol.usage", volume, own, hops, local, waits=WRITE_BACK)
 
-    async def _usages(self, ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+    async def _usages(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         """`vol.usage` of many volumes; one that fails or takes too long spoils no other."""
         (volumes,) = args
         now = self._env.clock.monotonic()
@@ -402,7 +410,7 @@ class Homes:
                     nursery.start_soon(ask, volume)
         return (tuple(found[volume] for volume in volumes),), b""
 
-    async def _delete(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         force, name = own
 
@@ -411,27 +419,29 @@ class Homes:
 
         return await self._serve(ctx, "vol.delete", volume, own, hops, local)
 
-    async def _mark(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _mark(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(
             ctx, "vol.mark", volume, own, hops, lambda s: s.mark(own[0]), waits=MAX_WATCH
         )
 
-    async def _wrote(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _wrote(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 0)
         return await self._serve(ctx, "vol.wrote", volume, own, hops, lambda s: s.recent_writers())
 
-    async def _flush(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _flush(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 1)
         return await self._serve(
             ctx, "vol.flush", volume, own, hops, lambda s: s.flush(own[0]), waits=MAX_WATCH
         )
 
-    async def _flushed(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _flushed(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, own, hops = _parse(args, 2)
         return await self._serve(ctx, "vol.flushed", volume, own, hops, lambda s: s.flushed(*own))
 
-    async def _take(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _take(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         nonce, name = own
 
@@ -441,7 +451,9 @@ class Homes:
 
         return await self._serve(ctx, "vol.take", volume, own, hops, local)
 
-    async def _rollback(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _rollback(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, own, hops = _parse(args, 3)
         sid, root, force = own
 
@@ -450,7 +462,7 @@ class Homes:
 
         return await self._serve(ctx, "vol.rollback", volume, own, hops, local)
 
-    async def _ended(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _ended(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         (volumes,) = args
         found = []
         for volume in volumes:
@@ -468,11 +480,13 @@ class Homes:
                 )
         return (tuple(found),), b""
 
-    def _close_to_users(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _close_to_users(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         closed = dict(args[0])
         for volume in closed.keys() - self._closed.keys():
             log.warning("users can now only delete from this volume: %s", closed[volume])
-        self._closed = {volume: Closed(why) for volume, why in closed.items()}
+        self._closed = {volume: DeleteOnlyVolume(why) for volume, why in closed.items()}
         return (), b""
 
     # --------------------------------------------------------------------------------- routing
@@ -502,15 +516,15 @@ class Homes:
         """`vol.replay`, likewise."""
         await self._replay(self._own_context(), (volume, epoch, upto), memoryview(b""))
 
-    def _own_context(self, patience: float = MAX_HANDLING) -> Context:
+    def _own_context(self, patience: float = MAX_HANDLING) -> RequestContext:
         deadline = self._env.clock.monotonic() + patience
-        return Context(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
+        return RequestContext(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
 
     def check_user(self, volume: bytes, txns: tuple[Any, ...]) -> None:
         """Raise `InvalidArgument` if transactions hold what is not for users of the volume."""
         check_user(txns, self._closed.get(volume))
 
-    def find(self, volume: bytes) -> VolumeHome | None:
+    def find(self, volume: bytes) -> VolumeReplica | None:
         """The volume here, if its journal has a replica here."""
         service = self._find(volume)
         return None if service is None else service.replica
@@ -531,7 +545,7 @@ class Homes:
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting")
             clock, nursery = self._env.clock, self._nursery
-            home = VolumeHome(
+            home = VolumeReplica(
                 volume, journal, self._number, clock, nursery, self._seal, self.quorum
             )
             checkpoints = Checkpointer(home, clock, nursery, self._folder)
@@ -542,7 +556,7 @@ class Homes:
 
     async def _serve(
         self,
-        ctx: Context,
+        ctx: RequestContext,
         method: str,
         volume: bytes,
         own: tuple[Any, ...],
@@ -559,7 +573,7 @@ class Homes:
             service = self._find(volume)
             if service is None:
                 if volume in self._journals.deleted:
-                    return answer(method, volume, own), b""
+                    return answer_for_deleted(method, volume, own), b""
                 return await self._serve_blank(method, volume, own, hops, deadline, waits)
             home, route, started = service.replica, self._routes[volume], clock.monotonic()
             owner = home.journal.leader
@@ -610,11 +624,11 @@ class Homes:
                 address = self._get_map().address(METADATA, member)
                 self._latencies.probe(self._env.rpc, address, every=PROBE)
 
-    def _homes_of(self, home: VolumeHome, first: NodeNumber) -> tuple[NodeNumber, ...]:
+    def _homes_of(self, home: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
         return (first, *(m for m in home.journal.members if m != first))
 
     def _target(
-        self, home: VolumeHome, hops: int, hint: NodeNumber | None, now: float
+        self, home: VolumeReplica, hops: int, hint: NodeNumber | None, now: float
     ) -> NodeNumber | None:
         """Whom to ask; None: take the ballot.  Raises `NotHome` when this node is no member."""
         me, journal, route = self._number, home.journal, self._routes[home.volume]
@@ -633,9 +647,9 @@ class Homes:
         if target is None or not failing:
             return target
         usual = MARGIN * self._usual_latency(target, members)
-        if failing >= route.patience + max(0.0, usual - PATIENCE):
+        if failing >= route.patience + max(0.0, usual - FAILOVER_TIMEOUT):
             return None
-        return None if failing >= max(DOUBT, usual) and self._doubts(target) else target
+        return None if failing >= max(SUSPECT_TIMEOUT, usual) and self._doubts(target) else target
 
     def _usual_latency(self, owner: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
         """Seconds that an owner's answer may take without that being a sign of a failure.
@@ -649,7 +663,7 @@ class Homes:
         return max([self._latencies.of(address(owner)).seconds, *quickest])
 
     def _likely(
-        self, home: VolumeHome, owner: NodeNumber | None, hops: int, hint: NodeNumber | None
+        self, home: VolumeReplica, owner: NodeNumber | None, hops: int, hint: NodeNumber | None
     ) -> NodeNumber | None:
         """Who owns the volume, or should; None: this node."""
         me, members, route = self._number, home.journal.members, self._routes[home.volume]
@@ -671,7 +685,7 @@ class Homes:
         if route.failing_since is None:
             route.failing_since = started
             # Homes that lost the same owner must not all prepare at the same time.
-            route.patience = PATIENCE + self._env.random.uniform(0.0, 0.5)
+            route.patience = FAILOVER_TIMEOUT + self._env.random.uniform(0.0, 0.5)
         if isinstance(error, NotHome) and error.details:
             told = error.details[0]
             return told if isinstance(told, int) else None
@@ -697,7 +711,7 @@ class Homes:
                     await self._env.rpc.call(
                         address,
                         "ping",
-                        timeout=min(left, latency.stretch(DOUBT)),
+                        timeout=min(left, latency.stretch(SUSPECT_TIMEOUT)),
                         priority=Priority.HIGH,
                     )
             reply = await self._env.rpc.call(

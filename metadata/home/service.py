@@ -16,34 +16,34 @@ from dfs.clock import Clock
 from dfs.errors import Busy, Corrupt, DfsError, Fenced, InvalidArgument
 from dfs.ids import SYSTEM_VOLUME, SessionId
 from dfs.metadata.home import deletion
-from dfs.metadata.home.batches import Answer, Verdicts
+from dfs.metadata.home.batches import Answer, CommitResults
 from dfs.metadata.home.checkpointer import Checkpointer
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import SILENCE, Delegated
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import SESSION_TIMEOUT, Delegated
 from dfs.metadata.home.exclusion import Excluded, in_use
-from dfs.metadata.home.locking import Locking
+from dfs.metadata.home.locking import LockService
 from dfs.metadata.home.recall import RECALL_WAIT
 from dfs.metadata.home.requests import (
     MANY,
     Close,
     Commit,
-    Delegate,
     Delete,
     Flush,
+    GrantLease,
     Mark,
     Open,
     Replay,
-    Return,
+    ReturnLease,
     Rollback,
     Succeed,
     check_commit,
-    checks,
-    made_commit,
+    check_effects,
+    parse_commit,
 )
-from dfs.metadata.home.sessions import Session
-from dfs.metadata.home.term import OwnershipLost, Term
-from dfs.metadata.home.volume import VolumeHome
-from dfs.metadata.home.waiter import Told
+from dfs.metadata.home.sessions import SessionRecord
+from dfs.metadata.home.term import LeaderTerm, OwnershipLost
+from dfs.metadata.home.volume import VolumeReplica
+from dfs.metadata.home.waiter import AnswerCallback
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ class VolumeService:
     """
 
     def __init__(
-        self, home: VolumeHome, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
+        self, home: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
     ) -> None:
         """Nothing waits; `checkpoints` are those of `home`."""
         self.replica = home
@@ -76,7 +76,7 @@ class VolumeService:
         self._holder_has = (0, 0)  # (session that held the delegation last, entries it has)
         self._flushed: dict[SessionId, int] = {}  # the newest call that each has followed
         self._reported = trio.Event()  # that one more has
-        self.locks = Locking(home, clock, self._close_for)
+        self.locks = LockService(home, clock, self._close_for)
         # A copy of an open that arrives after the close would make a session that has no client.
         self._given_up: deque[bytes] = deque(maxlen=GIVEN_UP)
         self._look_at = 0.0  # when to look for silent sessions
@@ -122,7 +122,7 @@ class VolumeService:
             raise Corrupt(f"volume {home.volume.hex()}: entries after its checkpoint are missing")
         return sid, core.seq, core.covered, core.root, tail, home.number, core.params, outcomes
 
-    async def _close_conflicting(self, term: Term, request: Open, *, force: bool) -> None:
+    async def _close_conflicting(self, term: LeaderTerm, request: Open, *, force: bool) -> None:
         """Close the sessions that are in the way of another, if all are silent or by force.
 
         Raises `InUse` if one is not.  There is no await between the look at them and the queueing
@@ -134,21 +134,23 @@ class VolumeService:
             raise in_use(self._name(term.core), mode, rival, heard_ago)
         await self._close_for(term, found, f"an open of mode {mode}")
 
-    def _name(self, core: HomeCore) -> str:
+    def _name(self, core: LeaderCore) -> str:
         return core.params.get("name") or self.replica.volume.hex()
 
     def _responsive(
-        self, term: Term, found: tuple[Session, ...]
-    ) -> list[tuple[Session, float | None]]:
+        self, term: LeaderTerm, found: tuple[SessionRecord, ...]
+    ) -> list[tuple[SessionRecord, float | None]]:
         """Those that may live, and how many seconds ago each was heard of, if that is known."""
         standing, now = term.recall.timers, self._clock.monotonic()
         return [
             (session, standing.last_seen_ago(session.sid, now))
             for session in found
-            if standing.idle_time(session.sid, now) <= SILENCE
+            if standing.idle_time(session.sid, now) <= SESSION_TIMEOUT
         ]
 
-    async def _close_for(self, term: Term, found: tuple[Session, ...], why: str) -> None:
+    async def _close_for(
+        self, term: LeaderTerm, found: tuple[SessionRecord, ...], why: str
+    ) -> None:
         if found:
             sids = tuple(session.sid for session in found)
             volume = self.replica.volume.hex()
@@ -170,7 +172,9 @@ class VolumeService:
                     await term.confirm_leadership()
                     raise deletion.in_use(self._name(term.core), living) from None
                 await self._close_for(term, e.rivals, "the deletion of the volume")
-        if left := deletion.users(term.core.sessions.values()):  # from here on nobody opens it
+        if left := deletion.client_sessions(
+            term.core.sessions.values()
+        ):  # from here on nobody opens it
             await term.execute(Close(tuple(session.sid for session in left)))
         return ()
 
@@ -196,9 +200,9 @@ class VolumeService:
         """Judge and commit transactions; the answer of `vol.commit`."""
         # Sessions have one commit under way, so another that overtakes this one is not of its own.
         check_commit(args)
-        for _ in checks(args, system=self.replica.volume == SYSTEM_VOLUME):
+        for _ in check_effects(args, system=self.replica.volume == SYSTEM_VOLUME):
             await trio.lowlevel.checkpoint()
-        request, have = made_commit(args)
+        request, have = parse_commit(args)
         if request.writing:
             await self._checkpoints.throttle(request.size)
         term = self.replica.current_term()
@@ -216,7 +220,13 @@ class VolumeService:
         return await self._commit_reply(term, request, have, mark, seq, verdicts)
 
     async def _commit_reply(
-        self, term: Term, request: Commit, have: int, mark: int, seq: int, verdicts: Verdicts
+        self,
+        term: LeaderTerm,
+        request: Commit,
+        have: int,
+        mark: int,
+        seq: int,
+        verdicts: CommitResults,
     ) -> tuple[Any, ...]:
         """The answer to a commit that was judged; `mark`: batches launched when it arrived."""
         home, core, sid = self.replica, term.core, request.sid
@@ -247,7 +257,7 @@ class VolumeService:
             return False
         for _, _, effects in args[4]:
             validate(effects, system=home.volume == SYSTEM_VOLUME)
-        request, have = made_commit(args)
+        request, have = parse_commit(args)
         if not request.writing or self._backlog > MAX_BACKLOG:
             return False
         sid, size, mark = request.sid, request.size, core.batches_proposed
@@ -281,7 +291,7 @@ class VolumeService:
             except DfsError as e:
                 then(e)
 
-        request.token = Told(decided)
+        request.token = AnswerCallback(decided)
         term.submit(request)
         return True
 
@@ -307,7 +317,7 @@ class VolumeService:
         if sid in core.sessions:
             await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH)
         if sid not in core.sessions:
-            raise deletion.over(sid, core.params, core.deletion)
+            raise deletion.session_ended(sid, core.params, core.deletion)
         recall.touch(sid)
         if self._holder_has[0] == sid:  # most of what it lacked when it asked is its own work
             have = max(have, self._holder_has[1])
@@ -324,7 +334,7 @@ class VolumeService:
         term.recall.touch(sid)
         await term.confirm_leadership()
         now = self._clock.monotonic()
-        users = deletion.users(term.core.sessions.values())
+        users = deletion.client_sessions(term.core.sessions.values())
         found = term.open_orphans.usage(seq, users, lambda s: standing.idle_time(s, now))
         return *found, self.replica.number
 
@@ -351,10 +361,10 @@ class VolumeService:
             wait = recall.grant_delay(sid)
             if wait > 0:
                 return 0, 0, wait, home.number
-            await term.execute(Delegate(sid), sid)
+            await term.execute(GrantLease(sid), sid)
         await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT)
         if sid not in core.sessions:
-            raise deletion.over(sid, core.params, core.deletion)
+            raise deletion.session_ended(sid, core.params, core.deletion)
         if core.holder != sid:
             raise Busy(
                 f"the write lease of volume {home.volume.hex()} is changing hands: try again"
@@ -369,9 +379,9 @@ class VolumeService:
         """
         term = self.replica.current_term()
         core = term.core
-        await term.execute(Return(sid, epoch), sid)
+        await term.execute(ReturnLease(sid, epoch), sid)
         if sid not in core.sessions:
-            raise deletion.over(sid, core.params, core.deletion)
+            raise deletion.session_ended(sid, core.params, core.deletion)
         return core.seq, self.replica.number
 
     async def permit(self, epoch: int) -> tuple[Any, ...]:
@@ -402,7 +412,7 @@ class VolumeService:
             await self.replica.wait_for_entry(0, left)
             if term.ended:
                 raise OwnershipLost(f"volume {self.replica.volume.hex()} has another leader")
-        writers = [s for s in deletion.users(core.sessions.values()) if s.writes]
+        writers = [s for s in deletion.client_sessions(core.sessions.values()) if s.writes]
         if number:  # sessions that tell no round hold the collector up, but not once they are dead
             older = tuple(s for s in writers if not s.reports_gc_cycle)
             living = {s.sid for s, _ in self._responsive(term, older)}
@@ -428,7 +438,7 @@ class VolumeService:
             self._flushed = {s: at for s, at in self._flushed.items() if s in term.core.sessions}
             left = tuple(
                 (s.sid, s.name)
-                for s in deletion.users(term.core.sessions.values())
+                for s in deletion.client_sessions(term.core.sessions.values())
                 if s.writes and self._flushed.get(s.sid, 0) < call
             )
             if not left or self._clock.monotonic() >= until:
@@ -460,7 +470,7 @@ class VolumeService:
         await self._close_by_nonce(term, nonce)
         return ()
 
-    async def _close_by_nonce(self, term: Term, nonce: bytes) -> None:
+    async def _close_by_nonce(self, term: LeaderTerm, nonce: bytes) -> None:
         if (sid := term.core.nonces.get(nonce)) is not None:
             await term.execute(Close((sid,)))
 
@@ -477,7 +487,7 @@ class VolumeService:
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)
 
-    async def _expire(self, term: Term) -> None:
+    async def _expire(self, term: LeaderTerm) -> None:
         sids = _expired(term, self._clock.monotonic())
         if term.ended or not sids:
             return
@@ -489,15 +499,15 @@ class VolumeService:
             log.info("volume %s: cannot close sessions now: %s", volume, e)
 
 
-def _expired(term: Term, now: float) -> tuple[SessionId, ...]:
+def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:
     """Sessions that are silent for long, and all that a deletion left open."""
     core = term.core
     if core.deletion is not None:
-        return tuple(session.sid for session in deletion.users(core.sessions.values()))
+        return tuple(session.sid for session in deletion.client_sessions(core.sessions.values()))
     return term.recall.timers.expired(core.sessions, SESSION_TTL, now)
 
 
-def _proven(core: HomeCore, mark: int, sid: SessionId, verdicts: Verdicts) -> bool:
+def _proven(core: LeaderCore, mark: int, sid: SessionId, verdicts: CommitResults) -> bool:
     """Whether verdicts may be told a session as they are; `mark`: batches launched at the request.
 
     An entry that was proposed since proves, like a Confirm, that the ballot was ours.  Other

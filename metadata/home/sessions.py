@@ -10,7 +10,7 @@ from typing import Any
 
 from dfs.errors import Corrupt
 from dfs.ids import SessionId
-from dfs.volume.entries import TELLS_HELD, TELLS_LOCKS, TELLS_ROUNDS
+from dfs.volume.entries import REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
 
 READ_WRITE, READ_ONLY = "rw", "ro"
 EXCLUSIVE = "rwx"  # the only one that writes, see `metadata.home.exclusion`
@@ -21,14 +21,14 @@ REMEMBERED = 8  # predecessors of a session whose last outcome is kept
 Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, verdicts; (): nobody knows
 
 
-class Session:
+class SessionRecord:
     """One open session: who it is and the outcome of its last request that reached the journal.
 
     One outcome is enough, since a client sends its next request only after it knows how the one
     before ended.
     """
 
-    __slots__ = ("predecessors", "mode", "name", "no", "nonce", "seq", "sid", "results")
+    __slots__ = ("mode", "name", "no", "nonce", "predecessors", "results", "seq", "sid")
 
     def __init__(
         self,
@@ -60,12 +60,12 @@ class Session:
     @property
     def reports_gc_cycle(self) -> bool:
         """Whether its commits tell a round, which programs before `metadata.collect` do not."""
-        return self.nonce.startswith(TELLS_ROUNDS)
+        return self.nonce.startswith(REPORTS_GC_CYCLE)
 
     @property
     def reports_orphans(self) -> bool:
         """Whether it tells which orphans it has open, see `metadata.home.holdings`."""
-        return self.nonce.startswith(TELLS_HELD)
+        return self.nonce.startswith(REPORTS_ORPHANS)
 
     @property
     def reports_locks(self) -> bool:
@@ -73,14 +73,14 @@ class Session:
 
         Those of an exclusive one are nobody else's business.
         """
-        return self.mode != EXCLUSIVE and self.nonce.startswith(TELLS_LOCKS)
+        return self.mode != EXCLUSIVE and self.nonce.startswith(REPORTS_LOCKS)
 
     @property
     def outcome(self) -> Outcome:
         """What became of its last request that reached the journal."""
         return self.no, self.seq, self.results
 
-    def succeed(self, old: "Session") -> None:
+    def succeed(self, old: "SessionRecord") -> None:
         """Take the place of one that ends; see `metadata.home.succession`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-REMEMBERED:])
@@ -90,7 +90,7 @@ class Session:
         return (self.sid, self.mode, self.nonce, self.name, self.no, self.seq, self.results)
 
 
-class Control:
+class ControlState:
     """Decoded control state of a checkpoint entry."""
 
     __slots__ = ("epoch", "holder", "params", "sessions", "tree_bytes")
@@ -98,7 +98,7 @@ class Control:
     def __init__(
         self,
         params: dict[str, Any],
-        sessions: Iterable[Session],
+        sessions: Iterable[SessionRecord],
         epoch: int,
         holder: SessionId,
         tree_bytes: int,
@@ -122,12 +122,12 @@ class Control:
         )
 
     @classmethod
-    def decode(cls, value: Any) -> "Control":
+    def decode(cls, value: Any) -> "ControlState":
         """Parse; raises `Corrupt` for anything that is not of this version."""
         if not isinstance(value, tuple) or len(value) != 6 or value[0] != CONTROL_VERSION:
             raise Corrupt(f"control state is not of version {CONTROL_VERSION}: {str(value)[:40]}")
         _, params, sessions, epoch, holder, tree_bytes = value
         try:
-            return cls(params, [Session(*s) for s in sessions], epoch, holder, tree_bytes)
+            return cls(params, [SessionRecord(*s) for s in sessions], epoch, holder, tree_bytes)
         except TypeError as e:
             raise Corrupt(f"malformed control state: {e}") from e

@@ -26,10 +26,10 @@ from typing import Any
 
 from dfs.ids import SessionId
 from dfs.metadata.home.requests import Open, Succeed
-from dfs.metadata.home.sessions import Outcome, Session
+from dfs.metadata.home.sessions import Outcome, SessionRecord
 from dfs.volume import entries
 
-Sessions = Mapping[SessionId, Session]
+Sessions = Mapping[SessionId, SessionRecord]
 
 
 def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
@@ -53,7 +53,7 @@ def hand_over(
     return outcome, entries.CLOSE, ((old,), entries.SUCCEEDED, heir.sid)
 
 
-def known(request: Succeed, sessions: Sessions) -> Outcome:
+def predecessor_outcome(request: Succeed, sessions: Sessions) -> Outcome:
     """What an heir is told of a session that is over: again, or that nobody knows."""
     heir = sessions.get(request.sid)
     return heir.predecessors.get(request.nonce, ()) if heir is not None else ()

@@ -24,7 +24,7 @@ def kind_of(entry: bytes) -> int:
     return entry[2]
 
 
-class Tail:
+class JournalTail:
     """Consecutive entries, the newest last, and what lies after the last checkpoint."""
 
     __slots__ = ("_bytes", "_entries", "_loose", "uncovered_bytes")

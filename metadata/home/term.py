@@ -1,6 +1,6 @@
 """One home's term as owner of a volume: from a take-over to the loss of the ballot.
 
-The I/O around `metadata.home.core.HomeCore`: requests in, batches out, each request told its
+The I/O around `metadata.home.core.LeaderCore`: requests in, batches out, each request told its
 outcome.  Concurrency contract (one trio loop; what happens between two awaits is atomic):
 
 - Batches are formed and proposed one at a time, in `_go`: by the request that finds none in flight,
@@ -10,7 +10,7 @@ outcome.  Concurrency contract (one trio loop; what happens between two awaits i
 - A request has one outcome, which its token (`metadata.home.waiter`) is told once: an answer, the
   error that leaves it unknown, or `OwnershipLost` when the ballot went to another home.
 - Whatever is told a session is told in one piece with the look at who has the delegation
-  (`Recall.wait_may_answer`); a request that may not be answered waits for its return, then fails `Busy`.
+  (`LeaseRecall.wait_may_answer`); a request that may not be answered waits for its return, then fails `Busy`.
 - One replay of intents runs at a time, begun by `_go` when the core holds a request back for it.
   Commits go on meanwhile, the holder's too.
 - A term ends once and for all (`end`), at any await.  `confirm` and `admitted` raise then; whoever
@@ -26,15 +26,15 @@ from dfs.clock import Clock
 from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NotHome
 from dfs.ids import SYSTEM_VOLUME, SessionId
 from dfs.metadata.home.batches import Answer
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.delegation import Delegated
-from dfs.metadata.home.holdings import Holdings
-from dfs.metadata.home.lockbook import LockBook
-from dfs.metadata.home.recall import RECALL_WAIT, Recall
-from dfs.metadata.home.replay import Seal, lacking, pieces
+from dfs.metadata.home.holdings import OpenOrphanReports
+from dfs.metadata.home.lockbook import LeaderLockTable
+from dfs.metadata.home.recall import RECALL_WAIT, LeaseRecall
+from dfs.metadata.home.replay import Seal, group_into_commits, missing_intents
 from dfs.metadata.home.requests import Commit, Request
-from dfs.metadata.home.waiter import Waiter
-from dfs.metadata.journal.host import Journal
+from dfs.metadata.home.waiter import AnswerWaiter
+from dfs.metadata.journal.host import JournalHandle
 from dfs.rpc.latency import Latency
 
 PROPOSE_TIMEOUT = 4.0  # seconds, as long as majorities answer quickly
@@ -45,14 +45,14 @@ class OwnershipLost(NotHome):
     """The ballot went to another home before the outcome was known; ask again there."""
 
 
-class Term:
+class LeaderTerm:
     """A volume while this node owns its ballot; see the module's docstring."""
 
     def __init__(
         self,
         volume: bytes,
-        core: HomeCore,
-        journal: Journal,
+        core: LeaderCore,
+        journal: JournalHandle,
         clock: Clock,
         nursery: trio.Nursery,
         alert: Callable[[SessionId], None],
@@ -66,9 +66,9 @@ class Term:
         requests were told so.  `quorum`: how long this node waits for majorities, of any volume.
         """
         self.core = core
-        self.recall = Recall(core, clock, nursery, self.execute, alert)
-        self.open_orphans = Holdings()
-        self.locks = LockBook(
+        self.recall = LeaseRecall(core, clock, nursery, self.execute, alert)
+        self.open_orphans = OpenOrphanReports()
+        self.locks = LeaderLockTable(
             (s.sid for s in core.sessions.values() if s.reports_locks), clock.time_ns()
         )
         core.on_succeeded.append(self._succeeded)
@@ -104,7 +104,7 @@ class Term:
         """Get a request of `sid` its outcome, if need be after another session's delegation."""
         give_up = 0.0
         while True:
-            waiter = request.token = Waiter()
+            waiter = request.token = AnswerWaiter()
             if type(request) is Commit and not request.writing:
                 await self.confirm_leadership()
                 self._answer_confirmed(request)
@@ -134,7 +134,7 @@ class Term:
         self._check()
 
     async def wait_may_answer(self, sid: SessionId, give_up: float) -> None:
-        """Wait until `sid` may be told about now; see `Recall.wait_may_answer`."""
+        """Wait until `sid` may be told about now; see `LeaseRecall.wait_may_answer`."""
         await self.recall.wait_may_answer(sid, give_up)
         self._check()
 
@@ -259,9 +259,14 @@ class Term:
         )  # what witnesses have forgotten is in the journal as it is known here
         if not sid or core.epoch != epoch:
             return  # it was returned, which the holder does when the journal has everything
-        wanted = lacking(found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME)
-        for no, effects in pieces(wanted):
-            waiter, request = Waiter(), Commit(sid, no, core.seq, (((), (), effects),), 0, epoch)
+        wanted = missing_intents(
+            found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME
+        )
+        for no, effects in group_into_commits(wanted):
+            waiter, request = (
+                AnswerWaiter(),
+                Commit(sid, no, core.seq, (((), (), effects),), 0, epoch),
+            )
             request.token = waiter
             self._check()
             self.submit(request)

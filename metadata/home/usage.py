@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 import trio
 
 from dfs.metadata.home.deletion import deleted
-from dfs.metadata.home.term import OwnershipLost, Term
-from dfs.metadata.home.volume import READ_BYTES, VolumeHome
+from dfs.metadata.home.term import LeaderTerm, OwnershipLost
+from dfs.metadata.home.volume import READ_BYTES, VolumeReplica
 from dfs.rpc.blobs import BlobClient
 from dfs.volume import effects, entries, items, tree
 from dfs.volume.node import Missing
@@ -53,9 +53,9 @@ class UsageReader:
         """Tree nodes come from `blobs`."""
         self._blobs = blobs
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
-        self._known: WeakKeyDictionary[Term, _Items] = WeakKeyDictionary()
+        self._known: WeakKeyDictionary[LeaderTerm, _Items] = WeakKeyDictionary()
 
-    async def read(self, home: VolumeHome) -> tuple[Any, ...]:
+    async def read(self, home: VolumeReplica) -> tuple[Any, ...]:
         """The answer, with all that was committed before the call.
 
         Raises `OwnershipLost`, `NoQuorum`, `VolumeDeleted`, and `NotFound` for a lost tree node.
@@ -82,7 +82,7 @@ class UsageReader:
                 return *known.values.values(), *first
         raise OwnershipLost(f"volume {home.volume.hex()} has another leader")
 
-    async def _begin(self, term: Term) -> None:
+    async def _begin(self, term: LeaderTerm) -> None:
         """Read the items from the newest tree, or fetch the next nodes that this takes."""
         core = term.core
         try:

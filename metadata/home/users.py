@@ -18,7 +18,7 @@ _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
 _NAMES = {items.QUOTA: "quota", items.COPIES: "replication factor", items.SECRET: "encryption"}
 
 
-class Closed:
+class DeleteOnlyVolume:
     """A volume that takes nothing new from users until the next round of the collector."""
 
     __slots__ = ("removals", "why")
@@ -37,7 +37,7 @@ class Closed:
         self.removals -= 1
 
 
-def check_user(txns: tuple[Any, ...], closed: Closed | None = None) -> None:
+def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) -> None:
     """Raise `InvalidArgument` if transactions from the wire hold what is not for users."""
     try:
         for _, _, effects in txns:

@@ -13,14 +13,14 @@ import trio
 from dfs.clock import Clock
 from dfs.errors import Busy, Corrupt, DfsError, NoQuorum
 from dfs.ids import SessionId
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.deletion import users
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.deletion import client_sessions
 from dfs.metadata.home.replay import Seal
 from dfs.metadata.home.requests import Configure
-from dfs.metadata.home.tail import ANSWER_BYTES, Numbered, Tail, kind_of
-from dfs.metadata.home.term import OwnershipLost, Term
-from dfs.metadata.home.waiter import Waiter
-from dfs.metadata.journal.host import Journal, Trimmed
+from dfs.metadata.home.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
+from dfs.metadata.home.term import LeaderTerm, OwnershipLost
+from dfs.metadata.home.waiter import AnswerWaiter
+from dfs.metadata.journal.host import JournalHandle, Trimmed
 from dfs.rpc.latency import Latency
 from dfs.volume import entries
 
@@ -41,28 +41,28 @@ class _Attempt:
         self.error: DfsError | None = None
 
 
-class VolumeHome:
+class VolumeReplica:
     """A volume whose journal has a replica here; there is a `term` while it owns the ballot."""
 
-    core_class: type[HomeCore] = HomeCore
+    core_class: type[LeaderCore] = LeaderCore
 
     def __init__(
         self,
         volume: bytes,
-        journal: Journal,
+        journal: JournalHandle,
         number: int,
         clock: Clock,
         nursery: trio.Nursery,
         seal: Seal,
         quorum: Latency,
     ) -> None:
-        """Follow the journal; `number` is this node's, `quorum` as for `Term`."""
+        """Follow the journal; `number` is this node's, `quorum` as for `LeaderTerm`."""
         self.volume = volume
         self.journal = journal
         self.number = number
-        self.term: Term | None = None
+        self.term: LeaderTerm | None = None
         self.take_overs = 0
-        self.tail = Tail()  # of this term
+        self.tail = JournalTail()  # of this term
         self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
         self.control_entry_at = (
             0.0  # when somebody opened or closed the volume last, or the term began
@@ -71,7 +71,7 @@ class VolumeHome:
         self._nursery = nursery
         self._seal = seal
         self._quorum = quorum
-        self._watchers: dict[Waiter, SessionId] = {}
+        self._watchers: dict[AnswerWaiter, SessionId] = {}
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
@@ -83,7 +83,7 @@ class VolumeHome:
             self.term.end("the journal has another leader")
         return self.term is not None
 
-    def current_term(self) -> Term:
+    def current_term(self) -> LeaderTerm:
         """The present term; raises `OwnershipLost` if there is none."""
         if self.term is None:
             raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
@@ -116,7 +116,7 @@ class VolumeHome:
         """This replica was so far behind that it got a snapshot: entries up to `base` are gone."""
         if self.term is not None:
             self.term.end(f"entries up to {base} came as a snapshot")
-        self.tail = Tail()
+        self.tail = JournalTail()
         self._wake_watchers()
 
     def _checkpointed(self, covered: int) -> None:
@@ -154,7 +154,7 @@ class VolumeHome:
 
     async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
         """Wait for an entry that session `sid` does not know of, or its recall, or `timeout` s."""
-        waiter = Waiter()
+        waiter = AnswerWaiter()
         self._watchers[waiter] = sid
         with trio.move_on_after(timeout):
             await waiter.wait()
@@ -208,7 +208,7 @@ class VolumeHome:
             await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))
             core = await self._rebuild(begun)
             if self.journal.is_leader:
-                self.term = Term(
+                self.term = LeaderTerm(
                     self.volume,
                     core,
                     self.journal,
@@ -229,19 +229,21 @@ class VolumeHome:
             self._taking = None
             attempt.done.set()
 
-    async def _rebuild(self, begun: tuple[HomeCore, Tail] | None) -> HomeCore:
+    async def _rebuild(self, begun: tuple[LeaderCore, JournalTail] | None) -> LeaderCore:
         """The core of a term that begins, and the tail."""
         core, self.tail = await self._read(begun)
         self._covered = max(self._covered, core.covered)
         return core
 
-    async def _read(self, begun: tuple[HomeCore, Tail] | None = None) -> tuple[HomeCore, Tail]:
+    async def _read(
+        self, begun: tuple[LeaderCore, JournalTail] | None = None
+    ) -> tuple[LeaderCore, JournalTail]:
         """The core as the journal held here makes it; ends at the last chosen entry.
 
         `begun`: what an earlier call gave, to go on from there.
         """
         journal = self.journal
-        core, tail = begun or (self.core_class(max(journal.base, self._covered)), Tail())
+        core, tail = begun or (self.core_class(max(journal.base, self._covered)), JournalTail())
         while core.seq < journal.chosen:
             for seq, entry in journal.entries(core.seq, READ_BYTES):
                 core.apply_entry(seq, entry)
@@ -263,7 +265,7 @@ class VolumeHome:
         Neither will change.  Raises `DfsError` if the journal held here does not tell.
         """
         core = self.term.core if self.term is not None else (await self._read())[0]
-        if core.deletion is None or users(core.sessions.values()):
+        if core.deletion is None or client_sessions(core.sessions.values()):
             return False
         await self.journal.trim(core.covered + 1)  # nobody catches up by entries any more
         return True
@@ -277,7 +279,7 @@ class VolumeHome:
     def _on_term_ended(self) -> None:
         """The term is over."""
         self.term = None
-        self.tail = Tail()
+        self.tail = JournalTail()
         self._wake_watchers()
 
     async def configure(self, members: tuple[int, ...]) -> None:

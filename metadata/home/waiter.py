@@ -8,7 +8,7 @@ import trio
 from dfs.errors import DfsError
 
 
-class Waiter:
+class AnswerWaiter:
     """Where a request's outcome arrives; cheaper than an Event and safe to cancel."""
 
     __slots__ = ("_task", "outcome")
@@ -41,7 +41,7 @@ class Waiter:
         return self.outcome
 
 
-class Told:
+class AnswerCallback:
     """Where a request's outcome arrives that a function is told, at once, instead of a task."""
 
     __slots__ = ("_fn",)

@@ -1,4 +1,4 @@
-"""`Ring`: the intents that a node holds, in memory and in one file that is written round and round.
+"""`IntentRing`: the intents that a node holds, in memory and in one file that is written round and round.
 
 One frame is under way at a time.  On a quick medium whoever brings an intent writes it, and is
 answered in the same step; else the ring's task does, with all that has gathered meanwhile.
@@ -32,7 +32,7 @@ _NOWHERE = 1 << 63  # the position of what is in no frame yet
 _DONE: Reply = ((), b"")
 
 
-class Kept:
+class StoredIntent:
     """An intent of a volume, and the position of its frame."""
 
     __slots__ = ("at", "intent", "volume")
@@ -44,22 +44,24 @@ class Kept:
         self.at = at
 
 
-class Ring:
+class IntentRing:
     """Made by `open` or `make`, driven by `run`; `held` has each volume's intents as they came."""
 
     def __init__(self, disk: Disk, file: DiskFile, size: int, salt: bytes) -> None:
         """Use `open` or `make`."""
-        self.intents: dict[bytes, deque[Kept]] = {}
+        self.intents: dict[bytes, deque[StoredIntent]] = {}
         self.bytes = 0  # of those, with their `OVERHEAD`
         self.frames = 0  # written since the start
         self._disk, self._file, self._size, self._salt = disk, file, size, salt
-        self._order: deque[Kept] = deque()  # of all volumes; the forgotten leave from the left
+        self._order: deque[StoredIntent] = (
+            deque()
+        )  # of all volumes; the forgotten leave from the left
         self._last = self._next = 0  # positions of the newest frame, and of the page after it
         self._spent = True  # the newest frame holds no intent and needs no other frame
         self._quarter = size // 4 - PAGE  # the rest is for a frame's head, and its last page
         self._pages = _zeros(_USUAL)
         self._frame = self._pages[:0]  # under way
-        self._fresh: list[Kept] = []
+        self._fresh: list[StoredIntent] = []
         self._waiting: list[Deferred] = []
         self._idle = False  # the task waits for work
         self._work = trio.Event()
@@ -68,7 +70,7 @@ class Ring:
     # ------------------------------------------------------------------------------- beginning
 
     @classmethod
-    def make(cls, disk: Disk, size: int, salt: bytes) -> "Ring":
+    def make(cls, disk: Disk, size: int, salt: bytes) -> "IntentRing":
         """A new one, all of whose blocks are on the medium; blocking.  Raises `DiskFull`."""
         file = disk.open(RING, create=True, truncate=True)
         try:
@@ -87,7 +89,7 @@ class Ring:
         return ring
 
     @classmethod
-    def open(cls, disk: Disk) -> "Ring | None":
+    def open(cls, disk: Disk) -> "IntentRing | None":
         """The one that is there, None if none was made; blocking.  Raises `StoreFailed`."""
         if not disk.exists(MADE):
             return None
@@ -117,7 +119,7 @@ class Ring:
         chain = frames.needed(data, self._salt)
         for frame in chain:
             for volume, *intent in frames.intents_of(frame):
-                self._keep(Kept(volume, Intent(*intent), frame.at))
+                self._keep(StoredIntent(volume, Intent(*intent), frame.at))
         newest = chain[-1]
         self._last, self._next, self._spent = newest.at, newest.end, not self.intents
         # The next frame will say that this one is durable: see `dfs.affirm`.
@@ -132,7 +134,7 @@ class Ring:
             raise StoreFailed(str(self._failure))
         if self.bytes + OVERHEAD + len(intent.effects) > self._quarter:
             raise Busy(f"the intent log holds {self.bytes} bytes that no journal has yet")
-        kept = Kept(volume, intent, _NOWHERE)
+        kept = StoredIntent(volume, intent, _NOWHERE)
         self._keep(kept)
         self._fresh.append(kept)
         if self._idle:
@@ -149,7 +151,7 @@ class Ring:
         self._waiting.append(later)
         return later
 
-    def _keep(self, kept: Kept) -> None:
+    def _keep(self, kept: StoredIntent) -> None:
         its = self.intents.get(kept.volume)
         if its is None:
             its = self.intents[kept.volume] = deque()

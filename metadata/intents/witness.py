@@ -11,12 +11,12 @@ import trio
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.codec import unpack
-from dfs.env import Context, Deferred, Env, Handler, Reply
+from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, DfsError, DiskFull, NotHome, StoreFailed, UnknownMethod
 from dfs.metadata.home.replay import Intent
-from dfs.metadata.home.routing import Homes
+from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.intents import format as frames
-from dfs.metadata.intents.ring import Ring
+from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.journal.host import JournalHost
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class _Asking:
 
 
 class Witness:
-    """Of node `number`; `run` follows `JournalHost.run` and `Homes.run`."""
+    """Of node `number`; `run` follows `JournalHost.run` and `VolumeDispatcher.run`."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Witness:
         number: int,
         get_map: Callable[[], ClusterMap],
         journals: JournalHost,
-        homes: Homes,
+        homes: VolumeDispatcher,
         size: int,
     ) -> None:
         """Nothing is read before `run`; `size`: bytes of a ring that is made."""
@@ -60,7 +60,7 @@ class Witness:
         self._get_map = get_map
         self._journals = journals
         self._homes = homes
-        self._ring: Ring | None = None
+        self._ring: IntentRing | None = None
         self._making = trio.Lock()
         self._nursery: trio.Nursery
         self._permits: dict[bytes, _Permit] = {}
@@ -81,19 +81,19 @@ class Witness:
         """Read the ring, then serve until cancelled; raises `StoreFailed`."""
         disk = self._env.disk
         async with trio.open_nursery() as self._nursery:
-            if (ring := await disk.run(Ring.open, disk)) is not None:
+            if (ring := await disk.run(IntentRing.open, disk)) is not None:
                 self._begin(ring)
             task_status.started()
             await trio.sleep_forever()
 
-    def _begin(self, ring: Ring) -> None:
+    def _begin(self, ring: IntentRing) -> None:
         self._ring = ring
         self._nursery.start_soon(ring.run)
         self._nursery.start_soon(self._look_after, ring)
 
     # -------------------------------------------------------------------------------- handlers
 
-    async def _open(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _open(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, epoch = args
         await self._have_ring()
         asking = _Asking(volume)
@@ -124,7 +124,7 @@ class Witness:
                 raise DiskFull(f"{disk.path()} has {free} bytes free: too few for an intent log")
             try:
                 salt = self._env.random.randbytes(frames.SALT)
-                ring = await disk.run(Ring.make, disk, self._size, salt)
+                ring = await disk.run(IntentRing.make, disk, self._size, salt)
             except StoreFailed as e:
                 self._nursery.start_soon(_fail, StoreFailed(str(e)))
                 raise
@@ -144,7 +144,9 @@ class Witness:
                     ) from None
                 self._replaying.add(member)
 
-    def _log(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply | Deferred:
+    def _log(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply | Deferred:
         volume, node, generation, after, upto, journaled, effects = args
         permit, ring = self._permits.get(volume), self._ring
         if permit is None or ring is None or (node, generation) != (self._number, permit.number):
@@ -161,7 +163,7 @@ class Witness:
         self._taken += 1
         return ring.append(volume, Intent(epoch, generation, after, upto, effects))
 
-    def _seal(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _seal(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, generation = args
         if volume in self._permits and self._permits[volume].number <= generation:
             del self._permits[volume]
@@ -174,7 +176,7 @@ class Witness:
 
     # ------------------------------------------------------------------- what nobody takes back
 
-    async def _look_after(self, ring: Ring) -> None:
+    async def _look_after(self, ring: IntentRing) -> None:
         """Until cancelled; sleeps while nothing is held."""
         asking: set[bytes] = set()
         while True:
@@ -191,7 +193,7 @@ class Witness:
             if ring.frames == written:
                 ring.mark()
 
-    async def _have_replayed(self, ring: Ring, volume: bytes, asking: set[bytes]) -> None:
+    async def _have_replayed(self, ring: IntentRing, volume: bytes, asking: set[bytes]) -> None:
         """Forget a volume's intents, once the journal has what matters of them."""
         held = [kept.intent for kept in ring.intents.get(volume, ())]
         generation = max((intent.generation for intent in held), default=0)

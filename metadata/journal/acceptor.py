@@ -2,12 +2,12 @@
 
 Its whole memory is what the replica holds: the highest ballot promised, and one entry accepted on
 top of the chosen prefix.  It calls the learner, when a message shows that somebody lacks entries,
-and never the proposer: `Replica` tells that one of higher ballots first.
+and never the proposer: `PaxosReplica` tells that one of higher ballots first.
 
 Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
 """
 
-from dfs.metadata.journal.held import Held
+from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACK,
@@ -17,15 +17,15 @@ from dfs.metadata.journal.messages import (
     PROMISE,
     REPLY,
     SEND,
-    Turn,
+    PaxosStep,
 )
-from dfs.metadata.journal.state import ENTRY, PROMISED, Ballot, Pending, chain
+from dfs.metadata.journal.state import ENTRY, PROMISED, AcceptedEntry, Ballot, chain
 
 
 class Acceptor:
     """Votes on what proposers send, the one of this replica included."""
 
-    def __init__(self, held: Held, turn: Turn, learner: Learner) -> None:
+    def __init__(self, held: ReplicaState, turn: PaxosStep, learner: Learner) -> None:
         """Go on from what is held."""
         self.state = held
         self.step = turn
@@ -77,7 +77,7 @@ class Acceptor:
         if self.rule_on_top(seq, prev_hash):
             if pending is None or pending.ballot != ballot:
                 here = here or chain(prev_hash, seq, payload)
-                held.pending = Pending(ballot, payload, here)
+                held.pending = AcceptedEntry(ballot, payload, here)
                 out.append((PERSIST, (ENTRY, seq, ballot, prev_hash, payload, False)))
             out.append((REPLY, sender, (ACK, ballot, seq)))
             return

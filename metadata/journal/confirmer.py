@@ -7,14 +7,14 @@ and proves something to those who waited when it started; who comes later gets t
 
 from collections.abc import Callable, Iterable
 
-from dfs.metadata.journal.held import Held
-from dfs.metadata.journal.messages import CONFIRM, SEND, Ticket, Turn
-from dfs.metadata.journal.quorum import Quorum
+from dfs.metadata.journal.held import ReplicaState
+from dfs.metadata.journal.messages import CONFIRM, SEND, PaxosStep, Ticket
+from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.resending import RESEND, RoundTime
 from dfs.metadata.journal.state import NO_BALLOT, Ballot
 
 
-class Confirmer:
+class LeadershipConfirmer:
     """Who waits for a proof of ownership, and who gave one.
 
     The proposer starts rounds while it owns the journal, and ends them with its ownership.  It gets
@@ -23,9 +23,9 @@ class Confirmer:
 
     def __init__(
         self,
-        held: Held,
-        turn: Turn,
-        quorum: Quorum,
+        held: ReplicaState,
+        turn: PaxosStep,
+        quorum: JournalQuorum,
         *,
         confirmed: Callable[[Ticket], None],
     ) -> None:

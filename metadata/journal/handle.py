@@ -1,6 +1,6 @@
 """The handle of one journal: what the rest of a node sees of it, and how effects are carried out.
 
-`Journal._run_effects` is not re-entered: a subscriber that makes further effects has them queued behind the
+`JournalHandle._run_effects` is not re-entered: a subscriber that makes further effects has them queued behind the
 ones under way.  A waiting verb is one parked task; the replica ends it, at its deadline at the
 latest.
 """
@@ -25,7 +25,7 @@ from dfs.metadata.journal.messages import (
     Message,
     Ticket,
 )
-from dfs.metadata.journal.state import Base, State
+from dfs.metadata.journal.state import JournalBase, RecoveredState
 
 if TYPE_CHECKING:
     from dfs.metadata.journal.host import JournalHost
@@ -53,13 +53,13 @@ class _Waiter:
         self.result: Any = None
 
 
-class Journal:
+class JournalHandle:
     """This node's replica of one journal; made by `JournalHost`.
 
     Every method that waits has a timeout.  `NoQuorum` names who answered and who did not.
     """
 
-    def __init__(self, host: "JournalHost", volume: bytes, state: State) -> None:
+    def __init__(self, host: "JournalHost", volume: bytes, state: RecoveredState) -> None:
         """Use `JournalHost.get`."""
         self.volume = volume
         self._host = host
@@ -265,8 +265,8 @@ class Journal:
         """Start a blank replica."""
         self._run_effects(self.replica.genesis(payload, self._host.now()))
 
-    def force_entry(self, payload: bytes, base: Base | None = None) -> None:
-        """See `Replica.force_entry`."""
+    def force_entry(self, payload: bytes, base: JournalBase | None = None) -> None:
+        """See `PaxosReplica.force_entry`."""
         self._run_effects(self.replica.force_entry(payload, self._host.now(), base))
 
     def _run_effects(self, effects: list[Effect]) -> None:

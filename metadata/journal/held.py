@@ -1,27 +1,27 @@
 """What one replica holds: a chosen prefix, at most one entry accepted on top of it, a promise.
 
-This is the durable state, in memory: `Held` makes the records of its changes, except that whoever
+This is the durable state, in memory: `ReplicaState` makes the records of its changes, except that whoever
 promises or accepts (`metadata.journal.acceptor`) writes that down himself.  It decides nothing.
 """
 
 from collections import deque
 from collections.abc import Callable
 
-from dfs.metadata.journal.messages import CHOSEN, PERSIST, RESET, Turn
+from dfs.metadata.journal.messages import CHOSEN, PERSIST, RESET, PaxosStep
 from dfs.metadata.journal.state import (
     BASE,
     ENTRY,
     NO_BALLOT,
-    Base,
-    Pending,
-    State,
+    AcceptedEntry,
+    JournalBase,
+    RecoveredState,
     apply_config,
 )
 
 TAIL_BYTES = 256 << 10  # payload kept in memory per journal
 
 
-class Held:
+class ReplicaState:
     """The entries and the promise of replica `me`; the roles of the protocol share it.
 
     `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
@@ -31,8 +31,8 @@ class Held:
     def __init__(
         self,
         me: int,
-        state: State,
-        turn: Turn,
+        state: RecoveredState,
+        turn: PaxosStep,
         *,
         fetch: Callable[[int], tuple[bytes, bytes]],
         tail_bytes: int = TAIL_BYTES,
@@ -41,10 +41,10 @@ class Held:
         self.me = me
         self.step = turn
         self.promised = state.promised
-        self.base: Base = state.base
+        self.base: JournalBase = state.base
         self.chosen = state.chosen  # last seq known to be chosen
         self.head = state.head  # its chain hash
-        self.pending: Pending | None = state.pending  # accepted at chosen + 1
+        self.pending: AcceptedEntry | None = state.pending  # accepted at chosen + 1
         self.configs = state.configs
         self.fetch = fetch
         self.tail: deque[tuple[bytes, bytes]] = deque()  # (prev_hash, payload) up to chosen
@@ -91,7 +91,7 @@ class Held:
             self.base = self.base._replace(genesis=payload)
         out.append((CHOSEN, seq, payload))
 
-    def install(self, base: Base) -> None:
+    def install(self, base: JournalBase) -> None:
         """Take a snapshot of the journal instead of the entries up to `base.seq`."""
         self.base = base
         self.chosen, self.head, self.pending = base.seq, base.hash, None
@@ -108,7 +108,7 @@ class Held:
             while len(self.configs) > 1 and self.configs[1][0] <= seq:
                 del self.configs[0]
             _, version, members = self.configs[0]
-            self.base = Base(seq, head, version, members, self.base.genesis)
+            self.base = JournalBase(seq, head, version, members, self.base.genesis)
             while len(self.tail) > self.chosen - seq:
                 self.tail_size -= len(self.tail.popleft()[1])
             self.step.out.append((PERSIST, (BASE, *self.base, self.promised)))

@@ -1,4 +1,4 @@
-"""All journals of a node: `JournalHost` drives their replicas, `Journal` is the handle of one.
+"""All journals of a node: `JournalHost` drives their replicas, `JournalHandle` is the handle of one.
 
 This is the only part of the journal that waits, sends and writes.  Per node there are one log, one
 task that writes and syncs it, one that makes room ahead of it, one that tidies it, and one timer
@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import ClusterMap
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     AlreadyExists,
     DfsError,
@@ -30,18 +30,18 @@ from dfs.errors import (
 )
 from dfs.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.metadata.journal.forks import KnownForks
-from dfs.metadata.journal.handle import Journal, Trimmed
+from dfs.metadata.journal.handle import JournalHandle, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
-from dfs.metadata.journal.replica import Replica
+from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.resending import RetryBudget
-from dfs.metadata.journal.state import State
+from dfs.metadata.journal.state import RecoveredState
 
 TICK = 0.02  # seconds between looks at the timers of busy journals
 IDLE_LOOK = 1.0  # seconds between looks at timers that are far away
 MAX_ERRORS = 100
 
-__all__ = ["Journal", "JournalHost", "Trimmed"]
+__all__ = ["JournalHandle", "JournalHost", "Trimmed"]
 
 
 class JournalHost:
@@ -52,8 +52,8 @@ class JournalHost:
     `ended`: of that nothing else is known here, and nothing will ever be.
     """
 
-    replica_class: type[Replica] = Replica
-    journal_class: type[Journal] = Journal
+    replica_class: type[PaxosReplica] = PaxosReplica
+    journal_class: type[JournalHandle] = JournalHandle
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class JournalHost:
         self.number = number
         self.log: JournalLog
         self.now = env.clock.monotonic
-        self.active: set[Journal] = set()  # they have timers that may be due soon
+        self.active: set[JournalHandle] = set()  # they have timers that may be due soon
         self._timers_parked: trio.Event | None = None
         self._resting = False  # the timers' task waits, and nobody has to be told of any time
         self.errors: dict[str, int] = {}
@@ -81,9 +81,9 @@ class JournalHost:
         self._get_map = get_map
         self._map: ClusterMap | None = None
         self._addresses: dict[int, str] = {}
-        self._states: dict[bytes, State] | None = None  # between `open` and `run`
-        self._journals: dict[bytes, Journal] = {}
-        self._later: dict[Journal, float] = {}
+        self._states: dict[bytes, RecoveredState] | None = None  # between `open` and `run`
+        self._journals: dict[bytes, JournalHandle] = {}
+        self._later: dict[JournalHandle, float] = {}
         self._segment_bytes = segment_bytes
         self._running = False
         self._tickets = 0
@@ -93,7 +93,7 @@ class JournalHost:
 
     # ------------------------------------------------------------------------------------- use
 
-    def get(self, volume: bytes) -> Journal | None:
+    def get(self, volume: bytes) -> JournalHandle | None:
         """The journal of a volume; None when this node holds no entry of it."""
         journal = self._journals.get(volume)
         return None if journal is None or journal.replica.state.blank else journal
@@ -104,7 +104,7 @@ class JournalHost:
             v for v, j in self._journals.items() if not j.replica.state.blank and v != MAP_JOURNAL
         )
 
-    def begin(self, volume: bytes, entry: bytes) -> Journal:
+    def begin(self, volume: bytes, entry: bytes) -> JournalHandle:
         """Start a journal with a genesis that is a decree: every member makes the same one."""
         journal = self._journals.get(volume) or self._blank(volume)
         if journal.replica.state.blank:
@@ -197,7 +197,7 @@ class JournalHost:
 
     # ------------------------------------------------------------------------------------- run
 
-    async def open(self) -> dict[bytes, State]:
+    async def open(self) -> dict[bytes, RecoveredState]:
         """Recover the log under `journals/`, unless that is done; the state of each journal.
 
         Raises `StoreFailed` when the log is damaged: such a node must not vote.
@@ -280,7 +280,7 @@ class JournalHost:
             self._timers_parked = None
             self._resting = False
 
-    def watch_timers(self, journal: Journal) -> None:
+    def watch_timers(self, journal: JournalHandle) -> None:
         """Something happened in a journal that is not `active`: is there a time to look at?"""
         if journal.replica.due() is not None:
             self.active.add(journal)
@@ -345,7 +345,7 @@ class JournalHost:
 
     # -------------------------------------------------------------------------------- handlers
 
-    def _on_message(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_message(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, sender, message = args
         if self.rule_excluded(sender) or (self.forks.all and self.rule_forked(*args)):
             return (), b""
@@ -390,11 +390,13 @@ class JournalHost:
             return self.number in current.voters
         return self.number in current.volume_replicas(volume)
 
-    def _blank(self, volume: bytes) -> Journal:
-        journal = self._journals[volume] = self.journal_class(self, volume, State())
+    def _blank(self, volume: bytes) -> JournalHandle:
+        journal = self._journals[volume] = self.journal_class(self, volume, RecoveredState())
         return journal
 
-    async def _on_genesis(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_genesis(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         volume, entry = args
         self.check()
         self._check_end(volume)
@@ -406,7 +408,9 @@ class JournalHost:
         await self.log.sync()
         return (1,), b""
 
-    async def _on_status(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_status(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         (volume,) = args
         self.check(writes=False)
         self._check_end(volume)
@@ -421,11 +425,13 @@ class JournalHost:
         if volume in self.deleted:
             raise VolumeDeleted(f"volume {volume.hex()} was deleted")
 
-    def _on_volumes(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_volumes(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         self.check(writes=False)
         return (tuple(sorted(self._journals.keys() - {MAP_JOURNAL})),), b""
 
-    async def _on_forget(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_forget(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         (volumes,) = args
         for volume in volumes:
             self.forget(volume)

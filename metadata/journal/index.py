@@ -7,7 +7,7 @@ from dfs.env import DiskFile
 from dfs.metadata.journal.state import ENTRY, NO_BALLOT, PROMISED, Ballot, Record
 
 
-class Segment:
+class JournalSegment:
     """A segment file and what in it is still needed."""
 
     __slots__ = ("cramped", "end", "file", "live", "name", "number", "size")
@@ -23,7 +23,7 @@ class Segment:
         self.live = 0  # bytes of entries above the base of their journal
 
 
-class Index:
+class JournalIndex:
     """Where one journal's records are: entries from seq `first` on, last promise, last base."""
 
     __slots__ = ("base", "base_at", "ends", "first", "promise_at", "promised", "segments", "starts")
@@ -42,10 +42,10 @@ class Index:
     def enter(
         self,
         record: Record,
-        segment: Segment,
+        segment: JournalSegment,
         start: int,
         end: int,
-        segments: Mapping[int, Segment],
+        segments: Mapping[int, JournalSegment],
         *,
         loose: bool = False,
     ) -> None:
@@ -87,12 +87,12 @@ class Index:
         """Numbers of the segments that hold something which is needed."""
         return {self.base_at, self.promise_at, *self.segments} - {0}
 
-    def release(self, segments: Mapping[int, Segment]) -> None:
+    def release(self, segments: Mapping[int, JournalSegment]) -> None:
         """Nothing of this journal is needed any more."""
         for at in range(len(self.segments)):
             self._release(at, segments)
 
-    def _release(self, at: int, segments: Mapping[int, Segment]) -> None:
+    def _release(self, at: int, segments: Mapping[int, JournalSegment]) -> None:
         old = segments.get(self.segments[at])
         if old is not None:
             old.live -= self.ends[at] - self.starts[at]

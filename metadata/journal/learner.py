@@ -4,16 +4,25 @@ A replica learns that its pending entry is chosen when somebody announces its ha
 asks for (`want`) and gets filled in, as a snapshot where the entries are trimmed.  The other way
 round it fills others, and announces the last chosen entry to those that may not know it.
 
-The learner calls no other role.  Its methods say whether something was learned; `Replica` passes
+The learner calls no other role.  Its methods say whether something was learned; `PaxosReplica` passes
 that on to the proposer.
 """
 
 from collections.abc import Collection
 from typing import Any
 
-from dfs.metadata.journal.held import Held
-from dfs.metadata.journal.messages import ALARM, ANNOUNCE, FILL, LEARNED, NEED, REPLY, SEND, Turn
-from dfs.metadata.journal.state import Base, chain
+from dfs.metadata.journal.held import ReplicaState
+from dfs.metadata.journal.messages import (
+    ALARM,
+    ANNOUNCE,
+    FILL,
+    LEARNED,
+    NEED,
+    REPLY,
+    SEND,
+    PaxosStep,
+)
+from dfs.metadata.journal.state import JournalBase, chain
 
 NEED_AGAIN = 0.1  # seconds between two requests for the same missing entries
 DOUBTS = 10  # times that the last entry is asked about after a restart, ever more seldom: 100 s
@@ -25,7 +34,7 @@ ANNOUNCE_MAX = 30.0
 class Learner:
     """What is on its way to or from a replica that lacks chosen entries."""
 
-    def __init__(self, held: Held, turn: Turn) -> None:
+    def __init__(self, held: ReplicaState, turn: PaxosStep) -> None:
         """Nobody is known to lack anything, except perhaps this replica itself."""
         self.state = held
         self.step = turn
@@ -109,7 +118,7 @@ class Learner:
         if prev_hash and self.forked(sender, first - 1, prev_hash):
             return False
         if base is not None and base[0] > before:
-            held.install(Base(*base))
+            held.install(JournalBase(*base))
         if first > held.chosen + 1:
             self.request_entries(sender, chosen)
             return False

@@ -24,7 +24,7 @@ from typing import Any
 
 import trio
 
-from dfs.affirm import affirm
+from dfs.affirm import resync
 from dfs.env import Disk
 from dfs.errors import MUST_NOT_VOTE, Busy, Corrupt, DiskFull, StoreFailed
 from dfs.groupsync import GroupSync
@@ -41,8 +41,8 @@ from dfs.metadata.journal.format import (
     proven,
     record_at,
 )
-from dfs.metadata.journal.index import Index, Segment
-from dfs.metadata.journal.state import ENDED, ENTRY, PROMISED, Record, State, replay
+from dfs.metadata.journal.index import JournalIndex, JournalSegment
+from dfs.metadata.journal.state import ENDED, ENTRY, PROMISED, Record, RecoveredState, replay
 
 SEGMENT_BYTES = 64 << 20
 AHEAD = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
@@ -63,10 +63,10 @@ class JournalLog:
         self._limit = segment_bytes
         self._step = bytes(min(AHEAD, segment_bytes // 4) // STEPS)
         self._ahead = len(self._step) * STEPS
-        self._segments: dict[int, Segment] = {}  # oldest first; the last one is active
-        self._index: dict[bytes, Index] = {}
+        self._segments: dict[int, JournalSegment] = {}  # oldest first; the last one is active
+        self._index: dict[bytes, JournalIndex] = {}
         self.deleted: dict[bytes, int] = {}  # volume -> segment of the record that says so
-        self._active: Segment
+        self._active: JournalSegment
         self._sync = GroupSync(disk, lambda: self._active.file)
         self._buffer: list[tuple[bytes, Record, list[bytes]]] = []  # the last: as it is written
         self._gathered = 0  # bytes of them
@@ -92,7 +92,7 @@ class JournalLog:
     @classmethod
     async def open(
         cls, disk: Disk, prefix: str = "journals", *, segment_bytes: int = SEGMENT_BYTES
-    ) -> tuple["JournalLog", dict[bytes, State]]:
+    ) -> tuple["JournalLog", dict[bytes, RecoveredState]]:
         """Recover the log under a directory: the log and the state of every journal in it.
 
         Raises `StoreFailed`, naming file and offset, when records that were durable are missing.
@@ -107,7 +107,7 @@ class JournalLog:
             "keep the directory for inspection and replace the node under a new id"
         )
 
-    def _recover(self) -> dict[bytes, State]:
+    def _recover(self) -> dict[bytes, RecoveredState]:
         disk, prefix = self._disk, self._prefix
         disk.mkdir(prefix)
         names = sorted(n for n in disk.listdir(prefix) if n.endswith(".log"))
@@ -133,7 +133,7 @@ class JournalLog:
                 found, end = parse(data, number, last=last)
             except Corrupt as e:
                 raise self._fail(path, e) from e
-            segment = segments[number] = Segment(number, path, file, end)
+            segment = segments[number] = JournalSegment(number, path, file, end)
             for volume, record, start, stop in found:
                 if record == ENDED:
                     self._note_end(volume, segment, stop - start)
@@ -146,7 +146,7 @@ class JournalLog:
                 file.truncate(end)
             if last:  # those before it were synced before there was another
                 start = min(proven(data, number, end), end)
-                affirm(file, start, memoryview(data)[start:end])
+                resync(file, start, memoryview(data)[start:end])
         for volume in self.deleted:
             self._abandon(volume)
             records.pop(volume, None)
@@ -182,7 +182,7 @@ class JournalLog:
         name = f"{self._prefix}/{number:012d}.log"
         self._disk.write_atomic(name, header(number))  # whole before anything is behind it
         file = self._disk.open(name)
-        segment = Segment(number, name, file, HEADER.size)
+        segment = JournalSegment(number, name, file, HEADER.size)
         try:
             file.pwrite(self._step * STEPS, HEADER.size)
             file.fdatasync()
@@ -194,10 +194,10 @@ class JournalLog:
 
     # ---------------------------------------------------------------------------------- reading
 
-    def _indexed(self, volume: bytes) -> Index:
+    def _indexed(self, volume: bytes) -> JournalIndex:
         index = self._index.get(volume)
         if index is None:
-            index = self._index[volume] = Index()
+            index = self._index[volume] = JournalIndex()
         return index
 
     def read(self, volume: bytes, seq: int) -> tuple[bytes, bytes]:
@@ -285,7 +285,7 @@ class JournalLog:
                 made, self._made_room = self._made_room, trio.Event()
                 made.set()
 
-    def _lacks_room(self, segment: Segment) -> bool:
+    def _lacks_room(self, segment: JournalSegment) -> bool:
         """Whether a step is to be made; not in a segment that is about to be sealed."""
         return (
             segment.size + len(self._step) <= segment.end + self._ahead
@@ -293,7 +293,7 @@ class JournalLog:
             and not (segment.cramped or self._hurry)
         )
 
-    def _extend(self, segment: Segment, size: int) -> None:
+    def _extend(self, segment: JournalSegment, size: int) -> None:
         """On a thread: write a step of zeros at `size`, and make the new size durable.
 
         By a descriptor of its own: the kernel tells each of an error of writing back once, and who
@@ -471,7 +471,7 @@ class JournalLog:
             self.deleted[volume] = 0
             self.append(volume, ENDED)
 
-    def _note_end(self, volume: bytes, segment: Segment, size: int) -> None:
+    def _note_end(self, volume: bytes, segment: JournalSegment, size: int) -> None:
         before = self._segments.get(self.deleted.get(volume, 0))
         if before is not None:
             before.live -= size
@@ -527,7 +527,7 @@ class JournalLog:
         return sum(s.end for s in segments) > live * CARRY_SHARE + 2 * self._limit
 
     def _carry(
-        self, volume: bytes, index: Index, number: int, fresh: set[tuple[bytes, int]]
+        self, volume: bytes, index: JournalIndex, number: int, fresh: set[tuple[bytes, int]]
     ) -> None:
         if index.base is not None and index.base_at == number:
             self.append(volume, index.base)
@@ -546,7 +546,7 @@ class JournalLog:
         for volume in [v for v, at in self.deleted.items() if at == number]:
             self.append(volume, ENDED)
 
-    def _remove(self, segment: Segment) -> None:
+    def _remove(self, segment: JournalSegment) -> None:
         segment.file.close()
         self._disk.unlink(segment.name)
         self._disk.sync_dir(self._prefix)

@@ -31,7 +31,7 @@ Effect = tuple[Any, ...]
 Ticket = int  # a verb that somebody waits for
 
 
-class Turn:
+class PaxosStep:
     """The event that a replica reacts to: its time, and the effects so far; all roles share it."""
 
     __slots__ = ("now", "out")

@@ -7,8 +7,8 @@ and told what was chosen many entries at a time.
 """
 
 from dfs.metadata.journal.learner import Learner
-from dfs.metadata.journal.messages import Turn
-from dfs.metadata.journal.quorum import Quorum
+from dfs.metadata.journal.messages import PaxosStep
+from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.state import config_of
 
 PROBES = 4  # entries that are sent to all members, to see who is quick, before few are asked
@@ -16,10 +16,10 @@ FEED = 0.05  # seconds after which those that were not asked hear what was chose
 FEED_BYTES = 64 << 10  # of entries after which they hear it at once; much less than `TAIL_BYTES`
 
 
-class Partners:
+class ThriftySelector:
     """The quickest members, as seen by the proposer of replica `me`."""
 
-    def __init__(self, me: int, turn: Turn, learner: Learner, quorum: Quorum) -> None:
+    def __init__(self, me: int, turn: PaxosStep, learner: Learner, quorum: JournalQuorum) -> None:
         """Nobody was seen to be quick."""
         self.me = me
         self.step = turn

@@ -2,7 +2,7 @@
 
 `role` says where it is: IDLE; PREPARING, it asks for promises; OWNING, a majority promised, and it
 proposes one entry after the other.  Its own acceptor is asked like the others, by a call.  What
-other proposers do reaches it through `outbid` and `learned`, which `Replica` calls.
+other proposers do reaches it through `outbid` and `learned`, which `PaxosReplica` calls.
 
 Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
 """
@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection
 
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.acceptor import Acceptor
-from dfs.metadata.journal.confirmer import Confirmer
-from dfs.metadata.journal.held import Held
+from dfs.metadata.journal.confirmer import LeadershipConfirmer
+from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACCEPT,
@@ -22,18 +22,18 @@ from dfs.metadata.journal.messages import (
     REPLY,
     SEND,
     Message,
+    PaxosStep,
     Ticket,
-    Turn,
 )
-from dfs.metadata.journal.partners import Partners
-from dfs.metadata.journal.quorum import Quorum
+from dfs.metadata.journal.partners import ThriftySelector
+from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.resending import RESEND, RoundTime
 from dfs.metadata.journal.state import NO_BALLOT, Ballot, chain, config_of
 from dfs.volume.entries import CONFIG
 
-IDLE, PREPARING, OWNING = range(3)
+IDLE, PREPARING, LEADING = range(3)
 
-HEDGE = 0.02  # seconds that the few have to accept before all are asked: see `Partners`
+HEDGE = 0.02  # seconds that the few have to accept before all are asked: see `ThriftySelector`
 BACKOFF = 0.05  # seconds before preparing again after a higher ballot was met; doubles, with jitter
 BACKOFF_MAX = 1.0
 
@@ -44,15 +44,15 @@ class Proposer:
     `jitter()` returns a random float in [0, 1).
     """
 
-    confirmer_class: type[Confirmer] = Confirmer
+    confirmer_class: type[LeadershipConfirmer] = LeadershipConfirmer
 
     def __init__(
         self,
-        held: Held,
-        turn: Turn,
+        held: ReplicaState,
+        turn: PaxosStep,
         learner: Learner,
         acceptor: Acceptor,
-        quorum: Quorum,
+        quorum: JournalQuorum,
         *,
         jitter: Callable[[], float],
     ) -> None:
@@ -65,7 +65,7 @@ class Proposer:
         self.confirmer = self.confirmer_class(
             held, turn, quorum, confirmed=lambda ticket: self._outcome(ticket, None)
         )
-        self.thrifty = Partners(held.me, turn, learner, quorum)
+        self.thrifty = ThriftySelector(held.me, turn, learner, quorum)
         self.jitter = jitter
         self.role = IDLE
         self.is_leader = False
@@ -120,11 +120,11 @@ class Proposer:
         """The entry accepted at the highest ballot may be chosen: it must be proposed again."""
         return max(found)[1] if found else None
 
-    # ------------------------------------------------------------------- verbs, see `Replica`
+    # ------------------------------------------------------------------- verbs, see `PaxosReplica`
 
     def acquire(self, ticket: Ticket, deadline: float) -> None:
         """Own the journal."""
-        if self.is_leader and self.role == OWNING:
+        if self.is_leader and self.role == LEADING:
             self._outcome(ticket, None)
         else:
             self.acquiring.append(ticket)
@@ -139,7 +139,7 @@ class Proposer:
         else:
             self.queue.append((ticket, payload))
             self.deadlines[ticket] = deadline
-            if self.role == OWNING and not self.current:
+            if self.role == LEADING and not self.current:
                 self._next()
 
     def confirm(self, ticket: Ticket, deadline: float) -> None:
@@ -149,7 +149,7 @@ class Proposer:
         else:
             self.deadlines[ticket] = deadline
             self.confirmer.wait(ticket)
-            if self.role == OWNING:
+            if self.role == LEADING:
                 self.confirmer.start(self.ballot)
 
     def abandon(self, ticket: Ticket) -> None:
@@ -185,7 +185,7 @@ class Proposer:
             if mine == current[2] and current[3] is not None:
                 self._outcome(current[3], current[0])
                 self.current = (*current[:3], None)
-        if self.role == OWNING:
+        if self.role == LEADING:
             self.rule_learned()
         elif self.role == PREPARING:
             if self.rule_disturbed():
@@ -195,7 +195,7 @@ class Proposer:
 
     def caught_up(self, to: int) -> None:
         """Replica `to` has got what it lacked: it can accept the entry in flight."""
-        if self.current and self.role == OWNING:
+        if self.current and self.role == LEADING:
             self.step.out.append((SEND, to, self.message))
 
     # --------------------------------------------------------------------------- getting a ballot
@@ -245,7 +245,7 @@ class Proposer:
         payload = self.rule_recover(found)
         if payload is not None and self.rule_disturbed():
             self._disown("another proposer's entry came first")
-        self.role = OWNING
+        self.role = LEADING
         self.backoff = BACKOFF
         if payload is None:
             self._own()
@@ -315,7 +315,7 @@ class Proposer:
     def on_ack(self, sender: int, ballot: Ballot, seq: int) -> None:
         """An acceptor accepted an entry, durably; a majority of them chooses it."""
         current = self.current
-        if self.role != OWNING or current is None or ballot != self.ballot or seq != current[0]:
+        if self.role != LEADING or current is None or ballot != self.ballot or seq != current[0]:
             return
         if sender not in self.acks:
             self.acks.append(sender)
@@ -349,7 +349,7 @@ class Proposer:
             times.append(self.send_at)
         if self.confirmer.waiting:
             times.append(self.confirmer.send_at)
-        if self.role == OWNING:
+        if self.role == LEADING:
             if self.learner.uninformed:
                 times.append(self.learner.announce_at)
             if self.thrifty.unfed:
@@ -369,7 +369,7 @@ class Proposer:
         if now >= self.send_at:
             self._again()
         self.confirmer.tick()
-        if self.role == OWNING:
+        if self.role == LEADING:
             self.learner.announce(idle=self.current is None)
             self.thrifty.tick()
 
@@ -381,7 +381,7 @@ class Proposer:
             message = (PREPARE, self.ballot, self.state.chosen)
             missing = [m for m in self.quorum.asked if m not in self.promises]
             out.extend((REPLY, m, message) for m in missing)
-        elif self.role == OWNING and self.current:
+        elif self.role == LEADING and self.current:
             self.send_at = now + self.send_pause
             missing = [m for m in self.quorum.rule_voters(self.current[1]) if m not in self.acks]
             self.thrifty.ask_all()

@@ -8,13 +8,13 @@ Overridable methods named `rule_*` are the points where a rule is decided; the t
 
 from collections.abc import Collection
 
-from dfs.metadata.journal.held import Held
+from dfs.metadata.journal.held import ReplicaState
 
 
-class Quorum:
+class JournalQuorum:
     """The members that one proposer asks."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: ReplicaState) -> None:
         """No ballot was prepared yet."""
         self.state = held
         self.asked: tuple[int, ...] = ()  # members the ballot was prepared at

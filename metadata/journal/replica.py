@@ -5,7 +5,7 @@ majority of the last config below s; an acceptor takes s only on top of s - 1; a
 `(round, node)`; the owner of a ballot keeps it (one round trip per entry) until it promises a
 higher one or learns from elsewhere what was chosen at its seq.
 
-`Replica` joins the roles of the protocol, each an object with a file of its own.  Calls go one way,
+`PaxosReplica` joins the roles of the protocol, each an object with a file of its own.  Calls go one way,
 from left to right, and all roles read and change what is held:
 
     proposer -> acceptor -> learner -> held
@@ -18,7 +18,7 @@ from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.metadata.journal.acceptor import Acceptor
-from dfs.metadata.journal.held import TAIL_BYTES, Held
+from dfs.metadata.journal.held import TAIL_BYTES, ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACCEPT,
@@ -34,38 +34,38 @@ from dfs.metadata.journal.messages import (
     PROMISE,
     Effect,
     Message,
+    PaxosStep,
     Ticket,
-    Turn,
 )
 from dfs.metadata.journal.proposer import Proposer
-from dfs.metadata.journal.quorum import Quorum
-from dfs.metadata.journal.state import Ballot, Base, State, chain, config_of
+from dfs.metadata.journal.quorum import JournalQuorum
+from dfs.metadata.journal.state import Ballot, JournalBase, RecoveredState, chain, config_of
 from dfs.volume.entries import CONFIG
 
 
-class Replica:
+class PaxosReplica:
     """Takes events and returns effects; both are listed in `metadata.journal.messages`.
 
     `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
     `jitter()` returns a random float in [0, 1).  `tail_bytes` bounds the payload kept in memory.
     """
 
-    quorum_class: type[Quorum] = Quorum
+    quorum_class: type[JournalQuorum] = JournalQuorum
     acceptor_class: type[Acceptor] = Acceptor
     proposer_class: type[Proposer] = Proposer
 
     def __init__(
         self,
         me: int,
-        state: State,
+        state: RecoveredState,
         *,
         fetch: Callable[[int], tuple[bytes, bytes]],
         jitter: Callable[[], float],
         tail_bytes: int = TAIL_BYTES,
     ) -> None:
         """Go on from durable state; volatile state starts empty."""
-        self._step = turn = Turn()
-        self.state = held = Held(me, state, turn, fetch=fetch, tail_bytes=tail_bytes)
+        self._step = turn = PaxosStep()
+        self.state = held = ReplicaState(me, state, turn, fetch=fetch, tail_bytes=tail_bytes)
         self.learner = learner = Learner(held, turn)
         self.acceptor = acceptor = self.acceptor_class(held, turn, learner)
         self.proposer = proposer = self.proposer_class(
@@ -166,7 +166,9 @@ class Replica:
         self.state.choose(payload, chain(self.state.head, 1, payload))
         return self._step.end()
 
-    def force_entry(self, payload: bytes, now: float, base: Base | None = None) -> list[Effect]:
+    def force_entry(
+        self, payload: bytes, now: float, base: JournalBase | None = None
+    ) -> list[Effect]:
         """Choose the next entry without a vote; with `base`, as the first after that snapshot.
 
         This breaks the protocol on purpose: it is for a forced recovery, whose other replicas never

@@ -32,7 +32,7 @@ NO_BALLOT: Ballot = (0, 0)
 NO_HASH = bytes(32)
 
 
-class Base(NamedTuple):
+class JournalBase(NamedTuple):
     """Where a log starts: `seq` (0 = at the beginning), its chain hash, the config after it."""
 
     seq: int
@@ -42,14 +42,14 @@ class Base(NamedTuple):
     genesis: bytes  # payload of the genesis entry; b"" only in a blank replica
 
 
-BLANK = Base(0, NO_HASH, 0, (), b"")
+BLANK = JournalBase(0, NO_HASH, 0, (), b"")
 
 # The journal is forgotten: its volume has ended.  This is the base of a blank replica, which is
 # never written otherwise; programs that do not know its meaning take it for just that.
 ENDED: Record = (BASE, 0, b"", 0, (), b"", NO_BALLOT)
 
 
-class Pending(NamedTuple):
+class AcceptedEntry(NamedTuple):
     """The entry accepted on top of the last chosen one, itself not known to be chosen."""
 
     ballot: Ballot
@@ -86,18 +86,18 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
     return kind, version, members
 
 
-class State:
-    """Durable state of a replica as it is handed to a `Replica`; `log` holds what is above base."""
+class RecoveredState:
+    """Durable state of a replica as it is handed to a `PaxosReplica`; `log` holds what is above base."""
 
     __slots__ = ("base", "chosen", "configs", "head", "log", "pending", "promised")
 
     def __init__(self) -> None:
         """A blank state: no promise, no entry."""
         self.promised: Ballot = NO_BALLOT
-        self.base: Base = BLANK
+        self.base: JournalBase = BLANK
         self.chosen = 0  # last seq known to be chosen
         self.head = NO_HASH  # chain hash of `chosen`
-        self.pending: Pending | None = None  # accepted at chosen + 1
+        self.pending: AcceptedEntry | None = None  # accepted at chosen + 1
         self.configs: list[tuple[int, int, tuple[int, ...]]] = []  # (seq, version, members)
         self.log: list[tuple[bytes, bytes]] = []  # (prev_hash, payload) of base.seq+1 .. chosen
 
@@ -121,12 +121,12 @@ def apply_config(
     return members
 
 
-def replay(records: Iterable[Record]) -> State:
+def replay(records: Iterable[Record]) -> RecoveredState:
     """Fold records, in the order they were written, into a state; raises `Corrupt` on a gap.
 
     A gap or a break of the hash chain means that durable records are missing.
     """
-    state = State()
+    state = RecoveredState()
     found: dict[int, Record] = {}
     for record in records:
         kind = record[0]
@@ -139,7 +139,7 @@ def replay(records: Iterable[Record]) -> State:
         else:
             state.promised = max(state.promised, record[6])
             if record[1] > state.base.seq:
-                state.base = Base(*record[1:6])
+                state.base = JournalBase(*record[1:6])
     base = state.base
     state.chosen, state.head = base.seq, base.hash
     if base.seq:
@@ -153,7 +153,7 @@ def replay(records: Iterable[Record]) -> State:
             raise Corrupt(f"entry {seq} does not continue the hash chain")
         here = chain(prev_hash, seq, payload)
         if seq == live[-1] and not chosen:
-            state.pending = Pending(ballot, payload, here)
+            state.pending = AcceptedEntry(ballot, payload, here)
             break
         # An entry that another was accepted on top of is chosen, marked or not.
         state.chosen, state.head = seq, here

@@ -23,7 +23,7 @@ import trio
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.codec import pack, unpack
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -37,7 +37,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.ids import MAP_JOURNAL
-from dfs.metadata.journal.handle import Journal
+from dfs.metadata.journal.handle import JournalHandle
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.state import config_of
 from dfs.metadata.maps.steps import check_step
@@ -90,7 +90,7 @@ class MapService:
         self._number = number
         self.keeper = keeper
         self._journals = journals
-        self._journal: Journal | None = None
+        self._journal: JournalHandle | None = None
         self._counted: list[tuple[int, int, str, ClusterMap]] = []  # seq, stamp, note, map
         self._lock = trio.Lock()
         self._waiting_since: float | None = None
@@ -114,7 +114,7 @@ class MapService:
             return {}
         return {"members": journal.members, "owner": journal.leader, "chosen": journal.chosen}
 
-    def _find(self) -> Journal | None:
+    def _find(self) -> JournalHandle | None:
         """The journal here, begun by decree where that is this node's right."""
         if self._journal is None:
             found = self._journals.get(MAP_JOURNAL)
@@ -127,7 +127,7 @@ class MapService:
                 found.subscribe(self._chosen, self._reset)
         return self._journal
 
-    def _replay(self, journal: Journal) -> None:
+    def _replay(self, journal: JournalHandle) -> None:
         self._counted = []
         seq = journal.base
         while seq < journal.chosen:
@@ -220,7 +220,7 @@ class MapService:
                 await journal.acquire(ATTEMPT)
                 await self._configure(journal)
 
-    async def _configure(self, journal: Journal) -> None:
+    async def _configure(self, journal: JournalHandle) -> None:
         """Make the voters of the newest map the members."""
         newest = self.newest
         if newest is None or set(journal.members) == set(newest.voters):
@@ -265,7 +265,7 @@ class MapService:
             await trio.sleep(pause)
 
     async def _propose_here(
-        self, journal: Journal, new: ClusterMap, note: str, deadline: float
+        self, journal: JournalHandle, new: ClusterMap, note: str, deadline: float
     ) -> int:
         clock = self._env.clock
         async with self._lock:
@@ -330,7 +330,7 @@ class MapService:
             "map.history": self._on_history,
         }
 
-    def _on_get(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_get(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         epoch = args[0] if args else 0
         current = self.keeper()
         if not epoch or epoch == current.epoch:
@@ -342,7 +342,9 @@ class MapService:
             f"the map of epoch {epoch!r} is not kept here; the newest is {current.epoch}"
         )
 
-    async def _on_propose(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_propose(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         expected, data, *more = args
         note, told = (*more, "", 0)[:2] if len(more) != 1 else (more[0], 0)
         new = ClusterMap.decode(data)
@@ -351,6 +353,6 @@ class MapService:
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_HANDLING)
         return (await self._propose(new, note, bool(told), deadline),), b""
 
-    def _on_history(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_history(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         found = tuple((m.epoch, m.digest, stamp, note) for _, stamp, note, m in self._counted)
         return (found,), b""

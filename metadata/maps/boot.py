@@ -29,14 +29,14 @@ from typing import Any
 import trio
 
 from dfs.cluster.forks import GUIDE
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.codec import pack, unpack
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
 from dfs.metadata.journal.host import JournalHost
-from dfs.metadata.maps.lineage import ORIGIN, Lineage
+from dfs.metadata.maps.lineage import ORIGIN, DirectoryLineage
 from dfs.metadata.store.engine import Store
-from dfs.rpc.mapkeeper import MapKeeper, awaited, stale
+from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
 
 log = logging.getLogger(__name__)
 
@@ -59,12 +59,14 @@ def banned(current: ClusterMap, node_id: bytes) -> bool:
     return any(i == node_id for _, i in current.banned)
 
 
-class Boot:
+class BootGuard:
     """The boot number of this node, and those it has seen of others."""
 
-    def __init__(self, env: Env, number: int, node: Node, keeper: MapKeeper, store: Store) -> None:
+    def __init__(
+        self, env: Env, number: int, node: ClusterNode, keeper: MapKeeper, store: Store
+    ) -> None:
         """`node` is this node's entry of the map.  Nothing is written before `check`."""
-        self.lineage: Lineage
+        self.lineage: DirectoryLineage
         self._env = env
         self._number = number
         self._node = node
@@ -101,7 +103,7 @@ class Boot:
 
         Raises `ConfigError` if the directory was refused before, and `Corrupt`.
         """
-        self.lineage = Lineage(
+        self.lineage = DirectoryLineage(
             self._env, self._number, self._keeper, self._store, journals, self.on_superseded
         )
         self.lineage.check()
@@ -293,13 +295,15 @@ class Boot:
         """`node.boot` and `node.lineage`; see `dfs.wire.catalogue`."""
         return {"node.boot": self._on_boot, **self.lineage.handlers()}
 
-    async def _on_boot(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_boot(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         number, node_id, boot, nonce, role = (*args, METADATA)[:5]
         current = self._keeper()
         if banned(current, node_id):
             raise _removed(number, node_id)
         if role == METADATA and self.rule_outdated(ctx.epoch, current.epoch):
-            raise stale(current, ctx.epoch, current.epoch)
+            raise stale_epoch_error(current, ctx.epoch, current.epoch)
         if node_id == self._node.node_id and role == METADATA:
             seen: Seen = (self.boot, self.nonce)  # somebody runs as this very node
             if boot > self.boot and nonce != self.nonce:
@@ -324,13 +328,13 @@ class Boot:
         return {name: self._gated(name) for name in handlers}
 
     def _gated(self, name: str) -> Handler:
-        async def wait(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+        async def wait(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             patience = min(WAIT, ctx.deadline - self._env.clock.monotonic())
             with trio.move_on_after(patience):
                 await self.admitted.wait()
             if not self.admitted.is_set():
                 raise Busy(f"node {self._node.name} is starting. {self.waits_for()}")
-            return await awaited(self._real[name](ctx, args, data))
+            return await await_reply(self._real[name](ctx, args, data))
 
         return wait
 

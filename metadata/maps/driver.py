@@ -14,10 +14,10 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import RULES, ChunkProgress, Progress, Rules, lacking
+from dfs.cluster.joint import RULES, ChunkProgress, MetadataProgress, TransitionRules, blockers_of
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.cluster.node import Node
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.cluster.node import ClusterNode
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, DeadlineExceeded, DfsError, RemoteProtocolError
 from dfs.metadata.maps.agreement import MapService
 from dfs.rpc.mapkeeper import MapKeeper
@@ -31,13 +31,13 @@ FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
 PATIENCE = 10.0  # seconds without a step until the next voter acts as well
 TELL = 10.0  # seconds between log lines that say the same
 
-Report = Callable[[], Awaitable[Progress]]
+Report = Callable[[], Awaitable[MetadataProgress]]
 
 
 class MapDriver:
     """The worker, and `map.progress` and `map.waiting`.  `report` tells this node's progress."""
 
-    rules: Rules = RULES
+    rules: TransitionRules = RULES
 
     def __init__(
         self, env: Env, number: int, keeper: MapKeeper, maps: MapService, report: Report
@@ -58,7 +58,9 @@ class MapDriver:
         """`map.progress() -> fields of Progress`, `map.waiting() -> (epoch, phases, reasons)`."""
         return {"map.progress": self._on_progress, "map.waiting": self._on_waiting}
 
-    async def _on_progress(self, ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_progress(
+        self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         if ctx.epoch > self._keeper().epoch:  # the question is how this node learns of the map
             with contextlib.suppress(Busy):  # then what it says is of the map it has
                 await self._keeper.catch_up(ctx.epoch, self._voters(), timeout=FOLLOW)
@@ -68,7 +70,7 @@ class MapDriver:
         current = self._keeper()
         return [current.address(METADATA, v) for v in current.voters if v != self._number]
 
-    def _on_waiting(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _on_waiting(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         current = self._keeper()
         phases = (current.phase(METADATA), current.phase(CHUNK))
         return (current.epoch, phases, self.waiting, self._maps.is_leader), b""
@@ -112,7 +114,7 @@ class MapDriver:
                 continue
             reports = await self._ask_all(current, role)
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
-            missing = lacking(current, role, reports, self.rules, gone)
+            missing = blockers_of(current, role, reports, self.rules, gone)
             if missing:
                 reasons += missing.reasons
                 continue
@@ -142,9 +144,9 @@ class MapDriver:
                     nursery.start_soon(self._ask, node, role, current.epoch, found)
         return found
 
-    async def _ask(self, node: Node, role: str, epoch: int, found: dict[int, Any]) -> None:
+    async def _ask(self, node: ClusterNode, role: str, epoch: int, found: dict[int, Any]) -> None:
         method = "map.progress" if role == METADATA else "chunk.progress"
-        decode = Progress.from_fields if role == METADATA else ChunkProgress.from_fields
+        decode = MetadataProgress.from_fields if role == METADATA else ChunkProgress.from_fields
         for timeout in ASK:
             try:
                 answer, _ = await self._env.rpc.call(

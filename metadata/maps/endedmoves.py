@@ -3,7 +3,7 @@
 Of a deleted volume its homes know only that it has ended.  Were that lost when its partition moves,
 a creation that comes late would make the volume anew at homes that never heard of it.  So each old
 home tells the new ones, and says that its list of journals is complete
-(`dfs.cluster.joint.Progress`) when a majority of them has heard.
+(`dfs.cluster.joint.MetadataProgress`) when a majority of them has heard.
 """
 
 import logging
@@ -35,7 +35,7 @@ class _Share:
         self.told = dict.fromkeys(homes, 0)  # home -> of so many of them it knows
 
 
-class EndedMoves:
+class DeletedVolumeMoves:
     """The worker."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper, journals: JournalHost) -> None:

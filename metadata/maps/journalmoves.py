@@ -16,12 +16,12 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import Journal as JournalReport
+from dfs.cluster.joint import JournalReport as JournalReport
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
 from dfs.hashing import digest, partition_of
-from dfs.metadata.home.routing import Homes
+from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.journal.host import JournalHost
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -39,7 +39,12 @@ class JournalMoves:
     """The worker; `waiting` says which volumes have not moved and why."""
 
     def __init__(
-        self, env: Env, number: int, keeper: MapKeeper, journals: JournalHost, homes: Homes
+        self,
+        env: Env,
+        number: int,
+        keeper: MapKeeper,
+        journals: JournalHost,
+        homes: VolumeDispatcher,
     ) -> None:
         """Nothing happens before `run`."""
         self._env = env

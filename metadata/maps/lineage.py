@@ -28,7 +28,7 @@ from dfs.cluster.eras import era_of
 from dfs.cluster.forks import ANY_JOURNAL, GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.codec import pack, unpack
-from dfs.env import Context, Disk, Env, Handler, Priority, Reply
+from dfs.env import Disk, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
@@ -58,7 +58,7 @@ class Point(NamedTuple):
 NOTHING = Point(0, b"", 0)
 
 
-class Lineage:
+class DirectoryLineage:
     """The history of this node's directory, and what the node knows about those of its peers."""
 
     def __init__(
@@ -182,7 +182,7 @@ class Lineage:
 
         async def report(peer: int) -> None:
             try:
-                with contextlib.suppress(DfsError):  # `Boot.run` repeats the exchange
+                with contextlib.suppress(DfsError):  # `BootGuard.run` repeats the exchange
                     await self.exchange(peer)
                 self._stop_if_refused()
             finally:
@@ -223,7 +223,9 @@ class Lineage:
         row = self._store.get(self._row(peer))
         return NOTHING if row is None else Point(*unpack(row))
 
-    async def _on_exchange(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _on_exchange(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         peer, callee, *points, forks = args
         theirs, checked, about_me = (Point(*point) for point in points)
         current = self._keeper()

@@ -10,28 +10,28 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import Progress
+from dfs.cluster.joint import MetadataProgress
 from dfs.cluster.map import METADATA
-from dfs.env import Context, Env, Handler, Reply
+from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, InvalidArgument
 from dfs.hashing import DIGEST_SIZE, digest, partition_of
-from dfs.metadata.home.routing import Homes
+from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.maps.agreement import MapService
 from dfs.metadata.maps.driver import MapDriver
-from dfs.metadata.maps.endedmoves import EndedMoves
+from dfs.metadata.maps.endedmoves import DeletedVolumeMoves
 from dfs.metadata.maps.journalmoves import JournalMoves
 from dfs.metadata.maps.rebalance import Push, Rebalance
 from dfs.metadata.store.engine import Store
-from dfs.rpc.mapkeeper import MapKeeper, awaited
+from dfs.rpc.mapkeeper import MapKeeper, await_reply
 
 
-class NodeLife:
-    """The parts; see the module's docstring.  `run` follows `JournalHost.run` and `Homes.run`."""
+class NodeMembership:
+    """The parts; see the module's docstring.  `run` follows `JournalHost.run` and `VolumeDispatcher.run`."""
 
     maps_class: type[MapService] = MapService
     moves_class: type[JournalMoves] = JournalMoves
-    endings_class: type[EndedMoves] = EndedMoves
+    endings_class: type[DeletedVolumeMoves] = DeletedVolumeMoves
     rebalance_class: type[Rebalance] = Rebalance
     driver_class: type[MapDriver] = MapDriver
 
@@ -42,7 +42,7 @@ class NodeLife:
         keeper: MapKeeper,
         store: Store,
         journals: JournalHost,
-        homes: Homes,
+        homes: VolumeDispatcher,
         push: Push,
     ) -> None:
         """Nothing happens before `run`."""
@@ -65,12 +65,12 @@ class NodeLife:
             nursery.start_soon(self.driver.run)
             task_status.started()
 
-    async def progress(self) -> Progress:
+    async def progress(self) -> MetadataProgress:
         """How far this node is; the fence is looked up before what it must cover."""
         fenced = self.keeper.fenced
         pushed = self.rebalance.pushed
         journals = await self.moves.progress()
-        return Progress(fenced, pushed, journals, self.endings.complete())
+        return MetadataProgress(fenced, pushed, journals, self.endings.complete())
 
     def handlers(self) -> dict[str, Handler]:
         """`map.*`."""
@@ -91,7 +91,7 @@ class NodeLife:
     def _birth(self, genesis: Handler) -> Handler:
         """No journal is born while its homes move: nobody would have listed it."""
 
-        async def birth(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Reply:
+        async def birth(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             volume = args[0]
             (partition,) = _of_volume(args)
             current = self.keeper()
@@ -106,7 +106,7 @@ class NodeLife:
                     f"the replicas of volume {volume.hex()} are moving from {before} to {after}:"
                     " create it when `dfs cluster status` shows that the move is complete"
                 )
-            return await awaited(genesis(ctx, args, data))
+            return await await_reply(genesis(ctx, args, data))
 
         return birth
 

@@ -27,7 +27,7 @@ from dfs.codec import pack, unpack
 from dfs.env import Env
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.store.engine import Store
-from dfs.metadata.sync.exchange import Outcome
+from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.metadata.sync.synchronise import Resting
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -43,11 +43,11 @@ RATE = 64 << 20  # bytes a second and new home
 BATCH = (1, 64, 1024)  # partitions: least, at first, most
 QUICK, SLOW = 0.3, 2.0  # seconds: a batch that took less (more) makes the next one larger (smaller)
 
-Push = Callable[[Sequence[int], int, Resting], Awaitable[Outcome]]
+Push = Callable[[Sequence[int], int, Resting], Awaitable[ExchangeResult]]
 
 
 class Rebalance:
-    """The worker.  `pushed` is what `dfs.cluster.joint.Progress` reports."""
+    """The worker.  `pushed` is what `dfs.cluster.joint.MetadataProgress` reports."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper, store: Store, push: Push) -> None:
         """Nothing happens before `run`."""

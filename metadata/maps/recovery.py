@@ -13,13 +13,13 @@ from typing import Any
 
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Context, Env, Handler
+from dfs.env import Env, Handler, RequestContext
 from dfs.errors import StaleEpoch
 from dfs.hashing import digest, partition_of
 from dfs.ids import MAP_JOURNAL
 from dfs.metadata.journal import forks
-from dfs.metadata.journal.host import Journal, JournalHost
-from dfs.metadata.journal.state import Base
+from dfs.metadata.journal.host import JournalHandle, JournalHost
+from dfs.metadata.journal.state import JournalBase
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.agreement import encode_entry
 from dfs.rpc.mapkeeper import MapKeeper
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 FILE = "era"
 
 
-class Recovery:
+class ForcedRecoverySteps:
     """The steps, in the order of a node's start; they do nothing unless a recovery is due."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper) -> None:
@@ -62,7 +62,7 @@ class Recovery:
         await journals.sync()
         write_state(self._env.disk, FILE, self._era)
 
-    def rule_stranded(self, current: ClusterMap, journal: Journal) -> bool:
+    def rule_stranded(self, current: ClusterMap, journal: JournalHandle) -> bool:
         """Whether this replica is the last one of a journal that has lost its majority."""
         me, members = self._number, journal.members
         surviving = {x.number for x in current.nodes if x.metadata_addr}.intersection(members)
@@ -75,7 +75,7 @@ class Recovery:
         """The last accepted entry may have been acknowledged, so it is kept."""
         return True
 
-    def _take(self, current: ClusterMap, journal: Journal) -> None:
+    def _take(self, current: ClusterMap, journal: JournalHandle) -> None:
         pending = journal.replica.state.pending
         if pending is not None and self.rule_keeps_undecided():
             journal.force_entry(pending.payload)
@@ -95,7 +95,9 @@ class Recovery:
         genesis = entries.encode(entries.GENESIS, 0, {}, 1, current.voters)
         journal = journals.begin(MAP_JOURNAL, genesis)
         if journal.chosen <= current.epoch:
-            base = Base(current.epoch, current.digest, current.epoch, current.voters, genesis)
+            base = JournalBase(
+                current.epoch, current.digest, current.epoch, current.voters, genesis
+            )
             entry = encode_entry(self._env.clock.time_ns(), "forced recovery", current.encode())
             journal.force_entry(entry, base)
 
@@ -111,7 +113,7 @@ class Recovery:
     def _fence(self, handler: Handler) -> Handler:
         first = self._era * ERA
 
-        def fenced(ctx: Context, args: tuple[Any, ...], data: memoryview) -> Any:
+        def fenced(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
             if 0 < ctx.epoch < first:
                 raise StaleEpoch(
                     "the cluster went through a forced recovery after this program connected:"

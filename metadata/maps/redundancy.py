@@ -20,25 +20,25 @@ import trio
 from dfs.cluster.absence import (
     GONE,
     RULES,
-    Decision,
+    MarkOutDecision,
+    MarkOutRules,
     Member,
-    Past,
-    Rules,
-    Sight,
-    View,
+    Observation,
+    OutageHistory,
+    VoterView,
     decide,
     obstacles,
 )
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
-from dfs.cluster.settings import KEY, Settings, decode
-from dfs.cluster.swimeffects import Snapshot
+from dfs.cluster.settings import KEY, ClusterSettings, decode
+from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env, Priority
 from dfs.errors import DfsError
 from dfs.ids import CLUSTER_SPACE
-from dfs.limits import Level, Limits
+from dfs.limits import DiskLevel, DiskLimits
 from dfs.metadata.maps.agreement import MapService
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.workers import ELSEWHERE, Worker
+from dfs.workers import REMOTE_ERRORS, Worker
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Redundancy(Worker):
     """The worker; `status` of its part in `node.status` is `told`."""
 
     name = "redundancy"
-    rules: Rules = RULES
+    rules: MarkOutRules = RULES
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Redundancy(Worker):
         number: int,
         keeper: MapKeeper,
         maps: MapService,
-        members: Callable[[], Iterable[Snapshot]],
+        members: Callable[[], Iterable[MemberSnapshot]],
     ) -> None:
         """`members`: everybody else as gossip has them here."""
         super().__init__(env, EVERY)
@@ -70,9 +70,9 @@ class Redundancy(Worker):
         self._keeper = keeper
         self._maps = maps
         self._members = members
-        self._past = Past(self.rules)
-        self._known: Settings | None = None  # when they were last read
-        self._idle: tuple[int, Decision] | None = None  # epoch, what changes nothing there
+        self._past = OutageHistory(self.rules)
+        self._known: ClusterSettings | None = None  # when they were last read
+        self._idle: tuple[int, MarkOutDecision] | None = None  # epoch, what changes nothing there
         self._told: dict[str, Any] = {}
         self.steps = 0
 
@@ -126,11 +126,11 @@ class Redundancy(Worker):
 
     # ------------------------------------------------------------------------------- who, and what
 
-    def _view(self) -> dict[Member, Sight]:
+    def _view(self) -> dict[Member, Observation]:
         now = self._env.clock.monotonic()
-        return {(m.number, m.role): Sight(m.status, now - m.since) for m in self._members()}
+        return {(m.number, m.role): Observation(m.status, now - m.since) for m in self._members()}
 
-    def _line(self, current: ClusterMap, view: View) -> list[int]:
+    def _line(self, current: ClusterMap, view: VoterView) -> list[int]:
         """The voters that are up, in the order in which they act."""
         owner = self._maps.status().get("owner")
         voters = sorted(current.voters, key=lambda voter: voter != owner)
@@ -139,7 +139,7 @@ class Redundancy(Worker):
         }
         return [voter for voter in voters if voter not in gone]
 
-    async def _settings(self, current: ClusterMap) -> Settings:
+    async def _settings(self, current: ClusterMap) -> ClusterSettings:
         """As they are, or were when they could last be read; raises `DfsError` if never."""
         try:
             (values, *_), _ = await self._env.rpc.call(
@@ -150,15 +150,15 @@ class Redundancy(Worker):
                 epoch=current.epoch,
             )
             self._known = decode(values)
-        except ELSEWHERE as e:  # their homes may be among those that are away
+        except REMOTE_ERRORS as e:  # their homes may be among those that are away
             if self._known is None:
                 raise
             log.info("the settings of the cluster cannot be read now: %s", e)
         return self._known
 
-    async def _views(self, current: ClusterMap) -> list[View]:
+    async def _views(self, current: ClusterMap) -> list[VoterView]:
         """How the other voters that answer see the members."""
-        found: list[View] = []
+        found: list[VoterView] = []
 
         async def ask(number: int) -> None:
             try:
@@ -169,7 +169,7 @@ class Redundancy(Worker):
                     priority=Priority.HIGH,
                 )
                 found.append(
-                    {(x["number"], x["role"]): Sight(x["status"], x["since"]) for x in rows}
+                    {(x["number"], x["role"]): Observation(x["status"], x["since"]) for x in rows}
                 )
             except DfsError as e:
                 log.debug("voter %d did not report which nodes it sees: %s", number, e)
@@ -182,7 +182,7 @@ class Redundancy(Worker):
 
     # --------------------------------------------------------------------------------- the next map
 
-    async def _change(self, current: ClusterMap, decision: Decision) -> int:
+    async def _change(self, current: ClusterMap, decision: MarkOutDecision) -> int:
         """Propose the map in which those are out who shall be; 0 if that changes nothing."""
         if self._idle == (current.epoch, decision):
             return 0
@@ -222,7 +222,7 @@ class Redundancy(Worker):
                     continue
                 total, free = int(answer["disk_total"]), int(answer["disk_free"])
                 left = max(0, free - round(partitions * size))
-                if Limits().level(total, left) >= Level.BACKFILL:
+                if DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
                     full.append(f"{current.node(number).name} ({role})")
         if not full:
             return ""
@@ -262,11 +262,11 @@ class Redundancy(Worker):
         self.progress = "; ".join(waits) or f"down: {', '.join(names) or 'none'}"
 
 
-def _by_role(decision: Decision) -> Iterable[tuple[str, frozenset[int]]]:
+def _by_role(decision: MarkOutDecision) -> Iterable[tuple[str, frozenset[int]]]:
     return zip(ROLES, decision.out, strict=True)
 
 
-def _words(current: ClusterMap, decision: Decision) -> str:
+def _words(current: ClusterMap, decision: MarkOutDecision) -> str:
     """What a decision changes, for the history of maps."""
     parts = []
     for role, out in _by_role(decision):

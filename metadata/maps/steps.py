@@ -7,7 +7,7 @@ in which each row changed, voters that change one at a time, removed ids banned 
 """
 
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.node import ROLES, same_homes
+from dfs.cluster.node import ROLES, same_replicas
 from dfs.errors import ConfigError, InvalidArgument, WrongCluster
 
 
@@ -69,7 +69,7 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     for at, role in enumerate(ROLES):
         before, after = old.tables[at], new.tables[at]
         _require(len(after[0]) >= len(before[0]), f"the number of {role} replicas cannot shrink")
-        differ = [not same_homes(a, b) for a, b in zip(before, after, strict=True)]
+        differ = [not same_replicas(a, b) for a, b in zip(before, after, strict=True)]
         moves = any(differ)
         moving.append(moves)
         kept = None if transition is None else transition.old(role)

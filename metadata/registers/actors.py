@@ -30,7 +30,7 @@ from dfs import codec
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt, InvalidArgument
 from dfs.hashing import PARTITIONS
-from dfs.metadata.digests import Op, Table
+from dfs.metadata.digests import Op, OrderedRows
 from dfs.metadata.registers.versions import ACTOR_SIZE, MAX_HLC, Vector
 
 ACTORS_ROW = b"nactors"
@@ -46,7 +46,7 @@ class Actors:
     A crash before that is harmless: nothing that was minted with them was sent.
     """
 
-    def __init__(self, table: Table, number: int, cluster_map: ClusterMap) -> None:
+    def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
         """Read the state, or begin with it; `ops` then has what is to be written."""
         self._node_id = cluster_map.node(number).node_id
         self._number = number

@@ -12,9 +12,9 @@ Every method that takes `now` (monotonic seconds) returns the effects to carry o
 The driver calls `tick` when `next_tick` is reached, keeps `wall_us` at the wall clock (in
 microseconds; a few seconds old is fine), tells with `observe` how long nodes take to answer, and
 gives up on a request after `ATTEMPT` seconds by answering it with an error.  A request for the own
-node (MINT among them) goes to its `Registers`; its answer comes when it is durable.
+node (MINT among them) goes to its `KvReplica`; its answer comes when it is durable.
 
-A resent put (`Options.request`) is the same write: while it is under way its answer goes to both,
+A resent put (`QuorumOptions.request`) is the same write: while it is under way its answer goes to both,
 afterwards it is repeated from memory, and after a failure the identical register is sent again.
 """
 
@@ -26,8 +26,8 @@ from typing import Any
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.operation import MINTING, OVER, Operation, Ticket
-from dfs.metadata.registers.quorum import Options, Plan
+from dfs.metadata.registers.operation import MINTING, OVER, KvOperation, Ticket
+from dfs.metadata.registers.quorum import QuorumOptions, QuorumPlan
 from dfs.metadata.registers.rows import Request, partition_of_row
 
 SEND, DONE, OFFER = range(3)
@@ -48,18 +48,18 @@ class _Memory:
 
     __slots__ = ("expires", "operation", "register", "reply", "row")
 
-    def __init__(self, row: bytes, operation: Operation, expires: float) -> None:
+    def __init__(self, row: bytes, operation: KvOperation, expires: float) -> None:
         self.row = row
-        self.operation: Operation | None = operation
+        self.operation: KvOperation | None = operation
         self.expires = expires
         self.register = b""
         self.reply: Any = None
 
 
-class Coordinator:
+class KvCoordinator:
     """Coordinates on node `number`; `is_up` is its view of who is alive."""
 
-    operation_class = Operation
+    operation_class = KvOperation
 
     def __init__(
         self,
@@ -75,9 +75,9 @@ class Coordinator:
         self.wall_us = 0
         self.latency: dict[int, float] = {}  # usual seconds until a node answers
         self._out: list[Effect] = []
-        self._operations: dict[Operation, None] = {}
-        self._plans: dict[tuple[int, Any], Plan] = {}
-        self._wheel: dict[int, list[Operation]] = {}
+        self._operations: dict[KvOperation, None] = {}
+        self._plans: dict[tuple[int, Any], QuorumPlan] = {}
+        self._wheel: dict[int, list[KvOperation]] = {}
         self._orders: dict[Row, tuple[int, ...]] = {}
         self._orders_until = 0.0
         self._zones = {node.number: node.zone for node in cluster_map.nodes}
@@ -89,7 +89,7 @@ class Coordinator:
     # ---------------------------------------------------------------------------------- stimuli
 
     def start_get(
-        self, now: float, token: Any, row: bytes, options: Options, deadline: float
+        self, now: float, token: Any, row: bytes, options: QuorumOptions, deadline: float
     ) -> list[Effect]:
         """Read a register: DONE has (values, context, info).
 
@@ -109,7 +109,7 @@ class Coordinator:
         row: bytes,
         context: bytes | None,
         value: bytes | None,
-        options: Options,
+        options: QuorumOptions,
         deadline: float,
     ) -> list[Effect]:
         """Write a register: DONE has (context, siblings, info); see `metadata/registers/README.md`.
@@ -221,7 +221,7 @@ class Coordinator:
         """Emit OFFER."""
         self._out.append((OFFER, data))
 
-    def finish(self, operation: Operation, result: Any) -> None:
+    def finish(self, operation: KvOperation, result: Any) -> None:
         """Emit DONE for everybody who waits for the operation."""
         for token in operation.tokens:
             self._out.append((DONE, token, result))
@@ -230,14 +230,14 @@ class Coordinator:
         if request and operation.mints:
             self._conclude(request, operation, result)
 
-    def plan(self, partition: int, options: Options) -> Plan:
+    def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan:
         """The plan by the current map; raises `InvalidArgument`."""
         key = (partition, options.key)
         found = self._plans.get(key)
         if found is None:
             if len(self._plans) > 20_000:
                 self._plans.clear()
-            found = self._plans[key] = Plan(self.map, self.number, partition, options)
+            found = self._plans[key] = QuorumPlan(self.map, self.number, partition, options)
         return found
 
     def order(self, members: Row) -> tuple[int, ...]:
@@ -270,11 +270,11 @@ class Coordinator:
         low, high = HEDGE
         return min(max(2 * usual, low), high)
 
-    def changed_since(self, operation: Operation) -> bool:
+    def changed_since(self, operation: KvOperation) -> bool:
         """Whether the homes of the operation's partition changed after it was planned."""
         return self.map.last_change(METADATA, operation.partition) > operation.plan.epoch
 
-    def wake(self, operation: Operation, when: float) -> None:
+    def wake(self, operation: KvOperation, when: float) -> None:
         """Call the operation's `tick` at a time."""
         slot = int(when / TICK) + 1
         waiting = self._wheel.get(slot)
@@ -283,7 +283,7 @@ class Coordinator:
         else:
             waiting.append(operation)
 
-    def minted(self, now: float, operation: Operation) -> None:
+    def minted(self, now: float, operation: KvOperation) -> None:
         """The operation has its register now: a resend must send the same."""
         known = self._memory.get(operation.options.request)
         if known is not None:
@@ -292,13 +292,13 @@ class Coordinator:
             if operation.done:
                 known.operation = None
 
-    def unminted(self, operation: Operation) -> None:
+    def unminted(self, operation: KvOperation) -> None:
         """The mint of an operation, answered before, failed: the next attempt is the first."""
         self._memory.pop(operation.options.request, None)
 
     # ------------------------------------------------------------------------------------ inside
 
-    def _plan_for(self, partition: int, options: Options) -> Plan:
+    def _plan_for(self, partition: int, options: QuorumOptions) -> QuorumPlan:
         plan = self.plan(partition, options)
         if self.number not in plan.readers:
             raise NotHome(
@@ -312,10 +312,10 @@ class Coordinator:
         token: Any,
         row: bytes,
         partition: int,
-        plan: Plan,
-        options: Options,
+        plan: QuorumPlan,
+        options: QuorumOptions,
         deadline: float,
-    ) -> Operation:
+    ) -> KvOperation:
         if now >= self._orders_until:
             self._orders_until = now + _ORDER_AGE
             self._orders.clear()
@@ -323,7 +323,7 @@ class Coordinator:
         self._operations[operation] = None
         return operation
 
-    def _close(self, operation: Operation) -> None:
+    def _close(self, operation: KvOperation) -> None:
         """Forget an operation; timers may still hold it for a while, but not what it carried."""
         self._operations.pop(operation, None)
         operation.value = None
@@ -334,7 +334,7 @@ class Coordinator:
         out, self._out = self._out, []
         return out
 
-    def _resume(self, now: float, operation: Operation, register: bytes) -> None:
+    def _resume(self, now: float, operation: KvOperation, register: bytes) -> None:
         decoded = versions.decode(register)
         context = versions.encode_context(decoded[0])
         operation.register = register
@@ -343,11 +343,11 @@ class Coordinator:
 
     # ------------------------------------------------------------------------------------ memory
 
-    def _remember(self, now: float, request: bytes, row: bytes, operation: Operation) -> None:
+    def _remember(self, now: float, request: bytes, row: bytes, operation: KvOperation) -> None:
         self._memory[request] = _Memory(row, operation, now + MEMORY_AGE)
         self._memory_order.append((now + MEMORY_AGE, request))
 
-    def _conclude(self, request: bytes, operation: Operation, result: Any) -> None:
+    def _conclude(self, request: bytes, operation: KvOperation, result: Any) -> None:
         known = self._memory.get(request)
         if known is None or known.operation is not operation:
             return

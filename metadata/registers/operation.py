@@ -25,11 +25,11 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.quorum import Options, Plan, Quota, satisfied
+from dfs.metadata.registers.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
 from dfs.metadata.registers.rows import GET, HINT, MERGE, MINT
 
 if TYPE_CHECKING:
-    from dfs.metadata.registers.coordinator import Coordinator
+    from dfs.metadata.registers.coordinator import KvCoordinator
 
 READING, MINTING, WRITING, OVER = range(4)
 TRIES = 3  # requests to one node for one step before it counts as failed
@@ -43,11 +43,13 @@ _WORDS: dict[type[DfsError], str] = {
     StaleEpoch: "has a newer map",
 }
 
-Ticket = tuple["Operation", int, int, str, int]  # operation, generation, node, kind, hint's target
+Ticket = tuple[
+    "KvOperation", int, int, str, int
+]  # operation, generation, node, kind, hint's target
 
 
-class Operation:
-    """A get (`mints` is False) or a put; driven by its `Coordinator` only."""
+class KvOperation:
+    """A get (`mints` is False) or a put; driven by its `KvCoordinator` only."""
 
     __slots__ = (
         "acked", "answers", "asked", "context", "core", "deadline", "done", "failures",
@@ -57,8 +59,8 @@ class Operation:
     )  # fmt: skip
 
     def __init__(
-        self, core: "Coordinator", token: Any, row: bytes, partition: int, plan: Plan,
-        options: Options, deadline: float,
+        self, core: "KvCoordinator", token: Any, row: bytes, partition: int, plan: QuorumPlan,
+        options: QuorumOptions, deadline: float,
     ) -> None:  # fmt: skip
         """Know what is wanted; nothing is sent yet."""
         self.core = core
@@ -447,7 +449,7 @@ class Operation:
         return NoQuorum(message, wanted, told)
 
 
-def _needs(quota: Quota) -> str:
+def _needs(quota: Requirement) -> str:
     members, total, homes = quota
     strict = "" if homes == total else f" ({homes} on primary replicas)"
     return f"{total} of {len(members)}{strict}"

@@ -3,7 +3,7 @@
 What is queued during one pass of the loop leaves in one `reg.batch` per peer, reads apart from
 writes: the answer to a batch with a write waits for the peer's disk.
 
-Copies under way are charged (`dfs.rpc.budget.InFlight`) until they are answered or given up.  Those
+Copies under way are charged (`dfs.rpc.budget.WriteBudget`) until they are answered or given up.  Those
 for a peer that has its share wait here; each answer lets the next ones go.  When the peer has been
 full for five seconds they are refused with `Busy`, and the coordinator leaves hints instead.
 """
@@ -21,7 +21,7 @@ from dfs.errors import Busy, DfsError, ProtocolError, from_wire
 from dfs.metadata.registers.coordinator import ATTEMPT
 from dfs.metadata.registers.operation import Ticket
 from dfs.metadata.registers.rows import GET, Request
-from dfs.rpc.budget import Flight, InFlight
+from dfs.rpc.budget import WriteBudget, WriteCharge
 
 BATCH_REQUESTS = 256
 BATCH_BYTES = 4 << 20
@@ -46,10 +46,10 @@ class Outbox:
         *,
         on_reply: Callable[[float, Ticket, Any], None],
         observe: Callable[[int, float], None],
-        inflight: InFlight | None = None,
+        inflight: WriteBudget | None = None,
     ) -> None:
         """`observe(node, seconds)` is told how long each batch took."""
-        self.inflight = inflight or InFlight()
+        self.inflight = inflight or WriteBudget()
         self._held: dict[int, list[_Held]] = {}  # peer at its limit -> what waits for room
         self.inflight.on_ended(self._release)
         self._rpc = rpc
@@ -140,7 +140,7 @@ class Outbox:
         size: int,
     ) -> None:
         sent = self._clock.monotonic()
-        flight: Flight | None = None
+        flight: WriteCharge | None = None
         if size:
             flight = self.inflight.charge(size)
             flight.send(node)
@@ -162,7 +162,7 @@ class Outbox:
         node: int,
         tickets: list[Ticket],
         sent: float,
-        flight: Flight | None,
+        flight: WriteCharge | None,
         answer: tuple[Any, Buffer] | DfsError,
     ) -> None:
         if flight is not None:

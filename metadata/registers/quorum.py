@@ -16,10 +16,10 @@ _NUMBERS = ("n", "r", "w", "pr", "pw")
 _KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request"))
 REQUEST_SIZE = 16
 
-Quota = tuple[Row, int, int]  # members, copies in all, copies on members
+Requirement = tuple[Row, int, int]  # members, copies in all, copies on members
 
 
-class Options:
+class QuorumOptions:
     """What the caller of an operation wants; None = as the level or the cluster says.
 
     `key` is equal for options that lead to equal plans.
@@ -60,12 +60,12 @@ class Options:
             self.key = (level, self.eventual, numbers)
 
 
-DEFAULTS = Options({})
+DEFAULTS = QuorumOptions({})
 
 
-def defaults_with(request: bytes) -> Options:
-    """`Options({"request": request})`, what almost every put has; `request` is a valid id."""
-    options = Options.__new__(Options)
+def defaults_with(request: bytes) -> QuorumOptions:
+    """`QuorumOptions({"request": request})`, what almost every put has; `request` is a valid id."""
+    options = QuorumOptions.__new__(QuorumOptions)
     options.level = options.n = options.r = options.w = options.pr = options.pw = None
     options.eventual = False
     options.key = None
@@ -73,13 +73,13 @@ def defaults_with(request: bytes) -> Options:
     return options
 
 
-class Plan:
+class QuorumPlan:
     """Who takes part in operations on one partition, by one map, with the same options."""
 
     __slots__ = ("epoch", "fallbacks", "joint", "readers", "reads", "writers", "writes")
 
     def __init__(
-        self, cluster_map: ClusterMap, me: int, partition: int, options: Options = DEFAULTS
+        self, cluster_map: ClusterMap, me: int, partition: int, options: QuorumOptions = DEFAULTS
     ) -> None:
         """Plan for the coordinator `me`; raises `InvalidArgument` for impossible options."""
         params = cluster_map.params
@@ -95,13 +95,13 @@ class Plan:
             _check_overlap(copies, read[0], write[0])
         zones = {node.number: node.zone for node in cluster_map.nodes}
 
-        def quotas(row: Row, total: int, homes: int) -> list[Quota]:
+        def quotas(row: Row, total: int, homes: int) -> list[Requirement]:
             if not _by_numbers(options):  # a row has fewer than N homes after a forced recovery
                 total, homes = min(total, len(row)), min(homes, len(row))
             return _quotas(row, options.level, total, homes, zones, zones.get(me))
 
-        self.reads: tuple[Quota, ...] = tuple(quotas(read_set, *read))
-        self.writes: tuple[Quota, ...] = tuple(
+        self.reads: tuple[Requirement, ...] = tuple(quotas(read_set, *read))
+        self.writes: tuple[Requirement, ...] = tuple(
             quota for row in write_sets for quota in quotas(row, *write)
         )
         self.readers: Row = read_set
@@ -116,7 +116,7 @@ class Plan:
 
 
 def satisfied(
-    quotas: tuple[Quota, ...], holders: Mapping[int, Any], hinted: Mapping[int, Any]
+    quotas: tuple[Requirement, ...], holders: Mapping[int, Any], hinted: Mapping[int, Any]
 ) -> bool:
     """Whether copies on `holders`, and hints for `hinted`, meet every quota."""
     for members, total, homes in quotas:
@@ -137,11 +137,11 @@ def majority(count: int) -> int:
     return count // 2 + 1
 
 
-def _by_numbers(options: Options) -> bool:
+def _by_numbers(options: QuorumOptions) -> bool:
     return not (options.n is None and options.r is None and options.w is None)
 
 
-def _read_numbers(options: Options, copies: int, default: int, pw: int) -> tuple[int, int]:
+def _read_numbers(options: QuorumOptions, copies: int, default: int, pw: int) -> tuple[int, int]:
     level = options.level
     r = {None: min(default, copies), "one": 1, "all": copies}.get(level, majority(copies))
     pr = r if pw else 0
@@ -156,7 +156,7 @@ def _read_numbers(options: Options, copies: int, default: int, pw: int) -> tuple
     return _checked("r", "pr", r, pr, copies)
 
 
-def _write_numbers(options: Options, copies: int, w: int, pw: int) -> tuple[int, int]:
+def _write_numbers(options: QuorumOptions, copies: int, w: int, pw: int) -> tuple[int, int]:
     level = options.level
     if level is None:
         w, pw = min(w, copies), min(pw, copies)
@@ -188,7 +188,7 @@ def _check_overlap(copies: int, r: int, w: int) -> None:
 
 def _quotas(
     row: Row, level: str | None, total: int, homes: int, zones: Mapping[int, str], own: str | None
-) -> list[Quota]:
+) -> list[Requirement]:
     if level not in ("local-quorum", "each-zone"):
         return [(row, total, homes)]
     groups: dict[str, list[int]] = {}

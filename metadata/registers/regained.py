@@ -18,17 +18,17 @@ from dfs.cluster.joint import bitmap
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.hashing import PARTITIONS
-from dfs.metadata.digests import Op, Table
+from dfs.metadata.digests import Op, OrderedRows
 
 ROW = b"nheld"
 FORMAT = 1
 AT_ONCE = 64  # partitions that are cleared in one batch besides those it touches
 
 
-class Regained:
+class RegainedPartitions:
     """Which partitions are held as a home, and which are to be cleared first."""
 
-    def __init__(self, table: Table, number: int, cluster_map: ClusterMap) -> None:
+    def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
         """Read the row; without one (a new node, an older store) all that is here counts."""
         self._number = number
         self._changed = False

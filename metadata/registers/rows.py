@@ -1,6 +1,6 @@
 """The replica of the registers: turns a batch of requests into one store batch and their answers.
 
-Everything here is synchronous and does no I/O of its own: reads go to a `Table`, writes are
+Everything here is synchronous and does no I/O of its own: reads go to a `OrderedRows`, writes are
 returned as operations.  Whoever drives it (`metadata.registers.service`, the simulator) does, one
 batch at a time:
 
@@ -33,10 +33,10 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.hashing import PARTITIONS, digest, partition_of
-from dfs.metadata.digests import REGISTERS, Change, Op, Table
+from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.actors import Actors
-from dfs.metadata.registers.regained import Regained
+from dfs.metadata.registers.regained import RegainedPartitions
 
 PREFIX = b"r"
 KEEP = 23 * 3600_000_000  # us: grace of tombstones less an hour of clock skew
@@ -59,8 +59,8 @@ Request = tuple[Any, ...]
 Reply = Any
 
 
-class Digests(Protocol):
-    """What keeps the digests of the rows; `metadata.digests.Digests`."""
+class DigestUpdater(Protocol):
+    """What keeps the digests of the rows; `metadata.digests.PartitionDigests`."""
 
     def ops(self, changes: Sequence[Change]) -> list[Op]:
         """Operations that take the changes into account, for the same batch."""
@@ -71,7 +71,7 @@ class Digests(Protocol):
         ...
 
 
-class Hints(Protocol):
+class HintSink(Protocol):
     """What keeps registers for other nodes."""
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
@@ -87,11 +87,11 @@ class NoHints:
     """Refuses to keep anything."""
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
-        """See `Hints.add`."""
+        """See `HintSink.add`."""
         raise Busy(f"this node stores no hints for node {target}")
 
     def find(self, row: bytes) -> Sequence[bytes]:
-        """See `Hints.find`."""
+        """See `HintSink.find`."""
         return ()
 
 
@@ -125,19 +125,19 @@ def _has_row(request: Request) -> bool:
     )
 
 
-class Registers:
+class KvReplica:
     """A node's copies of registers."""
 
-    regained_class: type[Regained] = Regained
+    regained_class: type[RegainedPartitions] = RegainedPartitions
 
     def __init__(
         self,
-        table: Table,
+        table: OrderedRows,
         number: int,
         cluster_map: ClusterMap,
         *,
-        digests: Digests,
-        hints: Hints | None = None,
+        digests: DigestUpdater,
+        hints: HintSink | None = None,
         waiting: Callable[[int], bool] = lambda partition: False,
     ) -> None:
         """Serve the copies in `table` by `cluster_map`; the first batch has its state too.
@@ -150,7 +150,7 @@ class Registers:
         self._number = number
         self._map = cluster_map
         self._digests = digests
-        self._hints: Hints = hints or NoHints()
+        self._hints: HintSink = hints or NoHints()
         self.actors = Actors(table, number, cluster_map)
         self.regained = self.regained_class(table, number, cluster_map)
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way

@@ -22,9 +22,9 @@ from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
 from dfs.hashing import PARTITIONS
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.coordinator import Coordinator
-from dfs.metadata.registers.quorum import Options
-from dfs.metadata.registers.rows import MAX_KEY, PREFIX, Registers
+from dfs.metadata.registers.coordinator import KvCoordinator
+from dfs.metadata.registers.quorum import QuorumOptions
+from dfs.metadata.registers.rows import MAX_KEY, PREFIX, KvReplica
 
 WINDOW = 256  # partitions asked for at first
 MAX_LIMIT = 1000  # keys in a page
@@ -44,10 +44,10 @@ class Scanner:
         self,
         rpc: Rpc,
         number: int,
-        core: Coordinator,
+        core: KvCoordinator,
         get_map: Callable[[], ClusterMap],
         offer: Callable[[bytes], None],
-        read: Callable[[bytes, Options, float], Awaitable[Any]],
+        read: Callable[[bytes, QuorumOptions, float], Awaitable[Any]],
     ) -> None:
         """`read` is a get of a row that this node may coordinate; other rows go to their homes."""
         self._rpc = rpc
@@ -58,7 +58,13 @@ class Scanner:
         self._read = read
 
     async def page(
-        self, space: int, prefix: bytes, after: bytes, limit: int, options: Options, deadline: float
+        self,
+        space: int,
+        prefix: bytes,
+        after: bytes,
+        limit: int,
+        options: QuorumOptions,
+        deadline: float,
     ) -> tuple[Items, bytes]:
         """Up to `limit` keys after the cursor `after` (b"" = the beginning), and the next cursor.
 
@@ -90,7 +96,7 @@ class Scanner:
         return tuple(items), row[1:]
 
     async def _agree(
-        self, row: bytes, answers: list[bytes], options: Options, deadline: float
+        self, row: bytes, answers: list[bytes], options: QuorumOptions, deadline: float
     ) -> tuple[tuple[bytes, ...], bytes]:
         partition = unpack(">H", row[1:3])[0]
         plan = self._core.plan(partition, options)
@@ -124,7 +130,7 @@ class Scanner:
         first: int,
         last: int,
         limit: int,
-        options: Options,
+        options: QuorumOptions,
         deadline: float,
     ) -> tuple[dict[bytes, list[bytes]], bytes]:
         """Copies of rows of partitions first..last-1 after `row`, and how far they are whole."""
@@ -150,7 +156,7 @@ class Scanner:
         raise NoQuorum(f"the scan found no quorum: {self._reasons(failed)}")
 
     def _assign(
-        self, first: int, last: int, options: Options, failed: dict[int, DfsError]
+        self, first: int, last: int, options: QuorumOptions, failed: dict[int, DfsError]
     ) -> dict[int, list[int]]:
         core = self._core
         wanted: dict[int, list[int]] = {}
@@ -217,7 +223,7 @@ def _join(
 
 
 async def scan_rows(
-    registers: Registers, epoch: int, space: int, prefix: bytes, wanted: Any, limit: int
+    registers: KvReplica, epoch: int, space: int, prefix: bytes, wanted: Any, limit: int
 ) -> tuple[tuple[tuple[bytes, bytes], ...], bytes]:
     """The replica's part: rows of some partitions, and the last one if more would follow.
 

@@ -17,7 +17,7 @@ import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Context, Deferred, Env, Handler, Reply
+from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -27,15 +27,24 @@ from dfs.errors import (
     Unreachable,
     to_wire,
 )
-from dfs.metadata.registers.coordinator import DONE, SEND, TICK, Coordinator, Effect
+from dfs.metadata.registers.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
 from dfs.metadata.registers.operation import Ticket
 from dfs.metadata.registers.outbox import ERROR, Outbox
-from dfs.metadata.registers.quorum import DEFAULTS, REQUEST_SIZE, Options, defaults_with
-from dfs.metadata.registers.rows import GET, HINT, MERGE, Digests, Hints, Registers, Request, row_of
+from dfs.metadata.registers.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
+from dfs.metadata.registers.rows import (
+    GET,
+    HINT,
+    MERGE,
+    DigestUpdater,
+    HintSink,
+    KvReplica,
+    Request,
+    row_of,
+)
 from dfs.metadata.registers.scan import Scanner, scan_rows
-from dfs.metadata.registers.writer import Writer
+from dfs.metadata.registers.writer import KvWriter
 from dfs.metadata.store.engine import Store
-from dfs.rpc.budget import InFlight
+from dfs.rpc.budget import WriteBudget
 from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
@@ -48,7 +57,7 @@ _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)
 Answer = Reply | Deferred | Awaitable[Reply]
 
 
-class KV:
+class KvService:
     """The registers of one node.  `run` it, and serve `handlers`."""
 
     def __init__(
@@ -58,18 +67,18 @@ class KV:
         get_map: Callable[[], ClusterMap],
         store: Store,
         *,
-        digests: Digests,
-        hints: Hints | None = None,
+        digests: DigestUpdater,
+        hints: HintSink | None = None,
         is_up: Callable[[int], bool] = lambda number: True,
         admit: Callable[[int], None] = lambda size: None,
         waiting: Callable[[int], bool] = lambda partition: False,
-        inflight: InFlight | None = None,
+        inflight: WriteBudget | None = None,
     ) -> None:
         """Serve the registers in `store`.
 
         `get_map` may be a `MapKeeper`: then newer maps are learned and followed.  `is_up` is the
         liveness of nodes as gossip sees it; `admit(bytes)` raises `DiskFull` or `Busy` when values
-        of that size are not taken now (deletes always are); `waiting` is for `Registers`.
+        of that size are not taken now (deletes always are); `waiting` is for `KvReplica`.
         Copies on their way to other nodes are charged to `inflight`.
         """
         self._env = env
@@ -78,11 +87,11 @@ class KV:
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
         self._admit = admit
         current = get_map()
-        self.registers = Registers(
+        self.registers = KvReplica(
             store, number, current, digests=digests, hints=hints, waiting=waiting
         )
-        self.replica = Writer(self.registers, store, env.clock, self._keeper)
-        self.core = Coordinator(number, current, is_up=is_up)
+        self.replica = KvWriter(self.registers, store, env.clock, self._keeper)
+        self.core = KvCoordinator(number, current, is_up=is_up)
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight,
@@ -116,7 +125,7 @@ class KV:
                 leave()
 
     async def submit(self, requests: Sequence[Request]) -> list[Any]:
-        """Carry out requests of this node's background protocols; see `Writer.write`."""
+        """Carry out requests of this node's background protocols; see `KvWriter.write`."""
         return await self.replica.write(requests)
 
     def statistics(self) -> dict[str, int]:
@@ -129,7 +138,7 @@ class KV:
 
     # ------------------------------------------------------------------------------------ clients
 
-    def _get(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Answer:
+    def _get(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
         space, key, given, *rest = args
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
             return self._late(self._get, ctx, args)
@@ -145,7 +154,7 @@ class KV:
         self._wake_ticker()
         return answer
 
-    def _put(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Answer:
+    def _put(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
         space, key, value, context, given, *rest = args
         keeper = self._keeper
         if keeper is not None:
@@ -170,8 +179,8 @@ class KV:
 
     async def _late(
         self,
-        handler: Callable[[Context, tuple[Any, ...], memoryview], Answer],
-        ctx: Context,
+        handler: Callable[[RequestContext, tuple[Any, ...], memoryview], Answer],
+        ctx: RequestContext,
         args: tuple[Any, ...],
     ) -> Reply:
         """The caller has a newer map: get it first."""
@@ -185,7 +194,7 @@ class KV:
         return await made
 
     async def _forward_on(
-        self, ctx: Context, method: str, args: tuple[Any, ...], homes: tuple[int, ...]
+        self, ctx: RequestContext, method: str, args: tuple[Any, ...], homes: tuple[int, ...]
     ) -> Reply:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
@@ -206,21 +215,26 @@ class KV:
         raise error
 
     def _forward(
-        self, ctx: Context, method: str, args: tuple[Any, ...], rest: list[Any], error: NotHome
+        self,
+        ctx: RequestContext,
+        method: str,
+        args: tuple[Any, ...],
+        rest: list[Any],
+        error: NotHome,
     ) -> Awaitable[Reply]:
         """Hand the operation to a home, once: who was forwarded to and is none has another map."""
         if rest:
             raise error
         return self._forward_on(ctx, method, args, error.details)
 
-    async def _scan(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         space, prefix, after, limit, given = args
         deadline = min(ctx.deadline, self._env.clock.monotonic() + LONGEST)
         options = _options(given)
         items, cursor = await self._scanner.page(space, prefix, after, limit, options, deadline)
         return (items, cursor), b""
 
-    async def _read(self, row: bytes, options: Options, deadline: float) -> Any:
+    async def _read(self, row: bytes, options: QuorumOptions, deadline: float) -> Any:
         """A get of this node's own: (values, context, info)."""
         answer = Deferred()
         now = self._env.clock.monotonic()
@@ -230,7 +244,7 @@ class KV:
 
     # -------------------------------------------------------------------------------------- peers
 
-    def _batch(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Answer:
+    def _batch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Answer:
         _from_node, requests = args
         keeper, epoch = self._keeper, ctx.epoch
         reads = True
@@ -268,7 +282,9 @@ class KV:
             replies.append(found)
         return replies
 
-    async def _scan_rows(self, ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _scan_rows(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         _from_node, space, prefix, wanted, limit = args
         if self._keeper is not None and ctx.epoch > self._keeper.current.epoch:
             await self._keeper.catch_up(ctx.epoch)
@@ -363,7 +379,7 @@ def _answer_by(now: float, deadline: float) -> float:
     return now + min(left - min(MARGIN[0], left * MARGIN[1]), LONGEST)
 
 
-def _options(given: Any) -> Options:
+def _options(given: Any) -> QuorumOptions:
     if not given:
         return DEFAULTS
     if given.__class__ is not dict:
@@ -372,7 +388,7 @@ def _options(given: Any) -> Options:
         request = given.get("request")
         if request.__class__ is bytes and len(request) == REQUEST_SIZE:
             return defaults_with(request)
-    return Options(given)
+    return QuorumOptions(given)
 
 
 def _encoded(replies: list[Any]) -> tuple[Any, ...]:

@@ -21,7 +21,7 @@ from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_resch
 
 from dfs.clock import Clock
 from dfs.errors import DfsError
-from dfs.metadata.registers.rows import GET, Registers, Reply, Request
+from dfs.metadata.registers.rows import GET, KvReplica, Reply, Request
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -39,11 +39,11 @@ def _nothing(_replies: list[Reply]) -> None:
     """For requests nobody waits for."""
 
 
-class Writer:
+class KvWriter:
     """Serves `registers` out of `store`; nothing is written before `run`."""
 
     def __init__(
-        self, registers: Registers, store: Store, clock: Clock, keeper: MapKeeper | None = None
+        self, registers: KvReplica, store: Store, clock: Clock, keeper: MapKeeper | None = None
     ) -> None:
         """`keeper` is told which passes run by which map."""
         self.registers = registers

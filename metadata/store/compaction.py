@@ -1,6 +1,6 @@
 """Jobs on immutable files, run in another process: flush, merge, salvage.
 
-They are given a directory (`dfs.disk.disk_at`), names and numbers, and return `Meta` tuples, so
+They are given a directory (`dfs.disk.disk_at`), names and numbers, and return `TableMeta` tuples, so
 that nothing but names crosses the process border.  A job writes only files that the manifest does
 not know yet; one that dies leaves garbage, no damage.
 """
@@ -14,14 +14,14 @@ from dfs.env import Disk
 from dfs.errors import Corrupt
 from dfs.metadata.store.losses import Loss, in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
-from dfs.metadata.store.table import Block, Meta, Table, open_table
+from dfs.metadata.store.table import Block, SSTable, TableMeta, open_table
 from dfs.metadata.store.tablewriter import write_table
 from dfs.metadata.store.wal import read_batches
 
 Result = tuple[tuple[Any, ...] | None, bytes | None]  # a table's Meta; the first key that is left
 
 
-class Target(NamedTuple):
+class TableSpec(NamedTuple):
     """How a job writes its table."""
 
     output: str  # name of the new file
@@ -47,7 +47,7 @@ def flush_memtable(disk: Disk, prefix: str, memtable: Memtable, target: tuple[An
     """Make a table of a memtable that nobody writes to."""
     data = memtable.data
     items = ((k, data[k]) for k in memtable.sorted_keys())
-    wanted = Target(*target)
+    wanted = TableSpec(*target)
     if not memtable.expiring:
         wanted = wanted._replace(expired=0)
     return _write(disk, prefix, items, wanted)
@@ -57,7 +57,7 @@ def _write(
     disk: Disk,
     prefix: str,
     items: Iterator[tuple[bytes, Value]],
-    target: Target,
+    target: TableSpec,
     table_bytes: int = 1 << 62,
 ) -> Result:
     if target.expired:
@@ -102,17 +102,17 @@ def merge_tables(
     disk = disk_at(root)
     cursors = []
     for rank, (tables, _) in enumerate(runs):
-        metas = [Meta(*m) for m in tables]
+        metas = [TableMeta(*m) for m in tables]
         cursors.append(_Cursor(disk, prefix, [m for m in metas if m.last >= start], start))
         cursors[-1].skip = [x for _, losses in runs[:rank] for x in losses]
     items = _merge(list(reversed(cursors)))
-    return _write(disk, prefix, items, Target(*target), table_bytes)
+    return _write(disk, prefix, items, TableSpec(*target), table_bytes)
 
 
 class _Cursor:
     """A place in one run, with the block at hand."""
 
-    def __init__(self, disk: Disk, prefix: str, metas: list[Meta], start: bytes) -> None:
+    def __init__(self, disk: Disk, prefix: str, metas: list[TableMeta], start: bytes) -> None:
         self.skip: list[Loss] = []
         self.keys: Sequence[bytes] = ()
         self.values: Sequence[Value] = ()
@@ -120,7 +120,7 @@ class _Cursor:
         self._blocks = self._read(disk, prefix, metas, start)
 
     @staticmethod
-    def _read(disk: Disk, prefix: str, metas: list[Meta], start: bytes) -> Iterator[Block]:
+    def _read(disk: Disk, prefix: str, metas: list[TableMeta], start: bytes) -> Iterator[Block]:
         for meta in metas:
             try:
                 yield from open_table(disk, prefix, meta, 0).scan(start)
@@ -177,7 +177,7 @@ def salvage_table(
 ) -> tuple[tuple[Any, ...] | None, tuple[Loss, ...]]:
     """Copy the intact blocks of a damaged table; returns the copy and the ranges that are lost."""
     disk = disk_at(root)
-    meta = Meta(*table)
+    meta = TableMeta(*table)
     whole = ((meta.first, meta.last + b"\0", meta.name),)
     try:
         source = open_table(disk, prefix, meta, 0)
@@ -213,9 +213,9 @@ def check_table(root: str, prefix: str, table: tuple[Any, ...]) -> tuple[tuple[i
 
     Block -1 is the whole table: it cannot be opened.
     """
-    meta = Meta(*table)
+    meta = TableMeta(*table)
     try:
-        source: Table = open_table(disk_at(root), prefix, meta, 0)
+        source: SSTable = open_table(disk_at(root), prefix, meta, 0)
         count = len(source.load().first_keys)
     except Corrupt as e:
         return ((-1, str(e)),)

@@ -22,29 +22,29 @@ from dfs.metadata.store.losses import Loss, clip, union
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.manifest import note_made
 from dfs.metadata.store.ops import Op, measure
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reserve import reserve_name
-from dfs.metadata.store.snapshot import SCAN_LIMIT, Item, Snapshot, bounds
-from dfs.metadata.store.state import OnLoss, State
+from dfs.metadata.store.snapshot import SCAN_LIMIT, Item, StoreSnapshot, bounds
+from dfs.metadata.store.state import OnLoss, StoreState
 from dfs.metadata.store.wal import pack_batch
 
-DEFAULTS = StoreOptions()
+DEFAULTS = LsmOptions()
 FREED = 4  # times that deletes wait for a merge to give space back
 
 
 class Store:
     """An open store; made by `Store.open`."""
 
-    def __init__(self, state: State, tail_cut: int) -> None:
+    def __init__(self, state: StoreState, tail_cut: int) -> None:
         """Use `Store.open`."""
         self._state = state
         self._maintenance = Maintenance(state)
         self._rotating = trio.Lock()
-        self._counts = report.Counts(tail_cut)
+        self._counts = report.StoreCounters(tail_cut)
         self.refuse_puts: Callable[[], bool] | None = None
 
     @classmethod
-    async def open(cls, env: Env, prefix: str = "lsm", options: StoreOptions = DEFAULTS) -> Self:
+    async def open(cls, env: Env, prefix: str = "lsm", options: LsmOptions = DEFAULTS) -> Self:
         """Open or create the store in directory `prefix` of the disk.
 
         Raises `Corrupt` when acknowledged data is damaged beyond what can be named key by key.
@@ -54,7 +54,7 @@ class Store:
         except DiskFull:  # of what is set aside for that
             env.disk.unlink(reserve_name(prefix))
             loaded = await env.disk.run(recovery.load, env.disk, prefix, options)
-        state = State(env, prefix, options, loaded)
+        state = StoreState(env, prefix, options, loaded)
         state.memtable.segments.append(await state.log.rotate())
         await env.disk.run(note_made, env.disk, prefix)
         await state.reserve.restore()
@@ -264,12 +264,12 @@ class Store:
         """
         return self.snapshot().iterate(prefix, after, end, skip_lost=skip_lost)
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> StoreSnapshot:
         """A consistent view of now; costs a copy of the memtable's dict if there were writes.
 
         Raises `Busy` when open snapshots hold more memory than `snapshot_bytes`.
         """
-        return Snapshot(self._state.snapshot())
+        return StoreSnapshot(self._state.snapshot())
 
     # -- damage
 

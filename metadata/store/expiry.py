@@ -1,7 +1,7 @@
 """When values expire: wall-clock seconds, and how far they are trusted.
 
 A value with an expiry reads as absent from that second on, by the clock of the node that reads.  A
-merge may destroy it only `StoreOptions.expiry_grace` seconds later: a clock that is fast by less
+merge may destroy it only `LsmOptions.expiry_grace` seconds later: a clock that is fast by less
 than that hides values too early, but when it is set right they are there again.
 """
 

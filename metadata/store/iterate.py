@@ -20,14 +20,14 @@ from dfs.metadata.store.losses import in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
 
 if TYPE_CHECKING:
-    from dfs.metadata.store.reader import Run
-    from dfs.metadata.store.table import Block, Table
+    from dfs.metadata.store.reader import SortedRun
+    from dfs.metadata.store.table import Block, SSTable
 
 CHUNK = 256  # keys of a memtable at hand
 
 Item = tuple[bytes, bytes]
-Report = Callable[["Run", "Table", Corrupt], Corrupt]
-Fetch = Callable[["Table", int], "Block"]
+Report = Callable[["SortedRun", "SSTable", Corrupt], Corrupt]
+Fetch = Callable[["SSTable", int], "Block"]
 
 
 class _MemtableCursor:
@@ -44,7 +44,7 @@ class _MemtableCursor:
         self.keys: Sequence[bytes] = ()
         self.values: Sequence[Value] = ()
         self.at = 0
-        self.newer: list[Run] = []
+        self.newer: list[SortedRun] = []
 
     def fill(self) -> bool:
         if self.at < len(self.keys):
@@ -65,7 +65,7 @@ class _RunCursor:
 
     __slots__ = ("_blocks", "at", "keys", "newer", "values")
 
-    def __init__(self, blocks: Iterator["Block"], newer: list["Run"]) -> None:
+    def __init__(self, blocks: Iterator["Block"], newer: list["SortedRun"]) -> None:
         self._blocks = blocks
         self.keys: Sequence[bytes] = ()
         self.values: Sequence[Value] = ()
@@ -83,7 +83,7 @@ class _RunCursor:
 
 
 def _blocks(
-    run: "Run", start: bytes, end: bytes, fetch: Fetch, report: Report
+    run: "SortedRun", start: bytes, end: bytes, fetch: Fetch, report: Report
 ) -> Iterator["Block"]:
     """Blocks of a run with keys in [start, end), the first and last cut; bad ones are reported."""
     for table in run.tables[max(0, bisect_right(run.first_keys, start) - 1) :]:
@@ -122,7 +122,7 @@ def caching(cache: BlockCache) -> Fetch:
 def passing(cache: BlockCache) -> Fetch:
     """Blocks from the cache if they are there, else past it: a long walk would empty it."""
 
-    def fetch(table: "Table", i: int) -> "Block":
+    def fetch(table: "SSTable", i: int) -> "Block":
         block: Block | None = cache.peek(table.base + i)
         return table.block(i) if block is None else block
 
@@ -131,7 +131,7 @@ def passing(cache: BlockCache) -> Fetch:
 
 def stretches(
     memtables: Sequence[Memtable],
-    runs: Sequence["Run"],
+    runs: Sequence["SortedRun"],
     start: bytes,
     end: bytes,
     *,
@@ -149,7 +149,7 @@ def stretches(
     """
     errors: list[Corrupt] = []
 
-    def tell(run: "Run", table: "Table", error: Corrupt) -> Corrupt:
+    def tell(run: "SortedRun", table: "SSTable", error: Corrupt) -> Corrupt:
         errors.append(report(run, table, error))
         return errors[-1]
 

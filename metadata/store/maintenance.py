@@ -20,47 +20,47 @@ from typing import Any
 import trio
 
 from dfs.errors import Corrupt, DfsError, DiskFull, StoreFailed
-from dfs.limits import Level, Limits
+from dfs.limits import DiskLevel, DiskLimits
 from dfs.metadata.store import compaction, filters, policy
-from dfs.metadata.store.compaction import Target
+from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.reader import Run
+from dfs.metadata.store.reader import SortedRun
 from dfs.metadata.store.recovery import table_number
-from dfs.metadata.store.state import State
-from dfs.metadata.store.table import Meta, Table, open_table
+from dfs.metadata.store.state import StoreState
+from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
 LOOK = 600.0  # seconds after which to look whether time alone has made work
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
-LIMITS = Limits()  # from the first level on less may be dead
+LIMITS = DiskLimits()  # from the first level on less may be dead
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
 
 
 class _Size:
     """A run as the policy sees it."""
 
-    def __init__(self, run: Run, expired: int) -> None:
+    def __init__(self, run: SortedRun, expired: int) -> None:
         self.level = run.level
         shares = [s for t in run.tables for s in _shares(t.meta, expired)]
         self.shares = policy.add_up(shares)
         self.deletions = sum(s.deletions for s in shares)
 
 
-def _shares(meta: Meta, expired: int) -> Iterator[policy.Share]:
+def _shares(meta: TableMeta, expired: int) -> Iterator[policy.KeyShare]:
     """The entries of a table by kind; all are one kind where no more is known."""
     kind = meta.first[0] if meta.first[:1] == meta.last[:1] != b"" else -1
     whole = (kind, meta.entries - meta.tombstones, meta.plain, meta.tombstones)
-    yield from (policy.Share(*s) for s in meta.shares or (whole,))
+    yield from (policy.KeyShare(*s) for s in meta.shares or (whole,))
     if meta.expiring and meta.expires <= expired:
-        yield policy.Share(kind, 0, 0, meta.expiring)
+        yield policy.KeyShare(kind, 0, 0, meta.expiring)
 
 
 class Maintenance:
     """Flushes and merges the tables of one store, one flush and one merge at a time."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: StoreState) -> None:
         """Work on `state`."""
         self._s = state
         self._flushing = trio.Lock()
@@ -109,14 +109,16 @@ class Maintenance:
         """What expires at this second or before may be destroyed."""
         return max(0, self._s.now() - self._s.options.expiry_grace)
 
-    def _target(self, merged: Sequence[Run], entries: int, *, drop: bool, expired: int) -> Target:
+    def _target(
+        self, merged: Sequence[SortedRun], entries: int, *, drop: bool, expired: int
+    ) -> TableSpec:
         """How to write a table of `entries` that takes the place of runs, none for a flush."""
         s = self._s
         others = [sum(t.meta.entries for t in r.tables) for r in s.runs if r not in merged]
         memory = s.options.index_bytes * 8 / FILTER_SHARE
         bits = filters.allocate([entries, *others], memory)[0]
         o = s.options
-        return Target(s.table_name(), o.block_bytes, o.compression, bits, expired, drop)
+        return TableSpec(s.table_name(), o.block_bytes, o.compression, bits, expired, drop)
 
     # -- flush
 
@@ -129,7 +131,7 @@ class Maintenance:
             memtable = s.frozen[-1]
             meta = await self._write(memtable, drop=not s.runs)
             segments = [f"{n:08d}.wal" for n in memtable.segments]
-            new = [] if meta is None else [Run(0, [self._open(meta)], ())]
+            new = [] if meta is None else [SortedRun(0, [self._open(meta)], ())]
             await self.rule_own_durable()
             with self._or_remove(meta):
                 await s.commit(lambda runs: [*new, *runs], flushed=memtable)
@@ -142,7 +144,7 @@ class Maintenance:
         if self._s.own:
             await self._s.log.sync()
 
-    async def _write(self, memtable: Memtable, *, drop: bool) -> Meta | None:
+    async def _write(self, memtable: Memtable, *, drop: bool) -> TableMeta | None:
         s = self._s
         target = self._target((), len(memtable.data), drop=drop, expired=self._expired())
         try:
@@ -181,7 +183,7 @@ class Maintenance:
             disk.unlink(f"{self._s.prefix}/{name}")
 
     @contextlib.contextmanager
-    def _or_remove(self, meta: Meta | None) -> Iterator[None]:
+    def _or_remove(self, meta: TableMeta | None) -> Iterator[None]:
         """Remove a table that finds no room to be named in the manifest.
 
         After another error it may be named: it stays, and recovery removes it if it is not.
@@ -193,14 +195,14 @@ class Maintenance:
                 self._remove_output(meta.name)
             raise
 
-    def _count(self, result: tuple[Any, ...] | None) -> Meta | None:
+    def _count(self, result: tuple[Any, ...] | None) -> TableMeta | None:
         if result is None:
             return None
-        meta = Meta(*result)
+        meta = TableMeta(*result)
         self._s.table_bytes_written += meta.size
         return meta
 
-    def _open(self, meta: Meta) -> Table:
+    def _open(self, meta: TableMeta) -> SSTable:
         s = self._s
         return open_table(s.env.disk, s.prefix, meta, table_number(meta.name))
 
@@ -220,13 +222,13 @@ class Maintenance:
             await self._merge(plan)
             return True
 
-    def pending(self) -> policy.Plan | None:
+    def pending(self) -> policy.MergePlan | None:
         """The merge that is due, if any."""
         s = self._s
         sizes = [_Size(r, self._expired()) for r in s.runs]
         if s.reserve.missing and any(r.deletions for r in sizes):
             return policy.everything(sizes)  # the disk is full: whatever gives space back
-        need = LIMITS.level(*s.env.disk.usage()) > Level.OK
+        need = LIMITS.level(*s.env.disk.usage()) > DiskLevel.OK
         return policy.pick(sizes, s.options.fanout, need=need)
 
     async def merge_all(self) -> None:
@@ -243,11 +245,11 @@ class Maintenance:
                     if not s.damaged:
                         raise
 
-    async def _merge(self, plan: policy.Plan) -> None:
+    async def _merge(self, plan: policy.MergePlan) -> None:
         s = self._s
         inputs = s.runs[plan.start : plan.end]
         drop = plan.end == len(s.runs)
-        done: Run | None = None  # what is merged so far: the keys below `start`
+        done: SortedRun | None = None  # what is merged so far: the keys below `start`
         start: bytes | None = b""
         while start is not None:
             merged = [*inputs, done] if done else inputs
@@ -257,7 +259,7 @@ class Maintenance:
             left = [] if rest is None else [_from(r, rest) for r in inputs]
             left = [r for r in left if r.tables or r.lost]
             lost = clip(union(x for r in merged for x in r.lost), b"", rest)
-            done = Run(plan.level, tables, lost)
+            done = SortedRun(plan.level, tables, lost)
             with self._or_remove(meta):
                 await s.commit(partial(_replace, merged, left, done, last=rest is None))
             kept = {t.meta.name for r in left for t in r.tables}
@@ -266,8 +268,8 @@ class Maintenance:
         self.merges += 1
 
     async def _merge_step(
-        self, inputs: list[Run], merged: list[Run], start: bytes, *, drop: bool
-    ) -> tuple[Meta | None, bytes | None]:
+        self, inputs: list[SortedRun], merged: list[SortedRun], start: bytes, *, drop: bool
+    ) -> tuple[TableMeta | None, bytes | None]:
         """One table of a merge, from key `start` on; and where the next one begins."""
         s = self._s
         metas = [t.meta for r in inputs for t in r.tables]
@@ -292,7 +294,7 @@ class Maintenance:
             raise
         return self._count(result), rest
 
-    async def _drop(self, tables: list[Table]) -> None:
+    async def _drop(self, tables: list[SSTable]) -> None:
         for table in tables:
             self._s.indexes.forget(table)
             self._s.retired.add(table)
@@ -332,10 +334,10 @@ class Maintenance:
         tables = [*run.tables[:i], *copy, *run.tables[i + 1 :]]
         news = [x for x in lost if x not in run.lost]
 
-        def change(runs: list[Run]) -> list[Run]:
+        def change(runs: list[SortedRun]) -> list[SortedRun]:
             # What the salvage could read after all (a passing read error) is not lost.
             known = [x for x in run.lost if x not in s.damaged[name]]
-            new = Run(run.level, tables, union((*known, *lost)))
+            new = SortedRun(run.level, tables, union((*known, *lost)))
             return [new if r is run else r for r in runs]
 
         with self._or_remove(meta):
@@ -382,7 +384,7 @@ class Maintenance:
         self.verify_cursor = ""
         return True
 
-    async def _check(self, table: Table) -> list[str]:
+    async def _check(self, table: SSTable) -> list[str]:
         """Read a table; what is bad counts as lost at once, as when a read had met it."""
         s = self._s
         bad = await s.env.processes.run(
@@ -395,7 +397,7 @@ class Maintenance:
                     return [why for i, why in bad if self._mark(run, live, i, why)]
         return []
 
-    def _mark(self, run: Run, table: Table, block: int, why: str) -> bool:
+    def _mark(self, run: SortedRun, table: SSTable, block: int, why: str) -> bool:
         """Let the keys of a bad block be lost; whether any of them is in use here."""
         try:
             if block >= 0 and table.range_of(block)[1] <= table.meta.first:
@@ -406,17 +408,22 @@ class Maintenance:
         return True
 
 
-def _from(run: Run, start: bytes) -> Run:
+def _from(run: SortedRun, start: bytes) -> SortedRun:
     """The part of a run from key `start` on."""
     tables = [
         t if t.meta.first >= start else t.cut(start) for t in run.tables if t.meta.last >= start
     ]
-    return Run(run.level, tables, clip(run.lost, start, None))
+    return SortedRun(run.level, tables, clip(run.lost, start, None))
 
 
 def _replace(
-    merged: list[Run], left: list[Run], done: Run, runs: list[Run], *, last: bool
-) -> list[Run]:
+    merged: list[SortedRun],
+    left: list[SortedRun],
+    done: SortedRun,
+    runs: list[SortedRun],
+    *,
+    last: bool,
+) -> list[SortedRun]:
     """Put what a merge has left of its inputs, and after it its output, in the inputs' place.
 
     The order among them means nothing, their keys are disjoint; this one keeps levels ascending.
@@ -431,9 +438,9 @@ def _replace(
         joined = sorted((*done.tables, *older[0].tables), key=_first)
         apart = all(a.meta.last < b.meta.first for a, b in pairwise(joined))
         if apart and not done.lost and not older[0].lost:
-            new, older = [Run(done.level, joined, ())], older[1:]
+            new, older = [SortedRun(done.level, joined, ())], older[1:]
     return [*runs[:i], *left, *new, *older]
 
 
-def _first(table: Table) -> bytes:
+def _first(table: SSTable) -> bytes:
     return table.meta.first

@@ -16,19 +16,19 @@ from dfs.env import Disk
 from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError
 from dfs.hashing import crc32
 from dfs.metadata.store.losses import Loss
-from dfs.metadata.store.table import Meta
+from dfs.metadata.store.table import TableMeta
 
 MAGIC = b"dfs-man\0"
 VERSION = 2
 _HEADER = struct.Struct("<8sII")
-_META = Meta._fields.index("shares")
+_META = TableMeta._fields.index("shares")
 
 
 class RunMeta(NamedTuple):
     """A sorted run: tables whose key ranges do not overlap, ascending."""
 
     level: int
-    tables: tuple[Meta, ...]
+    tables: tuple[TableMeta, ...]
     lost: tuple[Loss, ...]  # keys that damaged blocks of this run may have held
 
 
@@ -72,7 +72,7 @@ def decode(data: bytes, path: str) -> Manifest:
         tuple(
             RunMeta(
                 level,
-                tuple(Meta(*meta) for meta in tables),
+                tuple(TableMeta(*meta) for meta in tables),
                 tuple((*loss, "") if version == 1 else loss for loss in lost),
             )
             for level, tables, lost in runs

@@ -10,7 +10,7 @@ MAX_BATCH = 48 << 20  # bytes of keys and values; a log record is decoded in one
 
 
 @dataclass(frozen=True, slots=True)
-class StoreOptions:
+class LsmOptions:
     """Sizes in bytes.  Together they bound the memory of a store, see `memory_bytes`."""
 
     memtable_bytes: int = 8 << 20  # keys, values and overhead before a memtable is frozen

@@ -2,7 +2,7 @@
 
 A node's own state is a few rows among many others, and belongs into their batches.  In a table it
 would share blocks with rows that other nodes have a copy of: those are made good, it would be lost.
-So keys that begin with certain bytes (`StoreOptions.own`) are kept in the log.  Whenever a memtable
+So keys that begin with certain bytes (`LsmOptions.own`) are kept in the log.  Whenever a memtable
 begins it begins with all of them, in the first record of its log segment, and the older segments go
 only when that is durable.  Reads of own rows look at memtables and at nothing else.  A log that
 cannot be trusted stops the node anyway, whatever it holds.  Own rows do not expire.

@@ -20,7 +20,7 @@ DELETIONS = 0.5  # of all entries: reads of ranges have to pass them
 FEW = 1000  # deletions that are not worth a merge
 
 
-class Share(NamedTuple):
+class KeyShare(NamedTuple):
     """The entries of one kind: those whose keys begin with the same byte."""
 
     kind: int  # that byte; -1: of all kinds, where no more is known
@@ -35,12 +35,12 @@ class Sized(Protocol):
     level: int
 
     @property
-    def shares(self) -> Sequence[Share]:
+    def shares(self) -> Sequence[KeyShare]:
         """The entries; what has expired counts as deletions."""
         ...
 
 
-class Plan(NamedTuple):
+class MergePlan(NamedTuple):
     """Merge runs [start, end) of the list into one of `level`."""
 
     start: int
@@ -48,26 +48,26 @@ class Plan(NamedTuple):
     level: int
 
 
-def everything(runs: Sequence[Sized]) -> Plan:
+def everything(runs: Sequence[Sized]) -> MergePlan:
     """Merge all runs into one."""
-    return Plan(0, len(runs), max(r.level for r in runs))
+    return MergePlan(0, len(runs), max(r.level for r in runs))
 
 
-def add_up(shares: Iterable[Share]) -> list[Share]:
+def add_up(shares: Iterable[KeyShare]) -> list[KeyShare]:
     """One share of each kind."""
-    sums: dict[int, Share] = {}
+    sums: dict[int, KeyShare] = {}
     for kind, *numbers in shares:
         _, values, size, deletions = sums.get(kind, (kind, 0, 0, 0))
-        sums[kind] = Share(kind, values + numbers[0], size + numbers[1], deletions + numbers[2])
+        sums[kind] = KeyShare(kind, values + numbers[0], size + numbers[1], deletions + numbers[2])
     return list(sums.values())
 
 
-def dead_bytes(shares: Iterable[Share]) -> int:
+def dead_bytes(shares: Iterable[KeyShare]) -> int:
     """Bytes of entries that the deletions delete, about."""
     return sum(s.bytes * min(s.deletions, s.values) // max(1, s.values) for s in add_up(shares))
 
 
-def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> Plan | None:
+def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> MergePlan | None:
     """The next merge, None if there is nothing to do; `need`: the disk is filling up."""
     shares = add_up(s for r in runs for s in r.shares)
     deletions = sum(s.deletions for s in shares)
@@ -82,6 +82,6 @@ def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> Plan | No
         while end < len(runs) and runs[end].level == runs[start].level:
             end += 1
         if end - start >= fanout:
-            return Plan(start, end, runs[start].level + 1)
+            return MergePlan(start, end, runs[start].level + 1)
         start = end
     return None

@@ -1,6 +1,6 @@
 """Reading across memtables and runs: one consistent state of a store.
 
-A `Reader` holds memtables and runs, newest first, and answers from the first source that knows the
+A `StoreReader` holds memtables and runs, newest first, and answers from the first source that knows the
 key.  The engine makes a new one whenever the set of sources changes; a snapshot is a reader whose
 newest memtable is a copy.  Tables stay open while a reader holds them, so compaction may remove
 their files at any time.
@@ -24,15 +24,15 @@ from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import RunMeta
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.own import is_own
-from dfs.metadata.store.table import MISSING, Table
+from dfs.metadata.store.table import MISSING, SSTable
 
 
-class Run:
+class SortedRun:
     """A sorted run, open: tables with disjoint ranges, ascending, and the ranges that are lost."""
 
     __slots__ = ("first_keys", "level", "lost", "tables")
 
-    def __init__(self, level: int, tables: Sequence[Table], lost: tuple[Loss, ...]) -> None:
+    def __init__(self, level: int, tables: Sequence[SSTable], lost: tuple[Loss, ...]) -> None:
         """Of open tables."""
         self.level = level
         self.tables = tuple(tables)
@@ -51,7 +51,9 @@ class Run:
 if TYPE_CHECKING:
     from dfs.metadata.store.bloom import KeyHash
 
-OnDamage = Callable[[Run, Table, int | None, Corrupt], None]  # block index, None: the whole table
+OnDamage = Callable[
+    [SortedRun, SSTable, int | None, Corrupt], None
+]  # block index, None: the whole table
 
 
 class IndexBudget:
@@ -65,10 +67,10 @@ class IndexBudget:
     def __init__(self, budget: int) -> None:
         """At most `budget` bytes, but always the one in use."""
         self._budget = budget
-        self._loaded: dict[ref[Table], int] = {}
+        self._loaded: dict[ref[SSTable], int] = {}
         self.bytes = 0
 
-    def loaded(self, table: Table, size: int) -> None:
+    def loaded(self, table: SSTable, size: int) -> None:
         """Count the index of a table, and drop others'; it is the table's `on_load`."""
         self._loaded[ref(table, self._gone)] = size
         self.bytes += size
@@ -79,16 +81,16 @@ class IndexBudget:
             if other is not None:
                 other.index = None
 
-    def _gone(self, table: "ref[Table]") -> None:
+    def _gone(self, table: "ref[SSTable]") -> None:
         self.bytes -= self._loaded.pop(table, 0)
 
-    def forget(self, table: Table) -> None:
+    def forget(self, table: SSTable) -> None:
         """Drop a table's index."""
         self._gone(ref(table))
         table.index = None
 
 
-class Reader:
+class StoreReader:
     """Point reads and scans over sources, newest first."""
 
     __slots__ = ("_cache", "_damaged", "_now", "_own", "memtables", "runs")
@@ -96,7 +98,7 @@ class Reader:
     def __init__(
         self,
         memtables: Sequence[Memtable],
-        runs: Sequence[Run],
+        runs: Sequence[SortedRun],
         cache: BlockCache,
         damaged: OnDamage,
         now: Callable[[], int],
@@ -139,7 +141,7 @@ class Reader:
                 raise Corrupt(f"the newest value of key {key[:40]!r} was in a damaged table")
         return None
 
-    def _report(self, run: Run, table: Table, error: Corrupt) -> Corrupt:
+    def _report(self, run: SortedRun, table: SSTable, error: Corrupt) -> Corrupt:
         number = error.details[0] if error.details else None
         self._damaged(run, table, number, error)
         return Corrupt(f"{error}; the table is quarantined")

@@ -14,9 +14,9 @@ from dfs.metadata.store import manifest as manifests
 from dfs.metadata.store import wal
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.options import StoreOptions
-from dfs.metadata.store.reader import Run
-from dfs.metadata.store.table import Table, open_table
+from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.reader import SortedRun
+from dfs.metadata.store.table import SSTable, open_table
 
 
 @dataclass(slots=True)
@@ -25,7 +25,7 @@ class Loaded:
 
     manifest: Manifest
     memtables: list[Memtable]  # newest first; at least one
-    runs: list[Run]  # newest first
+    runs: list[SortedRun]  # newest first
     segment: int  # number of the last log segment
     position: int  # log position of its end
     cut: int  # bytes of unacknowledged records dropped at the end of the log
@@ -37,7 +37,7 @@ def table_number(name: str) -> int:
     return int(name.partition("-")[0])
 
 
-def load(disk: Disk, prefix: str, options: StoreOptions) -> Loaded:
+def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
     """Read everything, clean up after interrupted jobs; raises `Corrupt`."""
     disk.mkdir(prefix)
     manifest = manifests.read(disk, prefix)
@@ -48,7 +48,7 @@ def load(disk: Disk, prefix: str, options: StoreOptions) -> Loaded:
     missing: list[tuple[str, str]] = []
     runs = []
     for run in manifest.runs:
-        tables: list[Table] = []
+        tables: list[SSTable] = []
         lost = run.lost
         for meta in run.tables:
             try:
@@ -60,7 +60,7 @@ def load(disk: Disk, prefix: str, options: StoreOptions) -> Loaded:
             except Corrupt as e:
                 missing.append((meta.name, str(e)))
                 lost = (*lost, (meta.first, meta.last + b"\0", meta.name))
-        runs.append(Run(run.level, tables, lost))
+        runs.append(SortedRun(run.level, tables, lost))
 
     first = manifest.first_segment
     if disk.exists(manifests.made(prefix)) and not [

@@ -3,12 +3,12 @@
 from typing import Any
 
 from dfs.metadata.store.maintenance import Maintenance
-from dfs.metadata.store.reader import Run
-from dfs.metadata.store.state import State
+from dfs.metadata.store.reader import SortedRun
+from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import FilterReads
 
 
-class Counts:
+class StoreCounters:
     """What the engine counts itself since the store was opened."""
 
     __slots__ = ("ops", "tail_cut", "user_bytes")
@@ -20,7 +20,7 @@ class Counts:
         self.tail_cut = tail_cut
 
 
-def statistics(s: State, maintenance: Maintenance, counts: Counts) -> dict[str, Any]:
+def statistics(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[str, Any]:
     """Sizes in bytes and counts since the store was opened."""
     tables = [t for r in s.runs for t in r.tables]
     cache = s.cache.statistics()
@@ -55,14 +55,14 @@ def statistics(s: State, maintenance: Maintenance, counts: Counts) -> dict[str, 
     }
 
 
-def lsm(s: State, maintenance: Maintenance, counts: Counts) -> dict[str, Any]:
+def lsm(s: StoreState, maintenance: Maintenance, counts: StoreCounters) -> dict[str, Any]:
     """The tree: its levels, youngest first, and what it costs; sizes in bytes.
 
     `write_amplification` is bytes written, log and tables, per byte of keys and values since the
     store was opened.  `space_amplification` estimates bytes of entries in all tables per byte that
     a full merge would leave: at least the largest run, at most everything.
     """
-    levels: dict[int, list[Run]] = {}
+    levels: dict[int, list[SortedRun]] = {}
     for run in s.runs:
         levels.setdefault(run.level, []).append(run)
     plain = [sum(t.meta.plain for t in r.tables) for r in s.runs]
@@ -97,11 +97,11 @@ def lsm(s: State, maintenance: Maintenance, counts: Counts) -> dict[str, Any]:
     }
 
 
-def _write_amplification(s: State, counts: Counts) -> float:
+def _write_amplification(s: StoreState, counts: StoreCounters) -> float:
     return (counts.user_bytes + s.table_bytes_written) / max(1, counts.user_bytes)
 
 
-def _level(number: int, runs: list[Run], reads: FilterReads) -> dict[str, Any]:
+def _level(number: int, runs: list[SortedRun], reads: FilterReads) -> dict[str, Any]:
     metas = [t.meta for r in runs for t in r.tables]
     loaded = [t for r in runs for t in r.tables if t.index is not None]
     bits = 8 * sum(t.index.filter_bytes for t in loaded if t.index is not None)

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from typing import Self
 
 from dfs.errors import InvalidArgument
-from dfs.metadata.store.reader import Reader
+from dfs.metadata.store.reader import StoreReader
 
 SCAN_LIMIT = 1000
 
 Item = tuple[bytes, bytes]
 
 
-class Snapshot:
+class StoreSnapshot:
     """A consistent view, also of the time: what had not expired then is there.
 
     Holds memtables in memory and tables on disk, even those that merges replace meanwhile, until
@@ -21,11 +21,11 @@ class Snapshot:
 
     __slots__ = ("_reader",)
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: StoreReader) -> None:
         """Made by `Store.snapshot`."""
-        self._reader: Reader | None = reader
+        self._reader: StoreReader | None = reader
 
-    def _open(self) -> Reader:
+    def _open(self) -> StoreReader:
         if self._reader is None:
             raise InvalidArgument("the snapshot is closed; take another one")
         return self._reader
@@ -72,7 +72,7 @@ class Snapshot:
         self.close()
 
 
-def _items(reader: Reader, start: bytes, end: bytes, skip_lost: bool) -> Iterator[Item]:
+def _items(reader: StoreReader, start: bytes, end: bytes, skip_lost: bool) -> Iterator[Item]:
     for stretch in reader.stretches(start, end, skip_lost=skip_lost):
         yield from stretch
 

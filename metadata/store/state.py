@@ -17,12 +17,12 @@ from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.options import StoreOptions
-from dfs.metadata.store.reader import IndexBudget, Reader, Run
+from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.reader import IndexBudget, SortedRun, StoreReader
 from dfs.metadata.store.recovery import Loaded
 from dfs.metadata.store.reserve import Reserve
-from dfs.metadata.store.table import FilterReads, Table
-from dfs.metadata.store.wal import Log, pack_batch
+from dfs.metadata.store.table import FilterReads, SSTable
+from dfs.metadata.store.wal import WriteAheadLog, pack_batch
 
 MAX_ERRORS = 100  # texts kept
 LOG_SHARE = 4  # bytes of log for each that a memtable may have
@@ -30,20 +30,20 @@ LOG_SHARE = 4  # bytes of log for each that a memtable may have
 OnLoss = Callable[[bytes, bytes, str], None]  # first key, end of the range, table
 
 
-class State:
+class StoreState:
     """Memtables, runs, log and manifest of one open store."""
 
-    def __init__(self, env: Env, prefix: str, options: StoreOptions, loaded: Loaded) -> None:
+    def __init__(self, env: Env, prefix: str, options: LsmOptions, loaded: Loaded) -> None:
         """Take over what recovery found."""
         self.env = env
         self.prefix = prefix
         self.options = options
         self.cache = BlockCache(options.cache_bytes)
         self.indexes = IndexBudget(options.index_bytes)
-        self.log = Log(env.disk, prefix, loaded.segment, loaded.position)
+        self.log = WriteAheadLog(env.disk, prefix, loaded.segment, loaded.position)
         self.memtable, *frozen = loaded.memtables
         self.frozen: list[Memtable] = frozen  # newest first
-        self.runs: list[Run] = loaded.runs  # newest first
+        self.runs: list[SortedRun] = loaded.runs  # newest first
         self.own = b""  # first bytes of the keys whose rows are all in `memtable`; `keep_own`
         self.limit = options.memtable_bytes  # bytes at which the memtable is frozen
         self.begun = -1  # log position at which the memtable had nothing but own rows
@@ -58,7 +58,7 @@ class State:
         self.table_bytes_written = 0
         self.reserve = Reserve(env.disk, prefix, options.reserve_bytes)
         self.reads: dict[int, FilterReads] = {}  # by level
-        self.retired: WeakSet[Table] = WeakSet()  # removed, but readers still hold them
+        self.retired: WeakSet[SSTable] = WeakSet()  # removed, but readers still hold them
         self._held: WeakSet[Memtable] = WeakSet()  # copies, and flushed ones; readers hold them
         self._copy: tuple[ref[Memtable], ref[Memtable], int] | None = None  # the last copy, of what
         self._lock = trio.Lock()
@@ -72,9 +72,9 @@ class State:
         """Seconds since the epoch, as this node's clock tells them."""
         return expiry.seconds(self.env.clock)
 
-    def _reader(self) -> Reader:
+    def _reader(self) -> StoreReader:
         memtables = (self.memtable, *self.frozen)
-        return Reader(memtables, self.runs, self.cache, self.on_damage, self.now, self.own)
+        return StoreReader(memtables, self.runs, self.cache, self.on_damage, self.now, self.own)
 
     def _count(self) -> None:
         """Let tables count their reads for the level they are in, and their indexes here."""
@@ -89,7 +89,7 @@ class State:
         self.reader = self._reader()
         self.wake()
 
-    def snapshot(self) -> Reader:
+    def snapshot(self) -> StoreReader:
         """A reader of the state of now that later writes, merges and the clock do not change.
 
         Raises `Busy` when snapshots hold more than `snapshot_bytes` of memory.
@@ -102,7 +102,7 @@ class State:
             )
         memtables = (self._copied(), *self.frozen)
         now = self.now()
-        return Reader(memtables, self.runs, self.cache, self.on_damage, lambda: now, self.own)
+        return StoreReader(memtables, self.runs, self.cache, self.on_damage, lambda: now, self.own)
 
     # -- own rows and the memtable
 
@@ -203,7 +203,7 @@ class State:
             self.quarantined.append(name)
         self.note(why)
 
-    def on_damage(self, run: Run, table: Table, block: int | None, error: Corrupt) -> None:
+    def on_damage(self, run: SortedRun, table: SSTable, block: int | None, error: Corrupt) -> None:
         """A read met a bad block (None: the whole table): its keys are lost from now on."""
         meta = table.meta
         first, last = (meta.first, meta.last + b"\0") if block is None else table.range_of(block)
@@ -232,7 +232,7 @@ class State:
 
     async def commit(
         self,
-        change: Callable[[list[Run]], Sequence[Run]],
+        change: Callable[[list[SortedRun]], Sequence[SortedRun]],
         *,
         flushed: Memtable | None = None,
     ) -> None:

@@ -3,7 +3,7 @@
     header   "dfs-sst\\0" | version u32 | zeros u32
     blocks   each: crc32 u32 | codec u8 | payload      codec 0: plain, 1: zstd
     filter   encoded Bloom filter of all keys
-    shares   like a block's payload: what is known of keys by their first byte, see `policy.Share`;
+    shares   like a block's payload: what is known of keys by their first byte, see `policy.KeyShare`;
              only where there are several, and passed over by who does not know it
     index    crc32 u32 | codec u8 | payload like a block's: (first keys, offsets, last key)
     footer   magic | version u32 | index offset, index length, filter offset, filter length u64 |
@@ -45,10 +45,10 @@ ENTRY = 84  # bytes of two object headers and two places in tuples
 MISSING = object()  # absent, as opposed to deleted
 
 
-Shares = tuple[tuple[int, int, int, int], ...]  # kind, values, bytes, deletions: `policy.Share`
+Shares = tuple[tuple[int, int, int, int], ...]  # kind, values, bytes, deletions: `policy.KeyShare`
 
 
-class Meta(NamedTuple):
+class TableMeta(NamedTuple):
     """What the manifest knows of a table."""
 
     name: str
@@ -64,7 +64,7 @@ class Meta(NamedTuple):
     shares: Shares = ()
 
 
-class Index(NamedTuple):
+class TableIndex(NamedTuple):
     """The part of a table that is kept in memory while it is used."""
 
     first_keys: tuple[bytes, ...]
@@ -86,7 +86,7 @@ class FilterReads:
         self.false_positives = 0  # the filter said maybe, the block said no
 
 
-class Table:
+class SSTable:
     """An open table.  The file stays readable while this object lives, even after its removal."""
 
     __slots__ = (
@@ -94,7 +94,7 @@ class Table:
         "path", "reads",
     )  # fmt: skip
 
-    def __init__(self, disk: Disk, prefix: str, meta: Meta, number: int) -> None:
+    def __init__(self, disk: Disk, prefix: str, meta: TableMeta, number: int) -> None:
         """Open the file; raises `NotFound`.  `number` is the table's own in its process's cache."""
         self.meta = meta
         self.last = meta.last
@@ -102,18 +102,18 @@ class Table:
         self._file = disk.open(f"{prefix}/{meta.name}")
         self._decompressor = zstandard.ZstdDecompressor()
         self.base = number << 32  # block i has the cache key `base + i`
-        self.index: Index | None = None
+        self.index: TableIndex | None = None
         self.reads = FilterReads()
-        self.on_load: Callable[[Table, int], None] | None = None  # told the bytes of an index
+        self.on_load: Callable[[SSTable, int], None] | None = None  # told the bytes of an index
 
-    def cut(self, first: bytes) -> "Table":
+    def cut(self, first: bytes) -> "SSTable":
         """The same file, without the keys below `first`."""
         other = copy(self)
         other.meta = self.meta._replace(first=first)
         other.index = None  # each has its own, so that the budget counts what there is
         return other
 
-    def load(self) -> Index:
+    def load(self) -> TableIndex:
         """Read index and filter if they are not in memory; raises `Corrupt`."""
         index = self.index
         if index is None:
@@ -142,14 +142,14 @@ class Table:
             raise Corrupt(f"{self.path}: format {magic!r} version {version}, this reads {VERSIONS}")
         return at, length, filter_at, filter_length, filter_crc
 
-    def _load(self) -> Index:
+    def _load(self) -> TableIndex:
         at, length, filter_at, filter_length, filter_crc = self._footer()
         filters = self._pread(filter_at, filter_length, "filter")
         if crc32(filters) != filter_crc:
             raise Corrupt(f"{self.path}: damaged filter")
         (first_keys, offsets, _last), _ = self._decode(at, length, "index")
         memory = len(first_keys) * 100 + sum(map(len, first_keys)) + filter_length * 2
-        return Index(first_keys, offsets, bloom.load(filters), memory, filter_length)
+        return TableIndex(first_keys, offsets, bloom.load(filters), memory, filter_length)
 
     def _pread(self, at: int, length: int, what: str) -> bytes:
         try:
@@ -248,10 +248,10 @@ class Table:
                 yield keys, values
 
 
-def open_table(disk: Disk, prefix: str, meta: Meta, number: int) -> Table:
+def open_table(disk: Disk, prefix: str, meta: TableMeta, number: int) -> SSTable:
     """Open a table; a file that is not there is `Corrupt`, because the manifest lists it."""
     try:
-        return Table(disk, prefix, meta, number)
+        return SSTable(disk, prefix, meta, number)
     except NotFound as e:
         raise Corrupt(f"{disk.path(f'{prefix}/{meta.name}')} is missing") from e
     except DfsError:

@@ -9,7 +9,7 @@ from dfs.env import Disk
 from dfs.hashing import crc32
 from dfs.metadata.store import bloom
 from dfs.metadata.store.memtable import Value
-from dfs.metadata.store.table import BLOCK, FOOTER, HEADER, MAGIC, PLAIN, ZSTD, Meta, Shares
+from dfs.metadata.store.table import BLOCK, FOOTER, HEADER, MAGIC, PLAIN, ZSTD, Shares, TableMeta
 
 WRITE_BYTES = 1 << 20
 
@@ -33,7 +33,7 @@ def write_table(
     compression: int,
     table_bytes: int = 1 << 62,
     bits_per_key: float = bloom.BITS_PER_KEY,
-) -> tuple[Meta | None, bytes | None]:
+) -> tuple[TableMeta | None, bytes | None]:
     """Write items (ascending, distinct keys) until the file has `table_bytes`; synced.
 
     `bits_per_key` is the size of the filter.  Memory is a few blocks, 12 bytes per key, and the
@@ -122,7 +122,7 @@ def write_table(
     disk.sync_dir(name.rpartition("/")[0])
     short = name.rpartition("/")[2]
     numbers = (entries, tombstones, plain, first_keys[0], last, expiring, expires)
-    return Meta(short, size, *numbers, shares), rest
+    return TableMeta(short, size, *numbers, shares), rest
 
 
 def _finish(

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import trio
 
-from dfs.affirm import affirm
+from dfs.affirm import resync
 from dfs.codec import Buffer, pack, unpack
 from dfs.env import Disk, DiskFile
 from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError, StoreFailed
@@ -81,7 +81,7 @@ class _Sync:
 
     __slots__ = ("_log", "_segments")
 
-    def __init__(self, log: "Log", segments: list[tuple[_Segment, int]]) -> None:
+    def __init__(self, log: "WriteAheadLog", segments: list[tuple[_Segment, int]]) -> None:
         self._log = log
         self._segments = segments
 
@@ -93,7 +93,7 @@ class _Sync:
             self._log.durable = end  # only one sync runs at a time, so this only grows
 
 
-class Log:
+class WriteAheadLog:
     """The log being written: the current segment, and earlier ones that are not synced yet."""
 
     def __init__(self, disk: Disk, prefix: str, number: int, position: int) -> None:
@@ -191,7 +191,7 @@ class Log:
 # ----------------------------------------------------------------------------------- recovery
 
 
-class Tail(NamedTuple):
+class UnprovenTail(NamedTuple):
     """The last bytes of a segment, which nothing proves to be on the medium."""
 
     number: int  # of the segment
@@ -215,7 +215,7 @@ class Recovered:
     batches: list[tuple[tuple[bytes, Value], ...]]
     bad: str  # why the replay of this segment ended early; empty: it did not
     proof: int  # highest `durable` of any intact record, the ones after the bad place included
-    tails: tuple[Tail, ...] = ()  # of this segment and those before it; made by `replay`
+    tails: tuple[UnprovenTail, ...] = ()  # of this segment and those before it; made by `replay`
 
 
 def read_segment(data: bytes, number: int, expected: int | None) -> Recovered:
@@ -297,7 +297,7 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
     Raises `Corrupt` when acknowledged records are damaged or a segment is missing.  Whoever
     consumes everything may then `cut` the log at the end of the last one.
     """
-    tails: list[Tail] = []
+    tails: list[UnprovenTail] = []
     proven = 0
     present = [n for n in numbers(disk, prefix) if n >= first]
     if present and present[0] != first:
@@ -332,14 +332,14 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
         return
 
 
-def _tail(found: Recovered, data: bytes, proven: int) -> Tail:
+def _tail(found: Recovered, data: bytes, proven: int) -> UnprovenTail:
     """What is good of a segment but not proven; all of it if its header is not."""
     number, base, end = found.number, found.base, found.end
     if found.bad and not found.batches:
-        return Tail(number, 0, b"", base, end)  # `cut` makes it anew
+        return UnprovenTail(number, 0, b"", base, end)  # `cut` makes it anew
     start = base if proven <= base else min(proven, end)
     offset = 0 if proven <= base else SEGMENT_HEADER + start - base
-    return Tail(number, offset, data[offset : SEGMENT_HEADER + end - base], start, end)
+    return UnprovenTail(number, offset, data[offset : SEGMENT_HEADER + end - base], start, end)
 
 
 def cut(disk: Disk, prefix: str, first: int, last: Recovered) -> int:
@@ -367,7 +367,7 @@ def cut(disk: Disk, prefix: str, first: int, last: Recovered) -> int:
     for tail in last.tails:
         if tail.data:
             file = disk.open(segment_name(prefix, tail.number))
-            affirm(file, tail.offset, tail.data)
+            resync(file, tail.offset, tail.data)
             file.close()
     for number in range(first, last.number + 1):
         file = disk.open(segment_name(prefix, number))

@@ -20,8 +20,8 @@ from dfs.metadata.digests import (
     DIGEST,
     REGISTERS,
     TABLES,
-    Digests,
-    Table,
+    OrderedRows,
+    PartitionDigests,
     bucket_of,
     partition_of_row,
     rows_of,
@@ -32,8 +32,8 @@ from dfs.metadata.sync.exchange import (
     BATCH_BYTES,
     BATCH_ITEMS,
     Exchange,
+    ExchangeResult,
     Key,
-    Outcome,
     Want,
     pack_sums,
 )
@@ -66,8 +66,8 @@ class AntiEntropy:
         self,
         me: int,
         get_map: Callable[[], ClusterMap],
-        view: Table,
-        digests: Digests,
+        view: OrderedRows,
+        digests: PartitionDigests,
         pull_first: PullFirst,
         newest: Callable[[bytes], int],
     ) -> None:
@@ -306,14 +306,14 @@ class AntiEntropy:
         pull: bool = True,
         push: bool = True,
         kind: Callable[..., Exchange] = Exchange,
-    ) -> Steps[Outcome]:
+    ) -> Steps[ExchangeResult]:
         """Make this node and `peer` equal in the partitions they share (or in some of them).
 
         `forced` does not leave out fresh registers; `kind` makes another kind of exchange.  Raises
         what calls raise; what was done until then stays done.
         """
         cluster = self.get_map()
-        outcome = Outcome()
+        outcome = ExchangeResult()
         for table in tables:
             differing = yield from self.differing(peer, table, partitions)
             for i in range(0, len(differing), GROUP):
@@ -345,13 +345,13 @@ class AntiEntropy:
 
     def push_partition(
         self, partition: int, to: int, now: int, *, tables: Sequence[int] = TABLES
-    ) -> Steps[Outcome]:
+    ) -> Steps[ExchangeResult]:
         """Give a new home one partition; see `push_partitions`."""
         return self.push_partitions((partition,), to, now, tables=tables)
 
     def push_partitions(
         self, partitions: Sequence[int], to: int, now: int, *, tables: Sequence[int] = TABLES
-    ) -> Steps[Outcome]:
+    ) -> Steps[ExchangeResult]:
         """Give a new home everything this node holds of some partitions, durably.
 
         Call it after this node has learned of the transition: what it accepts from then on goes to
@@ -365,14 +365,14 @@ class AntiEntropy:
         """
         if any(not self.digests.built(table) for table in tables):
             text = "the digests of this node are not complete yet"
-            return Outcome(errors=[text], failed=list(partitions))
+            return ExchangeResult(errors=[text], failed=list(partitions))
         began = self.pull_first.begins
         late: list[int] = []
         if REGISTERS in tables:
             late = [p for p in partitions if not self.rule_vouches(p)]
         left_out = set(late)
         ready = [p for p in partitions if p not in left_out]
-        outcome = Outcome()
+        outcome = ExchangeResult()
         if ready:
             outcome = yield from self.exchange(
                 to, now, tables=tables, partitions=ready, forced=True, pull=False

@@ -28,9 +28,9 @@ from dfs.errors import Corrupt, DfsError
 from dfs.hashing import PARTITIONS, digest
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
 from dfs.metadata.sync.antientropy import members
-from dfs.metadata.sync.steps import Purge, Rest, Steps, Write
+from dfs.metadata.sync.steps import Pause, Purge, Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
-from dfs.pace import Bandwidth
+from dfs.pace import BandwidthLimit
 from dfs.workers import Worker
 
 INTERVAL = 600.0
@@ -52,7 +52,7 @@ class Discard(Worker):
         """Over the rows that `sync` keeps equal."""
         super().__init__(env, interval, first=first)
         self.sync = sync
-        self.bandwidth = Bandwidth(RATE)
+        self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
         self.blobs = 0
         self.pushed = 0  # blobs that a home lacked
@@ -138,9 +138,9 @@ class Discard(Worker):
                 after = rows[-1][0]
                 gone = yield Purge([(row, digest(v)) for row, v in rows], ghosts=True)
                 removed += sum(gone)
-                yield Rest(sum(len(v) for _, v in rows))
+                yield Pause(sum(len(v) for _, v in rows))
         if sync.pull_first.waiting(partition) and not sync.digests.total(REGISTERS, partition):
-            yield Write(sync.pull_first.finish([partition]))
+            yield WriteLocal(sync.pull_first.finish([partition]))
         return removed
 
     async def _rest(self, size: int, backlog: int) -> None:

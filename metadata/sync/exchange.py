@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Corrupt
-from dfs.metadata.digests import BUCKETS, DIGEST, Digests, Table, value_digest
-from dfs.metadata.sync.steps import Call, Item, Merge, Rest, Steps
+from dfs.metadata.digests import BUCKETS, DIGEST, OrderedRows, PartitionDigests, value_digest
+from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Steps
 
 BATCH_ITEMS = 256
 BATCH_BYTES = 1 << 20  # of values; a batch holds at least one item
@@ -23,7 +23,7 @@ Want = tuple[int, bytes]  # partition, bit mask of buckets
 
 
 @dataclass(slots=True)
-class Outcome:
+class ExchangeResult:
     """What an exchange did."""
 
     partitions: int = 0  # that differed
@@ -33,7 +33,7 @@ class Outcome:
     errors: list[str] = field(default_factory=list)  # partitions that could not be compared
     failed: list[int] = field(default_factory=list)  # those partitions
 
-    def add(self, other: "Outcome") -> None:
+    def add(self, other: "ExchangeResult") -> None:
         """Sum up."""
         self.partitions += other.partitions
         self.pulled += other.pulled
@@ -43,12 +43,12 @@ class Outcome:
         self.failed += other.failed
 
 
-class Side(Protocol):
+class ExchangeSide(Protocol):
     """What an exchange needs of its own node; `metadata.sync.antientropy.AntiEntropy`."""
 
     me: int
-    view: Table
-    digests: Digests
+    view: OrderedRows
+    digests: PartitionDigests
 
     def listing(
         self, table: int, wants: Sequence[Want], after: bytes, until: bytes, now: int | None
@@ -74,7 +74,7 @@ class Exchange:
 
     def __init__(
         self,
-        node: Side,
+        node: ExchangeSide,
         cluster: ClusterMap,
         peer: int,
         table: int,
@@ -93,9 +93,9 @@ class Exchange:
         self.forced = forced
         self.pull = pull
         self.push = push
-        self.outcome = Outcome()
+        self.outcome = ExchangeResult()
 
-    def run(self, partitions: Sequence[int]) -> Steps[Outcome]:
+    def run(self, partitions: Sequence[int]) -> Steps[ExchangeResult]:
         """Compare and exchange; partitions with damage on either side are named, not compared."""
         try:
             yield from self._compare(partitions)
@@ -185,7 +185,7 @@ class Exchange:
         while rows:
             items, taken = yield self._call("sync.items", tuple(rows[:BATCH_ITEMS]))
             yield from self._take(items)
-            yield Rest(_size(items))
+            yield Pause(_size(items))
             del rows[: max(1, taken)]
 
     def _take(self, items: Sequence[Item]) -> Steps[None]:
@@ -217,7 +217,7 @@ class Exchange:
             if items:
                 (changed,) = yield self._call("sync.push", tuple(items), self.now)
                 self.outcome.pushed += changed
-                yield Rest(_size(items))
+                yield Pause(_size(items))
             del rows[:taken]
 
     def _call(self, method: str, *args: Any) -> Call:

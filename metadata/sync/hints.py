@@ -26,10 +26,10 @@ from typing import Any
 from dfs import codec
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, Corrupt, InvalidArgument, NotHome, RemoteProtocolError, StaleEpoch
-from dfs.metadata.digests import REGISTERS, Op, Table, partition_of_row
+from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
-from dfs.metadata.sync.steps import Call, Merge, Rest, Steps, Write
+from dfs.metadata.sync.steps import Call, Merge, Pause, Steps, WriteLocal
 
 TTL = 3 * 3600_000_000  # us
 TARGET_BYTES = 1 << 30
@@ -42,7 +42,7 @@ OVERHEAD = 64  # bytes of a hint besides row and register
 
 
 @dataclass(slots=True)
-class Target:
+class HintTarget:
     """What is kept for one node."""
 
     first: int = 0  # us: when the oldest undelivered one was written; 0 = there is none
@@ -90,7 +90,7 @@ def _index(key: bytes, row: bytes) -> bytes:
     return INDEX + len(row).to_bytes(2, "big") + row + key[len(PREFIX) :]
 
 
-class Hints:
+class HintStore:
     """The hints a node keeps for others, and its side of taking those kept for it.
 
     `budget` gives the bytes that all hints together may take now.  Operations that methods return
@@ -104,7 +104,7 @@ class Hints:
         self,
         me: int,
         get_map: Callable[[], ClusterMap],
-        view: Table,
+        view: OrderedRows,
         budget: Callable[[], int],
     ) -> None:
         """Read the state of every target from `view`."""
@@ -114,12 +114,12 @@ class Hints:
         self._budget = budget
         self._number = 0
         self.refused = 0  # hints for us that were too old
-        self.targets: dict[int, Target] = {}
+        self.targets: dict[int, HintTarget] = {}
         for key, value in view.scan(STATE, b"", 1 << 14):
             form, first, size, count, dirty = codec.unpack(value)
             if form != _FORMAT:
                 raise Corrupt(f"the state of hints has format {form}: upgrade dfs")
-            self.targets[int.from_bytes(key[-2:], "big")] = Target(first, size, count, dirty)
+            self.targets[int.from_bytes(key[-2:], "big")] = HintTarget(first, size, count, dirty)
 
     def size(self) -> int:
         """Bytes of all hints."""
@@ -132,7 +132,7 @@ class Hints:
 
         The caller counts the copy for W only if this did not raise and the operations are durable.
         """
-        state = self.targets.setdefault(target, Target())
+        state = self.targets.setdefault(target, HintTarget())
         size = len(row) + len(register) + OVERHEAD
         reason = self._reason(state, size, written, now)
         if reason:
@@ -164,7 +164,7 @@ class Hints:
         found = [(key, self._view.get(key)) for key in keys]
         return [decode(key, value).register for key, value in found if value is not None]
 
-    def _reason(self, state: Target, size: int, written: int, now: int) -> str:
+    def _reason(self, state: HintTarget, size: int, written: int, now: int) -> str:
         """Why another hint must not be kept; "" = it may."""
         if state.dirty:
             return "the hints were too many or too old; anti-entropy will repair the node"
@@ -210,7 +210,7 @@ class Hints:
 
     def mark_dirty(self, target: int, now: int) -> list[Op]:
         """Let anti-entropy visit `target` first; no hints until then."""
-        state = self.targets.setdefault(target, Target())
+        state = self.targets.setdefault(target, HintTarget())
         state.dirty = state.dirty or now
         return [self._state(target)]
 
@@ -227,11 +227,11 @@ class Hints:
             yield from self._hand_over(target, fresh)
             done += len(fresh)
             state.delivered += len(fresh)
-            yield Write(partial(self._forget, target, batch))
+            yield WriteLocal(partial(self._forget, target, batch))
             if len(fresh) < len(batch):
                 state.dropped += len(batch) - len(fresh)
-                yield Write(partial(self.mark_dirty, target, now))
-            yield Rest(sum(len(h.row) + len(h.register) for h in batch), state.bytes)
+                yield WriteLocal(partial(self.mark_dirty, target, now))
+            yield Pause(sum(len(h.row) + len(h.register) for h in batch), state.bytes)
         yield from self._recount(target)
         return done
 
@@ -240,7 +240,7 @@ class Hints:
 
         Or there is one on its way to the disk: so that is judged behind what was written before.
         """
-        state = self.targets.get(target, Target())
+        state = self.targets.get(target, HintTarget())
         stored = state.stored
 
         def correct() -> list[Op]:
@@ -249,7 +249,7 @@ class Hints:
             return [self._state(target)]
 
         if state.count:
-            yield Write(correct)
+            yield WriteLocal(correct)
 
     def _hand_over(self, target: int, hints: Sequence[Hint]) -> Steps[None]:
         cluster = self.get_map()
@@ -297,11 +297,11 @@ class Hints:
 
     def drop(self, target: int, now: int) -> Steps[int]:
         """Drop everything kept for a target, and leave it to anti-entropy; returns how many."""
-        yield Write(partial(self.mark_dirty, target, now))
+        yield WriteLocal(partial(self.mark_dirty, target, now))
         dropped = 0
         while rows := self._view.scan(_prefix(target), b"", 1000):
             dropped += len(rows)
-            yield Write(partial(self._drop, target, rows))
+            yield WriteLocal(partial(self._drop, target, rows))
         yield from self._recount(target)
         return dropped
 

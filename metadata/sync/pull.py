@@ -26,14 +26,14 @@ from dfs.metadata.digests import REGISTERS, value_digest
 from dfs.metadata.registers import versions
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, Key
-from dfs.metadata.sync.steps import Call, Merge, Settle, Steps
+from dfs.metadata.sync.steps import Call, Merge, ReplaceRows, Steps
 
 _ABSENT = (Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
 BATCH = 256  # rows settled at once
 
 
 @dataclass(slots=True)
-class Asked:
+class PullAnswers:
     """What the other homes said of the old rows of a partition."""
 
     answered: list[int] = field(default_factory=list)
@@ -44,7 +44,7 @@ class Asked:
 class Pull(Exchange):
     """An exchange that only pulls, and remembers what others have of old rows."""
 
-    def __init__(self, asked: Asked, *args: Any) -> None:
+    def __init__(self, asked: PullAnswers, *args: Any) -> None:
         """Note it in `asked`; the rest is as for any exchange."""
         super().__init__(*args)
         self.asked = asked
@@ -87,7 +87,7 @@ def pull_partition(
     others = [x for x in members(cluster, partition) if x != node.me and x not in gone]
     told = [] if told is None else told
     away = set() if away is None else away
-    asked = Asked()
+    asked = PullAnswers()
     for peer in others:
         if peer in away:
             told.append(f"partition {partition}: {cluster.name_of(peer)} is down")
@@ -125,7 +125,7 @@ def pull_partition(
         return False
     rows = list(judged)
     for at in range(0, len(rows), BATCH):
-        settled = yield Settle([judged[row] for row in rows[at : at + BATCH]])
+        settled = yield ReplaceRows([judged[row] for row in rows[at : at + BATCH]])
         if not all(settled):
             told.append(
                 f"partition {partition}: KV entries changed while they were being validated"
@@ -146,9 +146,9 @@ def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]
 
 
 def _judge(
-    node: AntiEntropy, partition: int, others: Sequence[int], asked: Asked, certain: bool
+    node: AntiEntropy, partition: int, others: Sequence[int], asked: PullAnswers, certain: bool
 ) -> Steps[dict[bytes, tuple[bytes, bytes, bytes]] | None]:
-    """What to put in the place of old rows: {row: item of `Settle`}; None if it cannot be said.
+    """What to put in the place of old rows: {row: item of `ReplaceRows`}; None if it cannot be said.
 
     `certain`: the others are all that could know of a row; else nothing is taken for a ghost.
     """

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.hashing import PARTITIONS
-from dfs.metadata.digests import Op, Table
+from dfs.metadata.digests import Op, OrderedRows
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions
 _FORMAT = 1
@@ -30,7 +30,7 @@ _FORMAT = 1
 class PullFirst:
     """Which partitions this node has to pull before it is a full home of them; persistent."""
 
-    def __init__(self, view: Table) -> None:
+    def __init__(self, view: OrderedRows) -> None:
         """Read the mark from the store."""
         raw = view.get(ROW) or bytes((_FORMAT, 0, 0, 0, 0))
         if raw[0] != _FORMAT:

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 
 from dfs import codec
 from dfs.errors import Corrupt
-from dfs.metadata.digests import Table
-from dfs.metadata.sync.steps import Steps, Write
+from dfs.metadata.digests import OrderedRows
+from dfs.metadata.sync.steps import Steps, WriteLocal
 
 ROW = b"nrenewed"
 _FORMAT = 1
@@ -22,7 +22,7 @@ Loss = tuple[bytes, bytes, str]  # [first, last) of keys, and the damaged table
 
 
 def renew_once(
-    view: Table, losses: Sequence[Loss], renew: Callable[[], Steps[None]]
+    view: OrderedRows, losses: Sequence[Loss], renew: Callable[[], Steps[None]]
 ) -> Steps[bool]:
     """Run `renew` unless it was run for the tables of these losses; whether it was run now.
 
@@ -38,5 +38,5 @@ def renew_once(
         return False
     yield from renew()
     # Tables without losses are gone for good: their names are never used again.
-    yield Write([(ROW, codec.pack((_FORMAT, tables)))])
+    yield WriteLocal([(ROW, codec.pack((_FORMAT, tables)))])
     return True

@@ -20,29 +20,29 @@ from dfs.metadata.digests import (
     BLOBS,
     REGISTERS,
     TABLES,
-    Digests,
     Op,
-    Table,
+    OrderedRows,
+    PartitionDigests,
     bucket_row,
     recompute,
 )
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.metadata.sync.steps import Accept, Correct, Rest, Steps, Write
+from dfs.metadata.sync.steps import AcceptLoss, CorrectDigests, Pause, Steps, WriteLocal
 
 OWN = b"ns"  # first bytes of the rows that nobody else has; the store's option of this name
 ROW = b"nrebuild"
 _FORMAT = 1
 
 
-def remember(digests: Digests) -> list[Op]:
+def remember(digests: PartitionDigests) -> list[Op]:
     """Store operations that name the partitions whose digests are to be rebuilt."""
     damaged = tuple(sorted(digests.damaged))
     return [(ROW, codec.pack((_FORMAT, damaged)) if damaged else None)]
 
 
-def recall(view: Table, digests: Digests) -> None:
+def recall(view: OrderedRows, digests: PartitionDigests) -> None:
     """Mark what `remember` named before a restart as damaged.
 
     Raises `Corrupt` for a row of another format.
@@ -57,7 +57,7 @@ def recall(view: Table, digests: Digests) -> None:
 
 
 def rebuild(
-    snapshot: Callable[[bool], Table],
+    snapshot: Callable[[bool], OrderedRows],
     table: int,
     partition: int,
     *,
@@ -67,28 +67,28 @@ def rebuild(
     """Recompute the digests of a partition and correct them; returns how many were wrong.
 
     `snapshot(fresh)` gives a view of the store, of this moment if `fresh`.  `damaged` says that
-    rows or sums were lost (`Digests.damaged`), `prepared` that lost sums were made readable since
-    (`Correct` with None) and that any view of `snapshot` is younger.  Raises `Corrupt` while rows
+    rows or sums were lost (`PartitionDigests.damaged`), `prepared` that lost sums were made readable since
+    (`CorrectDigests` with None) and that any view of `snapshot` is younger.  Raises `Corrupt` while rows
     are.
     """
     errors: dict[int, int] | None = None
     fresh = damaged
     if damaged and not prepared:
-        yield Correct(table, partition, None)
+        yield CorrectDigests(table, partition, None)
     while errors is None:
         steps = recompute(snapshot(fresh and not prepared), table, partition)
         try:
             while True:
-                yield Rest(next(steps))
+                yield Pause(next(steps))
         except StopIteration as e:
             errors = e.value or {}
         except Corrupt:
             if fresh and not prepared:
                 raise
             fresh, prepared = True, False
-            yield Correct(table, partition, None)
+            yield CorrectDigests(table, partition, None)
     if errors or fresh:
-        yield Correct(table, partition, errors)
+        yield CorrectDigests(table, partition, errors)
     return len(errors)
 
 
@@ -132,7 +132,7 @@ def repair_lost(
     `lost_registers` makes this node mint under other names from now on; it runs before anything
     that was lost reads as absent.  Then the partitions are marked as waiting, and their digests as
     to be rebuilt, durably, and the loss is accepted.  What follows is up to the caller, also after
-    a restart: rebuild what `Digests.damaged` has, then pull.
+    a restart: rebuild what `PartitionDigests.damaged` has, then pull.
 
     A damaged block hides all keys up to the next block's first one, so a loss may be of kinds that
     no row has, and of the node's own rows, which the store keeps elsewhere (`OWN`).  Nothing is
@@ -147,7 +147,7 @@ def repair_lost(
         for partition in registers if table == REGISTERS else affected(losses, BLOBS):
             node.digests.damaged[table, partition] = None
     begin = pull_first.begin(registers) if registers else []
-    yield Write([*begin, *remember(node.digests)])
+    yield WriteLocal([*begin, *remember(node.digests)])
     for first, last, _ in losses:
-        yield Accept(first, last)
+        yield AcceptLoss(first, last)
     return True

@@ -53,7 +53,7 @@ class Purge:
 
 
 @dataclass(frozen=True, slots=True)
-class Settle:
+class ReplaceRows:
     """Put judged registers in the place of old ones, in a partition that waits; durable.
 
     Items are row, value digest of the old one, and the register (b"" = none at all).  The result
@@ -64,10 +64,10 @@ class Settle:
 
 
 @dataclass(frozen=True, slots=True)
-class Correct:
+class CorrectDigests:
     """Correct the digests of a partition by {bucket: difference}, in turn with its writes; durable.
 
-    None makes lost sums readable first.  No result; see `metadata.digests.Digests`.
+    None makes lost sums readable first.  No result; see `metadata.digests.PartitionDigests`.
     """
 
     table: int
@@ -76,7 +76,7 @@ class Correct:
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class WriteLocal:
     """Put and delete rows of the node's own state (hints, marks), which have no digests; durable.
 
     What depends on state that others change meanwhile is a function: it makes the operations when
@@ -87,7 +87,7 @@ class Write:
 
 
 @dataclass(frozen=True, slots=True)
-class Accept:
+class AcceptLoss:
     """Let rows in [first, last) that damage hides read as absent, or as older; durable.
 
     No result; see `metadata.store.engine.Store.accept_losses`.
@@ -98,7 +98,7 @@ class Accept:
 
 
 @dataclass(frozen=True, slots=True)
-class Rest:
+class Pause:
     """Let others work for a while after having moved `size` bytes with `backlog` bytes to go."""
 
     size: int

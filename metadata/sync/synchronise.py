@@ -9,28 +9,28 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.env import Context, Env, Handler, Priority, Reply
+from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DeadlineExceeded, DfsError, DiskFull, InvalidArgument
-from dfs.metadata.blobs import Blobs
-from dfs.metadata.digests import BLOBS, REGISTERS, Digests, Op
+from dfs.metadata.blobs import BlobService
+from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.rows import DISCARD, MERGE, PURGE, RAW, SETTLE, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy
-from dfs.metadata.sync.exchange import Outcome
-from dfs.metadata.sync.hints import DISK_SHARE, Hints
+from dfs.metadata.sync.exchange import ExchangeResult
+from dfs.metadata.sync.hints import DISK_SHARE, HintStore
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.steps import (
-    Accept,
+    AcceptLoss,
     Call,
-    Correct,
+    CorrectDigests,
     Item,
     Merge,
+    Pause,
     Purge,
-    Rest,
-    Settle,
+    ReplaceRows,
     Steps,
-    Write,
+    WriteLocal,
 )
 from dfs.metadata.sync.tombstones import Tombstones
 from dfs.rpc.mapkeeper import MapKeeper
@@ -43,7 +43,7 @@ ATTEMPTS = (2.0, 4.0, 8.0, 16.0, TIMEOUT)
 Resting = Callable[[int, int], Awaitable[None]]  # bytes moved, bytes to go
 
 
-class Writer(Protocol):
+class RowWriter(Protocol):
     """The node's one way to change registers; `metadata.registers.writer.Replica`."""
 
     async def write(self, requests: Sequence[Request]) -> list[Any]:
@@ -65,22 +65,24 @@ def is_tombstone(register: bytes) -> bool:
 
 
 class HintKeeper:
-    """`Hints` as the replica of registers wants them: with this node's clock."""
+    """`HintStore` as the replica of registers wants them: with this node's clock."""
 
-    def __init__(self, hints: Hints, now: Callable[[], int], admit: Callable[[int], None]) -> None:
+    def __init__(
+        self, hints: HintStore, now: Callable[[], int], admit: Callable[[int], None]
+    ) -> None:
         """`now` gives wall time in microseconds; `admit` is for bytes of values."""
         self._hints = hints
         self._now = now
         self._admit = admit
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
-        """See `Hints.add`; values are refused with `DiskFull`, deletes are not."""
+        """See `HintStore.add`; values are refused with `DiskFull`, deletes are not."""
         if not is_tombstone(register):
             self._admit(len(register))
         return self._hints.add(row, register, target, written, self._now())
 
     def find(self, row: bytes) -> Sequence[bytes]:
-        """See `Hints.find`."""
+        """See `HintStore.find`."""
         return self._hints.find(row)
 
 
@@ -108,13 +110,13 @@ class Synchroniser:
         self.get_map = get_map
         self.store = store
         self.alive = alive
-        self.writer: Writer
+        self.writer: RowWriter
         # Raise `DiskFull` when so many bytes of values are not taken: at all, or from other nodes.
         self.admit_write: Callable[[int], None] = lambda size: None
         self.admit_move: Callable[[int], None] = lambda size: None
         self._marked = False  # a new map made partitions wait, which is not durable yet
-        self.digests = Digests(store)
-        self.blobs = Blobs(
+        self.digests = PartitionDigests(store)
+        self.blobs = BlobService(
             store,
             self.digests,
             admit=lambda size: self.admit_write(size),
@@ -122,7 +124,7 @@ class Synchroniser:
             known_round=known_round,
         )
         self.pull_first = PullFirst(store)
-        self.hints = Hints(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE)
+        self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE)
         self.keeper = HintKeeper(self.hints, self.now, lambda size: self.admit_move(size))
         self.antientropy = AntiEntropy(me, get_map, store, self.digests, self.pull_first, newest)
         self.tombstones = Tombstones(
@@ -212,7 +214,7 @@ class Synchroniser:
                     return result
                 send = error = None
                 try:
-                    if isinstance(effect, Rest):
+                    if isinstance(effect, Pause):
                         if rest is not None:
                             await rest(effect.size, effect.backlog)
                     else:
@@ -250,14 +252,14 @@ class Synchroniser:
             there = [self.store.get(row) is not None for row, _ in effect.items]
             replies = await self._submit([(kind, row, wanted) for row, wanted in effect.items])
             return [not was or bool(reply) for was, reply in zip(there, replies, strict=True)]
-        if isinstance(effect, Settle):
+        if isinstance(effect, ReplaceRows):
             return await self._submit([(SETTLE, *item) for item in effect.items])
-        if isinstance(effect, Write):
+        if isinstance(effect, WriteLocal):
             await self._submit([(RAW, effect.ops)])
             return None
-        if isinstance(effect, Correct):
+        if isinstance(effect, CorrectDigests):
             return await self._correct(effect)
-        if isinstance(effect, Accept):
+        if isinstance(effect, AcceptLoss):
             await self.store.accept_losses(effect.first, effect.last)
             return None
         raise TypeError(f"no such effect: {effect!r}")
@@ -271,7 +273,7 @@ class Synchroniser:
         await self._submit([(MERGE, row, register) for row, register in effect.items])
         return len(effect.items)
 
-    async def _correct(self, effect: Correct) -> None:
+    async def _correct(self, effect: CorrectDigests) -> None:
         def make() -> list[Op]:
             where = effect.table, effect.partition
             if effect.errors is None:
@@ -290,7 +292,7 @@ class Synchroniser:
                 raise reply
         return replies
 
-    async def push(self, partitions: Sequence[int], to: int, rest: Resting) -> Outcome:
+    async def push(self, partitions: Sequence[int], to: int, rest: Resting) -> ExchangeResult:
         """Give a new home all of some partitions; it has those that are not in `failed`."""
         steps = self.antientropy.push_partitions(partitions, to, self.now())
         return await self.run(steps, rest, attempts=ATTEMPTS)
@@ -313,7 +315,7 @@ class Synchroniser:
     def _serve(self, begin: Callable[..., Steps[tuple[Any, ...]]]) -> Handler:
         """A handler that drives a protocol; it learns of newer maps first, and counts as work."""
 
-        async def answer(ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        async def answer(ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             try:
                 return await self.run(begin(ctx.epoch, *args)), b""
             except (TypeError, ValueError, IndexError) as e:
@@ -365,10 +367,12 @@ class Synchroniser:
             raise
         return (yield from self.hints.handle(sender, epoch, items, self.now()))
 
-    def _list_hints(self, _ctx: Context, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _list_hints(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (tuple(self.hints.status(self.now())),), b""
 
-    async def _drop_hints(self, _ctx: Context, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _drop_hints(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
         (target,) = args
         if target not in self.hints.targets:
             known = ", ".join(map(str, sorted(self.hints.targets))) or "nobody"

@@ -23,7 +23,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import (
     REGISTERS,
-    Table,
+    OrderedRows,
     partition_of_row,
     rows_of,
     value_digest,
@@ -31,7 +31,7 @@ from dfs.metadata.digests import (
 from dfs.metadata.sync.antientropy import OLDEST
 from dfs.metadata.sync.exchange import BATCH_BYTES, BATCH_ITEMS
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.metadata.sync.steps import Call, Item, Merge, Purge, Rest, Steps
+from dfs.metadata.sync.steps import Call, Item, Merge, Pause, Purge, Steps
 
 GRACE = 24 * 3600_000_000  # us
 SETTLE = OLDEST + 3600_000_000  # us: older than any message, whatever the clocks say
@@ -41,7 +41,7 @@ Doomed = tuple[bytes, bytes]  # row, digest of its tombstone
 
 
 @dataclass(slots=True)
-class Batch:
+class PurgeBatch:
     """Tombstones of a partition that all its homes have."""
 
     partition: int
@@ -63,7 +63,7 @@ class Tombstones:
         self,
         me: int,
         get_map: Callable[[], ClusterMap],
-        view: Table,
+        view: OrderedRows,
         pull_first: PullFirst,
         *,
         newest: Callable[[bytes], int],
@@ -78,7 +78,7 @@ class Tombstones:
         self._newest = newest
         self._is_tombstone = is_tombstone
         self._alive = alive
-        self.batches: list[Batch] = []
+        self.batches: list[PurgeBatch] = []
         self.prepared = 0
         self.purged = 0
         self.kept = 0  # rows that some home had changed
@@ -121,7 +121,7 @@ class Tombstones:
                 batch = yield from self._confirm(cluster, partition, items, now)
                 self.batches.append(batch)
                 count += len(batch.rows)
-            yield Rest(sum(len(value) for _, value in rows))
+            yield Pause(sum(len(value) for _, value in rows))
         self.prepared += count
         return count
 
@@ -130,7 +130,7 @@ class Tombstones:
 
     def _confirm(
         self, cluster: ClusterMap, partition: int, items: Sequence[Item], now: int
-    ) -> Steps[Batch]:
+    ) -> Steps[PurgeBatch]:
         doomed = [(row, value_digest(REGISTERS, row, value)) for row, value in items]
         for node in cluster.replicas(METADATA, partition):
             if node == self.me:
@@ -142,7 +142,7 @@ class Tombstones:
             doomed = [pair for pair, d in zip(doomed, digests, strict=True) if pair[1] == d]
             kept = {row for row, _ in doomed}
             items = [item for item in items if item[0] in kept]
-        return Batch(partition, cluster.epoch, now, doomed)
+        return PurgeBatch(partition, cluster.epoch, now, doomed)
 
     def purge(self, now: int) -> Steps[int]:
         """Purge what was prepared long enough ago; returns how many rows are gone everywhere.
@@ -158,7 +158,7 @@ class Tombstones:
                 count += yield from self._purge(cluster, batch)
         return count
 
-    def _purge(self, cluster: ClusterMap, batch: Batch) -> Steps[int]:
+    def _purge(self, cluster: ClusterMap, batch: PurgeBatch) -> Steps[int]:
         rows = batch.rows
         for node in cluster.replicas(METADATA, batch.partition):
             if node == self.me or not rows:
@@ -211,7 +211,7 @@ class Tombstones:
                 raise InvalidArgument(f"row {row[:40]!r} is not in partition {partition}")
 
 
-def _digests(view: Table, rows: Sequence[bytes]) -> list[bytes]:
+def _digests(view: OrderedRows, rows: Sequence[bytes]) -> list[bytes]:
     """Value digests; b"" for absent rows."""
     found = []
     for row in rows:

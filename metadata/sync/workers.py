@@ -19,22 +19,22 @@ from functools import partial
 import trio
 
 from dfs import codec
-from dfs.cluster.givenup import Silence
+from dfs.cluster.givenup import LostNodes
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, Unreachable
 from dfs.hashing import PARTITIONS
-from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, Table
+from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, OrderedRows
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import members
-from dfs.metadata.sync.exchange import Outcome
+from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.metadata.sync.pull import enough, pull_partition
 from dfs.metadata.sync.renewals import Loss, renew_once
 from dfs.metadata.sync.repair import ROW as REBUILD
 from dfs.metadata.sync.repair import rebuild, recall, remember, repair_lost
-from dfs.metadata.sync.steps import Correct, Ops, Steps, Write
+from dfs.metadata.sync.steps import CorrectDigests, Ops, Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
-from dfs.pace import Bandwidth
+from dfs.pace import BandwidthLimit
 from dfs.workers import Worker
 
 log = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ class AntiEntropyWorker(SyncWorker):
         super().__init__(env, sync, interval, first=first)
         self._usual = interval
         self._urgent: dict[int, None] = {}
-        self.total = Outcome()
+        self.total = ExchangeResult()
 
     def returned(self, node: int) -> None:
         """Gossip says that a node is alive again: exchange with it at once."""
@@ -138,11 +138,11 @@ class AntiEntropyWorker(SyncWorker):
             self.last_error = "; ".join(problems[:3])
         return moved
 
-    async def _exchange(self, peer: int) -> Outcome:
+    async def _exchange(self, peer: int) -> ExchangeResult:
         sync = self.sync
         node = sync.antientropy
         since = sync.now()
-        outcome = Outcome()
+        outcome = ExchangeResult()
         for table in TABLES:
             differing = await sync.run(node.differing(peer, table))
             for i in range(0, len(differing), SLICE):
@@ -163,7 +163,7 @@ class HintDelivery(SyncWorker):
     def __init__(self, env: Env, sync: Synchroniser, *, interval: float = 10.0) -> None:
         """8 MiB/s, more as they pile up."""
         super().__init__(env, sync, interval)
-        self.bandwidth = Bandwidth(8 * MIB, deep=64 * MIB)
+        self.bandwidth = BandwidthLimit(8 * MIB, deep=64 * MIB)
         self._from: dict[int, float] = {}  # target -> when to begin
 
     def returned(self, node: int) -> None:
@@ -223,9 +223,9 @@ class _Snapshots:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._uses = 0
-        self._snapshot: Table | None = None
+        self._snapshot: OrderedRows | None = None
 
-    def __call__(self, fresh: bool) -> Table:
+    def __call__(self, fresh: bool) -> OrderedRows:
         self._uses += 1
         if self._snapshot is None or fresh or self._uses > SNAPSHOT_USES:
             self._snapshot = self._store.snapshot()
@@ -320,7 +320,7 @@ class StorageRepair(SyncWorker):
         super().__init__(env, sync, interval, first=1.0)
         self._usual = interval
         self._lost_registers = lost_registers
-        self._silence = Silence()
+        self._silence = LostNodes()
         recall(sync.store, sync.digests)
         sync.store.on_damage(self._damage)
 
@@ -490,11 +490,11 @@ class StorageRepair(SyncWorker):
 
 
 def _prepare(table: int, partition: int) -> Steps[None]:
-    yield Correct(table, partition, None)
+    yield CorrectDigests(table, partition, None)
 
 
 def _write(ops: Ops | Callable[[], Ops]) -> Steps[None]:
-    yield Write(ops)
+    yield WriteLocal(ops)
 
 
 def workers(

@@ -10,7 +10,7 @@ import time
 from dfs.volume import effects as fx
 from dfs.volume import entries, items, tree
 from dfs.volume.effects import of_entry
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import View
@@ -179,7 +179,7 @@ def main():
     )
     effects = [e for entry in journal for e in of_entry(entries.decode(entry))]
     t = clock()
-    _, made = fold(cache.get, root3, SALT, effects)
+    _, made = build_checkpoint(cache.get, root3, SALT, effects)
     report("fold 20k creations", clock() - t, len(journal), f"{len(made)} new nodes")
     t = clock()
     view.rebase(root3, 20_000)

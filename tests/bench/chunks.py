@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.clock import SystemClock
-from dfs.cluster.map import ClusterMap, Node, Params
+from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.memory import tune_allocator
@@ -36,7 +36,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 def cluster_map() -> ClusterMap:
     nodes = tuple(
-        Node(
+        ClusterNode(
             number=i,
             node_id=bytes([i]) * 16,
             name=f"n{i}",
@@ -50,7 +50,7 @@ def cluster_map() -> ClusterMap:
         )
         for i in (1, 2, 3)
     )
-    return ClusterMap.create(CLUSTER, nodes, params=Params(n=3, w=2, r=2, pw=2))
+    return ClusterMap.create(CLUSTER, nodes, params=ReplicationParams(n=3, w=2, r=2, pw=2))
 
 
 async def serve(number: int, directory: str) -> None:

@@ -17,8 +17,8 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from dfs.metadata.collect.counting import Tally
-from dfs.metadata.collect.counts import Counts
+from dfs.metadata.collect.counting import RootCounter
+from dfs.metadata.collect.counts import RefCounts
 from dfs.volume import items, tree
 from dfs.volume.node import decode
 
@@ -59,7 +59,7 @@ class Nodes:
 
 
 async def counted(counts, nodes, what, new, old=None):
-    tally = Tally(counts, nodes.fetch)
+    tally = RootCounter(counts, nodes.fetch)
     began, cpu = time.perf_counter(), time.process_time()
     with counts.transaction():
         await tally.add_root(new, FAMILY)
@@ -87,7 +87,7 @@ async def main(files):
     print(f"{files} files, {len(made)} nodes, {sum(map(len, made.values())) / 2**20:.0f} MiB")
     del found
     with tempfile.TemporaryDirectory() as place:
-        counts = Counts(f"{place}/counts")
+        counts = RefCounts(f"{place}/counts")
         await counted(counts, nodes, "everything", root)
         new = []
         for number in range(files, files + CHANGES):

@@ -15,7 +15,7 @@ from random import Random
 import trio
 
 from dfs.clock import SystemClock
-from dfs.testing.homecluster import HomeClient, HomeCluster, nonce
+from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
 from dfs.testing.network import SimNetwork
 from dfs.testing.seeded import run_seeded
 from dfs.volume.effects import PUT
@@ -38,7 +38,7 @@ def held() -> int:
     return sum(trace.size for trace in snapshot.traces) // 3
 
 
-async def use(client: HomeClient, volume: bytes) -> None:
+async def use(client: RawVolumeClient, volume: bytes) -> None:
     """The life of one volume."""
     await client.cluster.create(volume)
     sid, seq, *_ = await client.ask("vol.open", volume, "rw", nonce(volume), "bench")
@@ -52,9 +52,9 @@ async def main(count: int) -> None:
     """Print the numbers."""
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        cluster = HomeCluster(1, network, nursery)
+        cluster = MetadataCluster(1, network, nursery)
         await cluster.start()
-        client = HomeClient(cluster, "bench")
+        client = RawVolumeClient(cluster, "bench")
         await use(client, b"the first volume")
         await trio.sleep(60)
         tracemalloc.start()

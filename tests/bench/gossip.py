@@ -16,7 +16,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from dfs.cluster.swim import TABLE, VERSION
-from dfs.testing.gossip import Sim, everywhere, key_of
+from dfs.testing.gossip import GossipSimulation, everywhere, key_of
 
 STEADY = 30.0  # virtual seconds measured with nothing to tell
 CHANGES = 5
@@ -87,7 +87,7 @@ def total(sim, what):
 
 def measure(n, minutes, loss):
     watch = Watch()
-    sim = Sim(n, strict=False, on_change=watch)
+    sim = GossipSimulation(n, strict=False, on_change=watch)
     started = time.process_time()
     for number in range(n):
         sim.start(number, range(n))

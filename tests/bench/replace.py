@@ -22,8 +22,8 @@ import trio
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.segments import Segments
-from dfs.chunkserver.segments import StoreOptions as SegmentOptions
+from dfs.chunkserver.segments import ChunkStoreOptions as SegmentOptions
+from dfs.chunkserver.segments import SegmentStore
 from dfs.clock import SystemClock
 from dfs.disk import RealDisk
 from dfs.env import Env
@@ -59,7 +59,7 @@ class Chunks:
         self.env, self.size = env, size
 
     async def open(self, nursery):
-        self.store = await Segments.open(self.env, SegmentOptions(segment_size=64 * MIB))
+        self.store = await SegmentStore.open(self.env, SegmentOptions(segment_size=64 * MIB))
         nursery.start_soon(Compaction(self.env, self.store, self.bad, interval=1.0).run)
 
     async def bad(self, chunk_id, reason):

@@ -15,10 +15,10 @@ from pathlib import Path
 import trio
 
 import dfs.rpc.client
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.clock import SystemClock
 from dfs.env import Priority
-from dfs.rpc.credentials import NODE, Credential, Peer
+from dfs.rpc.credentials import NODE, Credential, PeerIdentity
 from dfs.rpc.endpoint import RpcEndpoint
 
 SECONDS = 1.5
@@ -39,7 +39,7 @@ def encrypt(folder):
     """Have both ends encrypt, although they are on one machine."""
     global credential
     path = Path(folder, "credential.pem")
-    path.write_bytes(Authority.create(b"").credential(Peer(NODE, "").uri()))
+    path.write_bytes(CertificateAuthority.create(b"").credential(PeerIdentity(NODE, "").uri()))
     credential = Credential(path)
     dfs.rpc.client.is_local = lambda _address: False
 

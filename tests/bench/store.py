@@ -30,7 +30,7 @@ from dfs.clock import SystemClock
 from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.rpc.processes import WorkerProcesses
 
 CACHE = 64 << 20
@@ -114,7 +114,7 @@ def reads(plan, measure, get, scan, page):
 
 
 async def run_dfs(directory, plan, measure):
-    options = StoreOptions(cache_bytes=CACHE)
+    options = LsmOptions(cache_bytes=CACHE)
     async with WorkerProcesses() as processes:
         disk = RealDisk(Path(directory))
         env = Env(SystemClock(), disk, None, processes, Random(1))

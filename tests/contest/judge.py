@@ -212,7 +212,7 @@ class Judge:
             ]
             called = max(called - STALE, *known, -math.inf)
         what = (kind, *(n.encode() if isinstance(n, str) else n for n in names))
-        return linear.Operation(call.who, what, result, called, call.returned)
+        return linear.RecordedCall(call.who, what, result, called, call.returned)
 
     def same(self, call):
         """Whether both names may have been the same file's, as far as its mount knew.

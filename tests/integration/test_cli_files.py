@@ -165,7 +165,7 @@ def test_sizes_for_people(dfs):
 def test_completion_knows_what_is_there(dfs, shared_cluster, monkeypatch):
     dfs("mkdir", "-p", "files:/completed/one", "files:/completed/other")
     monkeypatch.setenv("DFS_CLUSTER", str(shared_cluster.dir))
-    monkeypatch.setattr("dfs.cli.completion.PATIENCE", 30)
+    monkeypatch.setattr("dfs.cli.completion.COMPLETION_TIMEOUT", 30)
 
     def suggested(*words):
         complete = ShellComplete(cli, {}, "dfs", "_DFS_COMPLETE")

@@ -1,6 +1,6 @@
 """Registers on five real nodes while nodes are killed, stopped, copied, damaged and filled up.
 
-A load runs in every test, and `Load.check` says at the end whether anything acknowledged is missing.
+A load runs in every test, and `OverloadShape.check` says at the end whether anything acknowledged is missing.
 How long nobody was answered is printed, not asserted: `pytest -rP` shows it.
 """
 

@@ -25,7 +25,7 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.mountinfo import mounts, mounts_at
-from dfs.mountservice.client import Mount
+from dfs.mountservice.client import MountRequest
 
 pytestmark = pytest.mark.mount
 
@@ -48,7 +48,7 @@ def mount(service, request):
         name = request.node.name.removeprefix("test_")[:50].replace("[", "-").replace("]", "")
         volume = f"{name}{len(made)}"
         service.cluster.dfs("volume", "create", volume)
-        wanted = Mount(volume, str(service.base / "m" / volume), **how)
+        wanted = MountRequest(volume, str(service.base / "m" / volume), **how)
         service.ask("attach", wanted, wait=60)
         made.append(wanted)
         return wanted
@@ -74,7 +74,7 @@ def test_a_mount_is_attached_once_and_detached(service, mount):
 
     with pytest.raises(AlreadyExists, match="differs in read_only"):
         service.ask(
-            "attach", Mount(wanted.volume, wanted.target, read_only=True, options=["noexec"])
+            "attach", MountRequest(wanted.volume, wanted.target, read_only=True, options=["noexec"])
         )
 
     with open(f"{wanted.target}/file") as file:
@@ -265,11 +265,11 @@ def test_another_boot_has_no_mounts(service, mount):
 def test_what_cannot_be_mounted_is_told_by_its_kind(service):
     where = service.base / "refused"
     with pytest.raises(VolumeNotFound, match="no volume is named 'nobody'"):
-        service.ask("attach", Mount("nobody", str(where)))
+        service.ask("attach", MountRequest("nobody", str(where)))
     where.mkdir(exist_ok=True)
     (where / "file").touch()
     with pytest.raises(ConfigError, match="is not empty"):
-        service.ask("attach", Mount("nobody", str(where)))
+        service.ask("attach", MountRequest("nobody", str(where)))
     assert service.ask("mounts") == []
     assert not mounts_at(str(where))
 
@@ -277,7 +277,7 @@ def test_what_cannot_be_mounted_is_told_by_its_kind(service):
 @pytest.mark.full
 def test_who_has_a_volume_for_himself_is_waited_for(service, mount):
     wanted = mount(exclusive=True)
-    other = Mount(wanted.volume, f"{wanted.target}-2", exclusive=True)
+    other = MountRequest(wanted.volume, f"{wanted.target}-2", exclusive=True)
     with pytest.raises((InUse, DeadlineExceeded)):  # as quick as it learns of the other
         service.ask("attach", other, wait=5)
     assert not mounts_at(other.target)

@@ -265,7 +265,7 @@ async def test_killed_server_fails_what_waits_at_once_and_comes_back():
 
 async def test_stopped_server_costs_deadlines_and_no_memory(monkeypatch):
     monkeypatch.setattr(client_module, "QUEUE_LIMIT", 4 * MIB)
-    monkeypatch.setattr(client_module, "HELD_LIMIT", 6 * MIB)
+    monkeypatch.setattr(client_module, "BACKLOG_LIMIT", 6 * MIB)
     client = endpoint("client")
     async with running(client), child() as (process, to):
         await client.call(to, "echo", timeout=5)
@@ -369,7 +369,7 @@ async def test_a_connection_that_dies_inside_a_large_request_gives_its_memory_ba
 
 
 async def test_memory_is_not_held_for_a_peer_that_stands_still(monkeypatch, caplog):
-    monkeypatch.setattr(server_module, "STANDSTILL", 0.2)
+    monkeypatch.setattr(server_module, "STALL_TIMEOUT", 0.2)
     server = endpoint("server")
     async with running() as nursery:
         to = await serve(nursery, server, {"echo": echo, "get": lambda *_: ((), bytes(8 * MIB))})

@@ -17,7 +17,7 @@ _numbers = itertools.count()
 
 def pytest_collection_modifyitems(items):
     """On pyfuse3, leave out what is marked to run on our own transport only."""
-    if transport.default() == transport.KERNEL:
+    if transport.default_transport() == transport.KERNEL:
         return
     for item in items:
         if mark := item.get_closest_marker("kernel_transport"):

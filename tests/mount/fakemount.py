@@ -37,7 +37,7 @@ from dfs.fuse.libfuse import LibfuseTransport
 from dfs.fuse.listen import Listener
 from dfs.fuse.mount import MountOptions, serve
 from dfs.idmap import IdMap
-from dfs.testing.fakehome import FakeHome
+from dfs.testing.fakehome import FakeLeader
 
 VOLUME = b"v" * 16
 FEW = 48 << 10  # bytes
@@ -190,7 +190,7 @@ async def commands(home, mounted, other):
 
 
 async def main(mountpoint, *flags):
-    home = FakeHome(latency=0.0002)
+    home = FakeLeader(latency=0.0002)
     params = {"salt": b"s" * 16, "class": "strict"}
     if "quota" in flags:
         params["quota_bytes"] = 1 << 20
@@ -199,7 +199,7 @@ async def main(mountpoint, *flags):
     if "deaf" in flags:
         invalidate.Invalidator.__init__.__kwdefaults__["prune"] = deaf
     if "large" in flags:
-        listing.Listings.__init__.__defaults__ = (100,)
+        listing.LargeListings.__init__.__defaults__ = (100,)
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "unwanted" in flags:
         for kind in (KernelTransport, LibfuseTransport):

@@ -17,7 +17,7 @@ from dfs.cli.context import explain
 from dfs.client.past.kept import reference
 from dfs.client.past.moments import utc_name
 from dfs.client.registry import create_volume
-from dfs.ids import PAST_INO
+from dfs.ids import HISTORY_INO
 from dfs.words import local_time
 from tests.unit.client.past.support import ONLY_OURS, keep
 
@@ -158,7 +158,7 @@ def test_the_past_is_a_hidden_directory_of_mounts(photos, tmp_path):
         )
         assert f"docs/big {len(BIG)}" in listed.stdout
         with (past / "release/docs/big").open("rb") as file:
-            assert os.fstat(file.fileno()).st_ino >= PAST_INO
+            assert os.fstat(file.fileno()).st_ino >= HISTORY_INO
             assert mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)[:] == BIG
             for lock in (fcntl.flock, fcntl.lockf):  # as SQLite does to read a database
                 lock(file, fcntl.LOCK_SH)

@@ -419,7 +419,7 @@ def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
         for writer in writers:
             writer.join()
     with open(one / "log", "ab"), open(one / "log", "rb") as log:
-        if transport.default() == transport.KERNEL and kernel >= (6, 6):  # others cannot
+        if transport.default_transport() == transport.KERNEL and kernel >= (6, 6):  # others cannot
             with mmap.mmap(log.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
                 assert mapped.find(b"line 19\n") > 0
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from dfs.chunks import format as chunks
 from dfs.chunks.chunker import plan
-from dfs.chunkserver.index import Entry, Index, different_partitions
+from dfs.chunkserver.index import ChunkEntry, ChunkIndex, different_partitions
 from dfs.hashing import PARTITIONS, partition_of
 from dfs.testing.chunkcluster import SALT
 
@@ -43,7 +43,7 @@ def test_a_range_needs_its_own_blocks_only(data, at, size):
     size %= len(data) - at + 1
     chunk_id, buffers = chunks.encode(data, SALT)
     encoded = b"".join(buffers)
-    header = chunks.Header.parse(encoded)
+    header = chunks.ChunkHeader.parse(encoded)
     first = at // chunks.BLOCK
     last = max(first, chunks.block_count(at + size))
     start, end = (header.size + header.offsets[i] for i in (first, last))
@@ -73,10 +73,10 @@ IDS = [random.Random(i).randbytes(32) for i in range(40)]
 @QUIET
 @given(ops=st.lists(st.tuples(st.booleans(), st.integers(0, 39)), max_size=80))
 def test_the_index_is_an_ordered_dict_with_a_summary(ops):
-    index, model = Index(), {}
+    index, model = ChunkIndex(), {}
     for add, i in ops:
         if add:
-            entry = Entry(1, i, 10 + i, i, i, 1)
+            entry = ChunkEntry(1, i, 10 + i, i, i, 1)
             index.put(IDS[i], entry)
             model[IDS[i]] = entry
         else:
@@ -89,7 +89,7 @@ def test_the_index_is_an_ordered_dict_with_a_summary(ops):
         after = page[-1][0]
     assert listed == sorted(model.items())
     assert list(index) == sorted(model)
-    other = Index()
+    other = ChunkIndex()
     for chunk_id in sorted(model, reverse=True)[1:]:
         other.put(chunk_id, model[chunk_id])
     expected = [partition_of(max(model))] if model else []

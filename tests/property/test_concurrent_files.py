@@ -15,10 +15,10 @@ import pytest
 import trio
 
 from dfs.client.data import commits, contents, dirty, files, reader, writebuffer
-from dfs.client.data.commits import Commits
+from dfs.client.data.commits import FileCommitter
 from dfs.client.data.files import Files
-from dfs.client.data.foresight import Foresight
-from dfs.client.data.openfile import File
+from dfs.client.data.foresight import SyncPredictor
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import REST
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
@@ -112,7 +112,7 @@ class Moody(FakeChunks):
             raise self.rnd.choice([DiskFull, NoQuorum])("for a while")
 
 
-class Witness(Foresight):
+class Witness(SyncPredictor):
     """Tells when a write is accepted."""
 
     __slots__ = ("writing",)
@@ -557,21 +557,21 @@ def forgets_later_writes(patch):
 
 def commits_what_is_left(patch):
     """Of what was sent, only that is committed which was not written over meanwhile."""
-    real = Commits._store
+    real = FileCommitter._store
 
     async def store(self, buffer):
         segments, oldest = await real(self, buffer)
         left = set(map(id, buffer))
         return [s for s in segments if id(s) in left], oldest
 
-    patch(Commits, "_store", store)
+    patch(FileCommitter, "_store", store)
 
 
 def cuts_beside_commits(patch):
     """A truncation does not wait for a commit, nor a commit for a truncation."""
 
     async def truncate(self, ino, size, _check):
-        file = self._files.get(ino) or File(ino)
+        file = self._files.get(ino) or OpenFile(ino)
         if file.cut < 0:
             await self._truncation.cut(file, size)
 
@@ -580,7 +580,7 @@ def cuts_beside_commits(patch):
 
 def cuts_what_is_dirty_only(patch):
     """While a truncation is under way, what is committed is shown as it was."""
-    patch(reader, "shorter", lambda found, _size: found)
+    patch(reader, "truncate_extents", lambda found, _size: found)
     patch(Files, "overlay", lambda _, attr: attr)
 
 
@@ -597,12 +597,12 @@ def does_not_wait_for_cuts(patch):
 
 def commits_what_was_dropped(patch):
     """What was given up with the session is committed to the next one."""
-    real = Commits._publication
+    real = FileCommitter._publication
 
     def publication(self, file, _buffer, *rest, **more):
         return real(self, file, file.buffer, *rest, **more)
 
-    patch(Commits, "_publication", publication)
+    patch(FileCommitter, "_publication", publication)
 
 
 def loses_what_it_cut(patch):

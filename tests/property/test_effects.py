@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from dfs.codec import pack, unpack
 from dfs.volume import effects as fx
 from dfs.volume import entries
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.overlay import Overlay
 from dfs.volume.tree import build
 from dfs.volume.view import NodeCache, View
@@ -62,7 +62,7 @@ def test_overlay_view_and_fold_agree(journal):
         overlay.seq = seq
         fx.apply(overlay, wanted)
         view.apply_entry(seq, entry(wanted))
-        stepwise, new = fold(cache.get, stepwise, SALT, wanted, TARGET)
+        stepwise, new = build_checkpoint(cache.get, stepwise, SALT, wanted, TARGET)
         cache.add(new)
         blobs.update(new)
     want = build(sorted(state.items()), SALT, TARGET)[0]
@@ -70,4 +70,4 @@ def test_overlay_view_and_fold_agree(journal):
     assert dict(view.scan()) == state
     assert stepwise == want
     everything = [effect for wanted in journal for effect in wanted]
-    assert fold(cache.get, b"", SALT, everything, TARGET)[0] == want
+    assert build_checkpoint(cache.get, b"", SALT, everything, TARGET)[0] == want

@@ -12,7 +12,7 @@ from dfs.client.filesystem import Caller
 from dfs.client.posix import namespace
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
-from dfs.testing.oracle import DIR, FIFO, LNK, REG, Oracle
+from dfs.testing.oracle import DIR, FIFO, LNK, REG, PosixModel
 from dfs.volume import items, tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
@@ -63,7 +63,7 @@ class Pair:
         self.home = home
         self.fs = fs
         self.sizes = sizes
-        self.oracle = Oracle()
+        self.oracle = PosixModel()
         self.nodes = [self.oracle.root]  # every node that ever was
         self.inos = {id(self.oracle.root): ROOT_INO}
         self.handles = []  # (node, handle)

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from dfs.codec import pack
 from dfs.errors import DfsError, RemoteProtocolError, WrongCluster, WrongVersion
-from dfs.wire.connection import Connection, Role
-from dfs.wire.frame import CAST, ERROR, HEADER_SIZE, HELLO, REPLY, REQUEST, Decoder, encode
+from dfs.wire.connection import Connection, ConnectionRole
+from dfs.wire.frame import CAST, ERROR, HEADER_SIZE, HELLO, REPLY, REQUEST, FrameDecoder, encode
 from dfs.wire.outgoing import SendQueue
 
 FAULTS = (RemoteProtocolError, WrongVersion, WrongCluster)
@@ -62,7 +62,7 @@ def wire(frame):
 @fast
 @given(frames, cuts)
 def test_round_trip_for_any_split(sent, where):
-    decoder = Decoder()
+    decoder = FrameDecoder()
     assert feed(decoder, cut(b"".join(map(wire, sent)), where)) == sent
     decoder.eof()
 
@@ -72,7 +72,7 @@ def test_round_trip_for_any_split(sent, where):
 def test_arbitrary_bytes(raw, where, prefixed):
     if prefixed:
         raw = b"dF\x01" + raw
-    for target in (Decoder(), *connections()):
+    for target in (FrameDecoder(), *connections()):
         try:
             feed(target, cut(raw, where))
             target.eof()
@@ -81,11 +81,14 @@ def test_arbitrary_bytes(raw, where, prefixed):
 
 
 def connections():
-    return [Connection(Role.CLIENT, b"c", "a"), Connection(Role.SERVER, b"c", "b")]
+    return [
+        Connection(ConnectionRole.CLIENT, b"c", "a"),
+        Connection(ConnectionRole.SERVER, b"c", "b"),
+    ]
 
 
 def opened(role):
-    other = Role.SERVER if role is Role.CLIENT else Role.CLIENT
+    other = ConnectionRole.SERVER if role is ConnectionRole.CLIENT else ConnectionRole.CLIENT
     a, b = Connection(role, b"c", "a"), Connection(other, b"c", "b")
     for source, target in [(a, b), (b, a), (a, b)]:
         raw = b"".join(source.queue.batch())
@@ -95,15 +98,19 @@ def opened(role):
 
 
 MESSAGES = {
-    Role.SERVER: [(REQUEST, ("m", (1, b"x"))), (CAST, ("m", ()))],
-    Role.CLIENT: [(REPLY, (1, 2)), (ERROR, (2, "gone", ())), (ERROR, (30, "posix", (2,)))],
+    ConnectionRole.SERVER: [(REQUEST, ("m", (1, b"x"))), (CAST, ("m", ()))],
+    ConnectionRole.CLIENT: [
+        (REPLY, (1, 2)),
+        (ERROR, (2, "gone", ())),
+        (ERROR, (30, "posix", (2,))),
+    ],
 }
 
 
 @fast
 @given(st.data())
 def test_mutated_frames(data):
-    role = data.draw(st.sampled_from(list(Role)))
+    role = data.draw(st.sampled_from(list(ConnectionRole)))
     picks = data.draw(st.lists(st.sampled_from(MESSAGES[role]), min_size=1, max_size=4))
     size = data.draw(st.sampled_from([0, 10, 30_000]))
     raw = bytearray()
@@ -135,7 +142,7 @@ def test_mutated_frames(data):
 )
 def test_memory_stays_within_the_limits(rest, max_meta, max_data):
     """A header alone never makes the decoder allocate more than it may hold."""
-    decoder = Decoder(max_meta=max_meta, max_data=max_data)
+    decoder = FrameDecoder(max_meta=max_meta, max_data=max_data)
     raw = b"dF\x01\x03" + b"\0\0\0\0" + b"\0\0\0\0" + rest[4:]
     try:
         feed(decoder, [raw])
@@ -149,7 +156,7 @@ def test_a_liar_gets_no_memory():
     tracemalloc.start()
     try:
         for lengths in (b"\xff" * 8, b"\x02\0\0\1" + b"\0" * 4, b"\0" * 4 + b"\x04\0\0\1"):
-            decoder = Decoder()
+            decoder = FrameDecoder()
             try:
                 feed(decoder, [b"dF\x01\x03" + bytes(HEADER_SIZE - 12) + lengths])
                 raise AssertionError("accepted")

@@ -12,10 +12,10 @@ from pyfuse3 import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import answers, notices
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import Lock
-from dfs.fuse.kernel.protocol import Feature, Opcode
-from dfs.fuse.kernel.requests import Requests
-from dfs.fuse.validity import Keeps
+from dfs.fuse.kernel.locks import KernelLock
+from dfs.fuse.kernel.protocol import InitFeature, Opcode
+from dfs.fuse.kernel.requests import RequestDecoder
+from dfs.fuse.validity import ListingCache
 
 u16, u32, u64, s32, s64 = c_uint16, c_uint32, c_uint64, c_int32, c_int64
 
@@ -158,9 +158,9 @@ def drive(coroutine):
 
 
 def node(ino=5):
-    entry = answers.Attributes()
+    entry = answers.ReplyAttributes()
     entry.entry_timeout = entry.attr_timeout = 1.5
-    for name in answers.Attributes.__slots__:
+    for name in answers.ReplyAttributes.__slots__:
         if name.startswith("st_"):
             setattr(entry, name, ino)
     return entry
@@ -172,7 +172,7 @@ class Operations:
     enable_acl = enable_writeback_cache = xattrs = False
     locks = None
     appends = SimpleNamespace(mark=lambda *_: None)
-    listings = Keeps.NOTHING
+    listings = ListingCache.NOTHING
 
     def keeps(self, handle):
         return self.listings
@@ -205,8 +205,8 @@ class Operations:
 
 
 def call(operations, opcode, body=b"", node=7, uid=1, gid=2, pid=3):
-    head = wire.Head(40 + len(body), opcode, 99, node, uid, gid, pid, 0)
-    handler = getattr(Requests(operations), opcode.name.lower())
+    head = wire.RequestHeader(40 + len(body), opcode, 99, node, uid, gid, pid, 0)
+    handler = getattr(RequestDecoder(operations), opcode.name.lower())
     return drive(handler(tuple(head), memoryview(body)))
 
 
@@ -248,7 +248,11 @@ def test_new_attributes(data):
 
 def test_a_directory_is_opened_with_what_the_kernel_may_keep_of_it():
     operations = Operations()
-    for operations.listings, flags in ((Keeps.NOTHING, 0), (Keeps.NEXT, 8), (Keeps.OLD, 10)):
+    for operations.listings, flags in (
+        (ListingCache.NOTHING, 0),
+        (ListingCache.NEXT, 8),
+        (ListingCache.OLD, 10),
+    ):
         assert call(operations, Opcode.OPENDIR) == bytes(u64(9)) + bytes(u32(flags)) + bytes(4)
 
 
@@ -269,7 +273,7 @@ def test_forgetting_many(forgotten):
     assert operations.called == ("forget", forgotten)
 
 
-@pytest.mark.parametrize("kind", [answers.Attributes, EntryAttributes])
+@pytest.mark.parametrize("kind", [answers.ReplyAttributes, EntryAttributes])
 @given(data=st.data())
 def test_attributes_are_what_the_kernel_reads(kind, data):
     entry = kind()
@@ -303,10 +307,12 @@ def test_attributes_are_what_the_kernel_reads(kind, data):
     st.lists(st.tuples(st.binary(min_size=1, max_size=255), st.booleans())), st.integers(0, 4096)
 )
 def test_a_page_of_a_listing_has_what_fits(entries, room):
-    page, taken = answers.Page(room), 0
-    bare = answers.Bare()
+    page, taken = answers.DirectoryPage(room), 0
+    bare = answers.NameOnlyEntry()
     for n, (name, is_bare) in enumerate(entries):
-        if not answers.listed(page, name, bare.fill(n + 1, 8) if is_bare else node(n + 1), n + 10):
+        if not answers.add_entry(
+            page, name, bare.fill(n + 1, 8) if is_bare else node(n + 1), n + 10
+        ):
             break
         taken += 1
     data = b"".join(page.parts)
@@ -396,7 +402,7 @@ class Table:
 
     async def test(self, *args):
         self.asked.append(("test", *args))
-        return Lock(1, 2, 1, 5) if args[3].kind else None
+        return KernelLock(1, 2, 1, 5) if args[3].kind else None
 
     async def set(self, *args, **how):
         self.asked.append(("set", *args, how))
@@ -415,11 +421,13 @@ class Table:
 def test_locks_are_asked_of_who_keeps_them(data):
     body = filled(LockIn, data)
     operations, table = Operations(), Table()
-    assert not Requests(operations).wanted() & (Feature.POSIX_LOCKS | Feature.FLOCK_LOCKS)
+    assert not RequestDecoder(operations).wanted() & (
+        InitFeature.POSIX_LOCKS | InitFeature.FLOCK_LOCKS
+    )
     operations.locks = table
     operations.waits = lambda: None
-    assert Requests(operations).wanted() & Feature.POSIX_LOCKS
-    lock = Lock(body.start, body.end, body.type, body.pid)
+    assert RequestDecoder(operations).wanted() & InitFeature.POSIX_LOCKS
+    lock = KernelLock(body.start, body.end, body.type, body.pid)
     who = (7, body.fh, body.owner)
     out = struct("fuse_lk_out", start=u64, end=u64, type=u32, pid=u32)
     found = out.from_buffer_copy(call(operations, Opcode.GETLK, bytes(body)))
@@ -461,7 +469,7 @@ InitOut = struct(
 @given(st.integers(34, 99), st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1))
 def test_both_sides_agree_to_what_both_can(minor, offered, wanted):
     offer = bytes(InitIn(7, minor, 128 << 10, offered)) + bytes(48)
-    agreement, answer = wire.negotiate(offer, Feature(wanted))
+    agreement, answer = wire.negotiate(offer, InitFeature(wanted))
     out = InitOut.from_buffer_copy(answer)
     assert (out.major, out.minor, out.flags) == (7, min(minor, wire.MINOR), offered & wanted)
     assert (agreement.minor, agreement.features) == (out.minor, out.flags)
@@ -471,7 +479,7 @@ def test_both_sides_agree_to_what_both_can(minor, offered, wanted):
 @pytest.mark.parametrize("version", [(7, 33), (6, 40), (8, 0)])
 def test_a_kernel_of_another_time_is_refused(version):
     with pytest.raises(ConfigError, match=r"supports FUSE \d\.\d+.*--transport pyfuse3"):
-        wire.negotiate(bytes(InitIn(*version, 0, 0)), Feature(0))
+        wire.negotiate(bytes(InitIn(*version, 0, 0)), InitFeature(0))
 
 
 def test_notices_are_what_the_kernel_wants(tmp_path):
@@ -501,6 +509,6 @@ def test_notices_are_what_the_kernel_wants(tmp_path):
 
 
 def test_every_request_that_is_served_is_tested():
-    served = {o.name for o in Opcode if Requests(SimpleNamespace()).table()[o]}
+    served = {o.name for o in Opcode if RequestDecoder(SimpleNamespace()).table()[o]}
     others = {"STATX", "BATCH_FORGET", "SETATTR", "GETXATTR", "LISTXATTR", "SETXATTR"}
     assert served == CALLS.keys() | others | {"GETLK", "SETLK", "SETLKW"}

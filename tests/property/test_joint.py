@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dfs.testing.joint_cores import SHAPES, World
+from dfs.testing.joint_cores import SHAPES, JointSimulation
 from dfs.testing.joint_mutants import MUTANTS
 from tests.pinned import expect_violation
 
@@ -15,7 +15,7 @@ TRACES = 300
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_few_traces(shape):
     for seed in range(TRACES, TRACES + 10):
-        world = World(Random(seed), shape)
+        world = JointSimulation(Random(seed), shape)
         world.run()
         assert not world.violations, f"seed {seed} of {shape}"
 
@@ -25,7 +25,7 @@ def test_a_few_traces(shape):
 def test_no_trace_violates_anything(shape):
     ends = Counter()
 
-    class Counted(World):
+    class Counted(JointSimulation):
         def _finish(self):
             ends[self.present] += 1
             super()._finish()
@@ -85,7 +85,7 @@ def test_every_broken_rule_is_seen(name, shape):
 def test_a_dead_member_of_a_blocks_nothing():
     died = 0
     for seed in range(TRACES):
-        world = World(Random(seed), "disjoint")
+        world = JointSimulation(Random(seed), "disjoint")
         world._die()
         world.run()
         died += len(world.dead)
@@ -96,7 +96,7 @@ def test_a_dead_member_of_a_blocks_nothing():
 
 def test_a_majority_of_a_that_is_dead_blocks_the_transition():
     """The check of M4 can fail."""
-    world = World(Random(1), "disjoint", deaths=2)
+    world = JointSimulation(Random(1), "disjoint", deaths=2)
     world.dead.update(world.old[:2])
     world.run()
     assert world.violations["M4 stuck"]

@@ -10,7 +10,16 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dfs.volume import locks
-from dfs.volume.locks import END, EXCLUSIVE, SHARED, Circle, Full, Lock, LockTable, Place
+from dfs.volume.locks import (
+    END,
+    EXCLUSIVE,
+    SHARED,
+    LockDeadlock,
+    LockTable,
+    LockTarget,
+    RangeLock,
+    TooManyLocks,
+)
 from tests.pinned import expect_violation
 
 BYTES = 8  # of a file; the last one stands for all that follow
@@ -96,7 +105,9 @@ def pieces_are_joined(table):
 
 calls = st.tuples(
     st.sampled_from(("take", "take", "wait", "wait", "free", "free", "withdraw", "replace", "end")),
-    st.sampled_from((Place(1, False), Place(1, False), Place(2, False), Place(1, True))),
+    st.sampled_from(
+        (LockTarget(1, False), LockTarget(1, False), LockTarget(2, False), LockTarget(1, True))
+    ),
     st.integers(0, 3),
     st.sampled_from(KINDS),
     st.integers(0, BYTES - 1),
@@ -110,7 +121,7 @@ def compare(table, calls):
         owner, ticket = (who % 2, who), (who % 2, number)
         if place.flock:
             start, length = 0, BYTES
-        want = Lock(*reach(start, length), kind, owner)
+        want = RangeLock(*reach(start, length), kind, owner)
         if what in ("take", "wait"):
             rivals, waits = model.rivals(place, want), what == "wait"
             if rivals and place.flock:
@@ -123,7 +134,7 @@ def compare(table, calls):
                 else:
                     found = table.take(place, want)
                     assert (found.owner if found else None) in (rivals or {None})
-            except Circle:
+            except LockDeadlock:
                 assert circular
             else:
                 assert not circular
@@ -158,8 +169,8 @@ def compare(table, calls):
         assert bool(table) == bool(model.kinds or model.queue)
 
 
-RING = [("take", Place(1, False), i, 1, i, 0) for i in range(4)]
-RING += [("wait", Place(1, False), i, 1, (i + 1) % 4, 0) for i in range(4)]
+RING = [("take", LockTarget(1, False), i, 1, i, 0) for i in range(4)]
+RING += [("wait", LockTarget(1, False), i, 1, (i + 1) % 4, 0) for i in range(4)]
 
 
 @settings(max_examples=150)
@@ -216,7 +227,7 @@ def test_the_model_sees_a_broken_table(mutant):
         many = [
             (
                 random.choice(("take", "wait", "wait", "free")),
-                Place(1, False),
+                LockTarget(1, False),
                 random.randrange(4),
                 random.choice(KINDS),
                 random.randrange(BYTES),
@@ -231,34 +242,34 @@ def test_the_model_sees_a_broken_table(mutant):
 
 def test_what_a_session_has_is_replaced_in_one_step():
     """Nobody gets in between although all of it was given up for a moment."""
-    table, place = LockTable(), Place(1, False)
+    table, place = LockTable(), LockTarget(1, False)
     for start in (0, 10):
-        table.take(place, Lock(start, start + 5, EXCLUSIVE, (1, 1)))
-        table.wait((2, start), place, Lock(start, start, SHARED, (2, start)))
-    table.replace(1, [(place, Lock(0, 5, EXCLUSIVE, (1, 1)))])
+        table.take(place, RangeLock(start, start + 5, EXCLUSIVE, (1, 1)))
+        table.wait((2, start), place, RangeLock(start, start, SHARED, (2, start)))
+    table.replace(1, [(place, RangeLock(0, 5, EXCLUSIVE, (1, 1)))])
     assert table.decided == {(2, 10): True}
     assert [lock.owner for lock in table.at(place)] == [(1, 1), (2, 10)]
 
 
 def test_who_waits_is_served_in_order():
-    table, place = LockTable(), Place(1, True)
-    table.take(place, Lock(0, END, EXCLUSIVE, (1, 1)))
+    table, place = LockTable(), LockTarget(1, True)
+    table.take(place, RangeLock(0, END, EXCLUSIVE, (1, 1)))
     kinds = (SHARED, EXCLUSIVE, SHARED)
     for i, kind in enumerate(kinds):
-        assert not table.wait((2, i), place, Lock(0, END, kind, (2, i)))
-    table.free(place, Lock(0, END, 0, (1, 1)))
+        assert not table.wait((2, i), place, RangeLock(0, END, kind, (2, i)))
+    table.free(place, RangeLock(0, END, 0, (1, 1)))
     assert table.decided == {(2, 0): True, (2, 2): True}
     table.end(2)
     assert not table
 
 
 def test_a_file_has_room_for_so_many_locks_only(monkeypatch):
-    monkeypatch.setattr(locks, "MOST", 3)
-    table, place = LockTable(), Place(1, False)
+    monkeypatch.setattr(locks, "MAX_LOCKS", 3)
+    table, place = LockTable(), LockTarget(1, False)
     for i in range(3):
-        table.take(place, Lock(2 * i, 2 * i, SHARED, (1, 1)))
-    with pytest.raises(Full):
-        table.take(place, Lock(9, 9, SHARED, (1, 1)))
+        table.take(place, RangeLock(2 * i, 2 * i, SHARED, (1, 1)))
+    with pytest.raises(TooManyLocks):
+        table.take(place, RangeLock(9, 9, SHARED, (1, 1)))
     assert len(table.at(place)) == 3
 
 
@@ -297,11 +308,11 @@ def test_ranges_are_those_of_the_kernel(tmp_path_factory, calls):
     path = tmp_path_factory.getbasetemp() / "locked"
     path.write_bytes(bytes(BYTES))
     files = [open(path, "r+b") for _ in range(4)]
-    table, place = LockTable(), Place(1, False)
+    table, place = LockTable(), LockTarget(1, False)
     try:
         for who, kind, start, length in calls:
             start, end = reach(start, length)
-            want = Lock(start, end, kind or SHARED, (0, who))
+            want = RangeLock(start, end, kind or SHARED, (0, who))
             asked = fcntl.F_UNLCK if kind is None else (fcntl.F_RDLCK, fcntl.F_WRLCK)[kind]
             try:
                 fcntl.fcntl(files[who], fcntl.F_OFD_SETLK, flock_struct(asked, start, end))
@@ -314,7 +325,7 @@ def test_ranges_are_those_of_the_kernel(tmp_path_factory, calls):
                 assert (table.take(place, want) is None) == granted
             probe = {
                 (byte, (fcntl.F_RDLCK, fcntl.F_WRLCK)[kind]): any(
-                    table.conflicts(place, Lock(byte, byte, kind, (1, 9)))
+                    table.conflicts(place, RangeLock(byte, byte, kind, (1, 9)))
                 )
                 for byte in range(BYTES)
                 for kind in KINDS

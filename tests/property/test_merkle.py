@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.metadata.digests import REGISTERS, Digests, recompute
+from dfs.metadata.digests import REGISTERS, PartitionDigests, recompute
 from dfs.testing.sync_nodes import Rows, row_in
 
 changes = st.lists(
@@ -51,10 +51,10 @@ def apply(digests_class, sequence):
 @settings(max_examples=150)
 @given(steps)
 def test_incremental_equals_recomputed(sequence):
-    assert apply(Digests, sequence)
+    assert apply(PartitionDigests, sequence)
 
 
-class Forgetful(Digests):
+class Forgetful(PartitionDigests):
     """Mutant: the digest of a removed row stays."""
 
     def ops(self, changes):

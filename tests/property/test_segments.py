@@ -13,7 +13,7 @@ from dfs.chunks import format as chunks
 from dfs.chunkserver import writes
 from dfs.chunkserver.compaction import Compaction
 from dfs.chunkserver.records import TOMBSTONE
-from dfs.chunkserver.segments import Segments, StoreOptions, room_for
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.env import Env
 from dfs.errors import StoreFailed
 from dfs.testing.chunkcluster import SALT, SimClock
@@ -25,7 +25,7 @@ OPS = ("put", "put", "put", "put", "sync", "touch", "delete", "delete", "drop")
 RARE = ("compact", "crash", "reopen", "unhinted")
 BLOBS = [random.Random(i).randbytes(900 * (i + 1)) for i in range(10)]
 CHUNKS = [chunks.encode(b, SALT) for b in BLOBS]
-OPTIONS = StoreOptions(
+OPTIONS = ChunkStoreOptions(
     segment_size=20_000, reserve=0, hint_every=10_000, inline=3000, least_dead=2000, records=30
 )
 
@@ -33,7 +33,7 @@ OPTIONS = StoreOptions(
 class Model:
     """A store, what must be in it, and its compaction at work."""
 
-    def __init__(self, seed, store_class=Segments):
+    def __init__(self, seed, store_class=SegmentStore):
         self.rng = random.Random(seed)
         self.env = Env(SimClock(), SimDisk(self.rng), None, None, self.rng)
         self.store_class = store_class
@@ -96,7 +96,7 @@ class Model:
         size = sum(map(len, buffers))
         pages = None
         if self.rng.random() < 0.3:
-            pages, chunk = room_for(size)
+            pages, chunk = allocate_record(size)
             chunk[:] = b"".join(buffers)
         new = await self.store.put(chunk_id, buffers, size, len(BLOBS[i]), self.stamp, pages=pages)
         assert new == (i not in self.held)
@@ -167,7 +167,7 @@ class Model:
         self.sure = dict(found)  # a recovered store is durable: it was read from the disk
 
 
-def play(seed, steps, store_class=Segments):
+def play(seed, steps, store_class=SegmentStore):
     model = Model(seed, store_class)
     run_seeded(model.run, steps, seed=seed)
     return model
@@ -215,7 +215,7 @@ def only_chunks(again):
 
 
 MUTANTS = {
-    "unlinks what is not durable elsewhere": (Segments, "reap", without_sync),
+    "unlinks what is not durable elsewhere": (SegmentStore, "reap", without_sync),
     "frees what is not durable elsewhere": (Compaction, "_free", without_sync),
     "forgets tombstones": (writes, "_again", only_chunks),
 }
@@ -231,13 +231,13 @@ PINS = {
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_mutants_are_caught(mutant, monkeypatch):
-    sync = Segments.sync
+    sync = SegmentStore.sync
 
     async def sync_if_careful(store):
         if not CARELESS.get():
             await sync(store)
 
-    monkeypatch.setattr(Segments, "sync", sync_if_careful)
+    monkeypatch.setattr(SegmentStore, "sync", sync_if_careful)
     where, name, change = MUTANTS[mutant]
     monkeypatch.setattr(where, name, change(getattr(where, name)))
     expect_violation(lambda seed: play(seed, walk(seed)), *PINS[mutant])

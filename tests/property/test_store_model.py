@@ -18,10 +18,10 @@ from dfs.metadata.store import bloom, compaction, iterate
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.options import StoreOptions
-from dfs.metadata.store.reader import Reader
-from dfs.metadata.store.state import State
-from dfs.metadata.store.table import Table
+from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.reader import StoreReader
+from dfs.metadata.store.state import StoreState
+from dfs.metadata.store.table import SSTable
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 from dfs.testing.seeded import run_seeded
@@ -45,7 +45,7 @@ STEPS = st.lists(
     max_size=40,
 )
 GRACE = 3  # seconds by which the clock may be wrong for a while
-OPTIONS = StoreOptions(
+OPTIONS = LsmOptions(
     memtable_bytes=2500,
     block_bytes=200,
     table_bytes=800,
@@ -266,15 +266,15 @@ bloom_build, merge, stretches, copied = (
     bloom.build,
     compaction._merge,
     iterate.stretches,
-    State._copied,
+    StoreState._copied,
 )
 MUTANTS = {
     "a merge forgets what has expired": (compaction, "bury", _drop_expired),
     "a merge trusts its clock": (Maintenance, "_expired", _trusts_its_clock),
-    "inputs of a merge are not cut": (Table, "cut", _cut_nothing),
+    "inputs of a merge are not cut": (SSTable, "cut", _cut_nothing),
     "a snapshot shares the memtable": (Memtable, "copy", _shared_memtable),
-    "snapshots share an old copy": (State, "_copied", _reuses_the_copy),
-    "a get looks at no expiry": (Reader, "_alive", _never_expires),
+    "snapshots share an old copy": (StoreState, "_copied", _reuses_the_copy),
+    "a get looks at no expiry": (StoreReader, "_alive", _never_expires),
     "a filter forgets its last key": (bloom, "build", _forgetful_filter),
     "a merge prefers the oldest": (compaction, "_merge", _newest_first),
     "a scan prefers the oldest": (iterate, "stretches", _no_newer_first),

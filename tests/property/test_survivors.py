@@ -13,11 +13,11 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse import held, unsaved
-from dfs.fuse.slate import Slate
-from dfs.fuse.unsaved import KeptChanges
+from dfs.fuse.slate import HandoffLog
+from dfs.fuse.unsaved import LoggedChanges
 from dfs.ids import ROOT_INO
 from dfs.testing.seeded import run_seeded
 from tests.pinned import expect_violation
@@ -97,11 +97,11 @@ async def live(seed):
     file = os.memfd_create("slate")
     try:
         for life in range(LIVES):
-            slate = Slate(file, 1 << 22)
-            heir = held._Heir(slate, Succession())
+            slate = HandoffLog(file, 1 << 22)
+            heir = held._Heir(slate, SessionRecovery())
             options = {"flush": False, "delegate": True, "succession": heir}
             async with filesystem(home, seed=seed * 100 + life, **options) as fs:
-                changes = KeptChanges(slate)
+                changes = LoggedChanges(slate)
                 fs.files.dirty.unsaved = changes
                 fs.session.keep(changes)
                 restore = partial(changes.restore, fs, heir.outcome, lambda _, h=heir: h.own())
@@ -141,11 +141,15 @@ def forgetful(self, ino, upto):
 
 
 MUTANTS = {
-    "a commit covers what was written meanwhile": (KeptChanges, "committed", forgetful),
-    "a commit covers what is not restored yet": (KeptChanges, "mark", lambda self, _=0: self._last),
-    "operations are not kept": (KeptChanges, "changed", lambda *_: None),
-    "writes are not kept": (KeptChanges, "wrote", lambda *_: None),
-    "what was cut comes back": (KeptChanges, "cut", lambda *_: 0),
+    "a commit covers what was written meanwhile": (LoggedChanges, "committed", forgetful),
+    "a commit covers what is not restored yet": (
+        LoggedChanges,
+        "mark",
+        lambda self, _=0: self._last,
+    ),
+    "operations are not kept": (LoggedChanges, "changed", lambda *_: None),
+    "writes are not kept": (LoggedChanges, "wrote", lambda *_: None),
+    "what was cut comes back": (LoggedChanges, "cut", lambda *_: 0),
 }
 
 

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.client.session.delegation import Delegation
+from dfs.client.session.delegation import WriteLease
 from dfs.codec import pack, unpack
 from dfs.volume import effects as fx
 from dfs.volume import entries, items, tree
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.node import Missing
 from dfs.volume.overlay import Overlay
@@ -109,7 +109,7 @@ class Fetching:
         cache = NodeCache()
         while True:
             try:
-                root, new = fold(cache.get, root, SALT, wanted, TARGET)
+                root, new = build_checkpoint(cache.get, root, SALT, wanted, TARGET)
                 break
             except Missing as e:
                 cache.add({h: self.blobs[h] for h in e.hashes})
@@ -205,7 +205,7 @@ def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data
     follower = Fetching()
     follower.blobs = f.blobs
     follower.view.reset(f.view.root, 1)
-    here = Delegation()
+    here = WriteLease()
     waiting = []
 
     def confirm():

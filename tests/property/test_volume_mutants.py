@@ -95,11 +95,11 @@ def patch_creates(target, effects, _apply=fx.apply):
         _apply(target, (e,))
 
 
-def no_ranges(self, seq, effects, _record=window.Window.record):
+def no_ranges(self, seq, effects, _record=window.ConflictWindow.record):
     _record(self, seq, [e for e in effects if e[0] != fx.DELETE_RANGE])
 
 
-def no_groups(self, base, keys, groups=(), _changed_since=window.Window.changed_since):
+def no_groups(self, base, keys, groups=(), _changed_since=window.ConflictWindow.changed_since):
     return _changed_since(self, base, keys)
 
 
@@ -151,10 +151,10 @@ MUTANTS = [
     ),
     ("transaction", LocalTxn, "get", local_ranges_hide_nothing, (1, RESULT)),
     ("transaction", LocalTxn, "patch", local_patch_of_the_view, (2, "== reference(base, own)")),
-    ("window", window.Window, "record", no_ranges, (0, "changed_since(base, [key], [])")),
+    ("window", window.ConflictWindow, "record", no_ranges, (0, "changed_since(base, [key], [])")),
     (
         "window",
-        window.Window,
+        window.ConflictWindow,
         "changed_since",
         no_groups,
         (0, "changed_since(base, [], [key[:9]])"),

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from dfs.volume import effects as fx
 from dfs.volume import items, window
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 KEYS = [
     *(items.inode_key(i) for i in (1, 2)),
@@ -32,7 +32,7 @@ forget = st.tuples(st.just("forget"), st.integers(0, 6), st.just(None))
 steps = st.lists(st.one_of(record, record, record, look, forget), max_size=40)
 
 
-class Eager(Window):
+class Eager(ConflictWindow):
     """Indexes each entry as it comes."""
 
     def record(self, seq, effects):
@@ -40,7 +40,7 @@ class Eager(Window):
         self._index()
 
 
-class Lazy(Window):
+class Lazy(ConflictWindow):
     """The mutant: does not look at what waits when it is asked."""
 
     def changed_since(self, base, keys, groups=()):
@@ -104,7 +104,7 @@ def run(kind, script, limit, waiting):
 
 @given(steps, st.sampled_from([6, 12, 1000]), st.sampled_from([0, 3, 1000]))
 def test_no_answer_depends_on_when_entries_are_indexed(script, limit, waiting):
-    for lazy, eager in run(Window, script, limit, waiting):
+    for lazy, eager in run(ConflictWindow, script, limit, waiting):
         assert lazy == eager
 
 
@@ -114,7 +114,7 @@ def test_a_window_that_does_not_look_at_what_waits_is_found():
 
 
 def test_what_waits_is_bounded():
-    w = Window(0, 1 << 62)
+    w = ConflictWindow(0, 1 << 62)
     for seq in range(1, 5000):
         w.record(seq, [(fx.PUT, items.inode_key(seq), b"x" * 100)] * 3)
         assert sum(len(effects) for _, effects in w._entries) <= window.WAITING

@@ -7,11 +7,11 @@ import trio
 
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 
 
 async def test_a_partitioned_client_does_not_miss_the_file_of_a_new_one():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with world.filesystem(world.connect("first"), "v") as first:
             await trio.sleep(1)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing.gossip import Sim, address_of, key_of
+from dfs.testing.gossip import GossipSimulation, address_of, key_of
 from dfs.testing.scenario_gossip import ACTS, MUTANTS, play, run
 from tests.pinned import expect_violation
 from tests.tiers import tiered
@@ -75,7 +75,7 @@ def test_a_broken_rule_is_found(mutant):
 @pytest.mark.slow
 def test_news_reaches_all_in_few_rounds():
     """At 200 members a new boot is known everywhere within two seconds."""
-    sim = Sim(1, strict=False)
+    sim = GossipSimulation(1, strict=False)
     for number in range(200):
         sim.start(number, range(200))
     sim.run_until(60.0)
@@ -87,7 +87,7 @@ def test_news_reaches_all_in_few_rounds():
 
 
 def test_a_cluster_without_faults_is_never_suspicious():
-    sim = Sim(2, strict=False)
+    sim = GossipSimulation(2, strict=False)
     for number in range(30):
         sim.start(number, range(30))
     sim.run_until(300.0)

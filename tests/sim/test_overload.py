@@ -3,10 +3,10 @@
 import pytest
 
 from dfs.testing import scenario_overload
-from dfs.testing.scenario_overload import Load
+from dfs.testing.scenario_overload import OverloadShape
 
 # A quarter of the full load, on daemons that are four times slower still: the queues are as long.
-SMALL = Load(shared=3, alone=2, idle=10, slowdown=50, seconds=45)
+SMALL = OverloadShape(shared=3, alone=2, idle=10, slowdown=50, seconds=45)
 
 
 def test_writers_go_on_and_return_to_full_speed():

@@ -18,14 +18,14 @@ from dfs.errors import StoreFailed
 from dfs.groupsync import GroupSync
 from dfs.metadata.store import manifest, wal
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 from dfs.testing.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 
-OPTIONS = StoreOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
+OPTIONS = LsmOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
 WRITERS = 4
 
 
@@ -158,7 +158,7 @@ async def _sync_joins_the_running_one(self):
 
 
 MUTANTS = {
-    "batch returns before the sync": (wal.Log, "sync", _no_sync),
+    "batch returns before the sync": (wal.WriteAheadLog, "sync", _no_sync),
     "manifest is written in place": (manifest, "write", _careless_manifest),
     "directories are never synced": (SimDisk, "sync_dir", _no_sync_dir),
     "a torn tail stays in the log": (wal, "cut", _cut_nothing),

@@ -6,7 +6,7 @@ import pytest
 
 from dfs.errors import DfsError
 from dfs.metadata.digests import partition_of_row
-from dfs.testing.scenario_sync import HOUR, ViolationError, node_class, play
+from dfs.testing.scenario_sync import HOUR, SyncViolation, node_class, play
 from dfs.testing.sync_maps import NOW, first_map
 from dfs.testing.sync_nodes import key_row, run
 from tests.tiers import tiered
@@ -54,7 +54,7 @@ def test_nothing_comes_back(first):
     for seed in range(first, first + 30):
         try:
             play(seed)
-        except ViolationError as e:
+        except SyncViolation as e:
             raise AssertionError(f"seed {seed}: {e}") from e
 
 

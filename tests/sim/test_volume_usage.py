@@ -8,12 +8,12 @@ import trio
 from dfs.client.data.quota import set_limits
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
-from dfs.client.usage import Usage, survey
+from dfs.client.usage import VolumeUsage, survey
 from dfs.cluster.map import METADATA
 from dfs.errors import Fenced, NoQuorum
 from dfs.ids import ROOT_INO
-from dfs.metadata.home.routing import Homes
-from dfs.testing.wholecluster import make_world
+from dfs.metadata.home.routing import VolumeDispatcher
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import entries
 from tests.unit.client.support import write_file
 
@@ -22,9 +22,9 @@ from tests.unit.client.support import write_file
 def daemons(request, monkeypatch):
     """Older daemons lack the requests for usage and for withdrawing an open."""
     if request.param == "older":
-        handlers, new = Homes.handlers, {"vol.usage", "vol.usages", "vol.withdraw"}
+        handlers, new = VolumeDispatcher.handlers, {"vol.usage", "vol.usages", "vol.withdraw"}
         monkeypatch.setattr(
-            Homes,
+            VolumeDispatcher,
             "handlers",
             lambda self: {k: v for k, v in handlers(self).items() if k not in new},
         )
@@ -42,7 +42,7 @@ def leader(world, volume):
 
 
 async def test_usage_has_the_tree_the_journal_and_what_a_holder_has_synced(daemons):
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         used, empty = await make_volume(world, "used"), await make_volume(world, "empty")
         operator, chosen = world.connect("operator"), leader(world, empty).journal.chosen
         async with world.filesystem(world.connect("writer"), "used") as fs:
@@ -56,15 +56,15 @@ async def test_usage_has_the_tree_the_journal_and_what_a_holder_has_synced(daemo
                 await write_file(fs, ROOT_INO, b"%d" % size, bytes(100))
                 await fs.session.sync()
                 found = await survey(operator, [used, empty])
-                assert found[used] == Usage(size, size // 100 + 1, 1 << 20, 50)
-                assert found[empty] == Usage(0, 1, 0, 0)
+                assert found[used] == VolumeUsage(size, size // 100 + 1, 1 << 20, 50)
+                assert found[empty] == VolumeUsage(0, 1, 0, 0)
                 assert fs.session.here or daemons == "older"
         assert not leader(world, used).term.core.sessions
         assert leader(world, empty).journal.chosen == chosen or daemons == "older"
 
 
 async def test_usage_survives_a_silent_node_and_names_the_cause_without_a_majority():
-    async with make_world(Random(2)) as world:
+    async with make_whole_cluster(Random(2)) as world:
         volumes = [await make_volume(world, f"v{n}") for n in range(4)]
         operator = world.connect("operator")
         before = await survey(operator, volumes)
@@ -77,7 +77,7 @@ async def test_usage_survives_a_silent_node_and_names_the_cause_without_a_majori
 
 
 async def test_an_open_that_is_cancelled_at_any_moment_leaves_no_session(daemons):
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         volume, client = await make_volume(world, "v"), world.connect("client")
         async with open_session(client, volume):
             pass
@@ -91,7 +91,7 @@ async def test_an_open_that_is_cancelled_at_any_moment_leaves_no_session(daemons
 
 
 async def test_a_copy_of_an_open_that_comes_after_the_close_makes_no_session():
-    async with make_world(Random(4)) as world:
+    async with make_whole_cluster(Random(4)) as world:
         volume, client = await make_volume(world, "v"), world.connect("client")
         async with open_session(client, volume) as session:
             standing = session._standing

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.errors import Corrupt
-from dfs.grants import Grants, merged, status_for
+from dfs.grants import Grants, merge_siblings, status_for
 from dfs.ids import CLUSTER_SPACE, SYSTEM_VOLUME, USER_SPACE
 from dfs.wire.catalogue import METHODS
 
@@ -75,14 +75,16 @@ def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():
 
 
 def test_of_records_written_at_the_same_time_only_what_each_grants_counts():
-    assert merged(()) is None
-    assert merged((ALICE.encode(),)) == ALICE
+    assert merge_siblings(()) is None
+    assert merge_siblings((ALICE.encode(),)) == ALICE
     other = Grants(
         b"k1", admin=True, until=7, volumes={WRITE: ("write", False), OTHER: ("other", True)}
     )
-    both = merged((ALICE.encode(), other.encode()))
+    both = merge_siblings((ALICE.encode(), other.encode()))
     assert both == Grants(b"k1", until=7, volumes={WRITE: ("write", False)})
-    assert merged((ALICE.encode(), Grants(b"k2").encode())) is None  # two new credentials: neither
+    assert (
+        merge_siblings((ALICE.encode(), Grants(b"k2").encode())) is None
+    )  # two new credentials: neither
 
 
 @pytest.mark.parametrize(

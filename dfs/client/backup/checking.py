@@ -2,22 +2,22 @@
 
 from collections.abc import Callable
 
-from dfs.chunks.format import Header
-from dfs.client.backup.format import Chunk, Cut, End, Head, Reader
-from dfs.client.backup.sending import Sent, inline_size
+from dfs.chunks.format import ChunkHeader
+from dfs.client.backup.format import Cut, PartEnd, StreamChunk, StreamHead, StreamReader
+from dfs.client.backup.sending import SendResult, inline_size
 
 
 async def check(
-    reader: Reader,
+    reader: StreamReader,
     *,
     expect: Callable[[int], None] = lambda _: None,
     progress: Callable[[int], None] = lambda _: None,
-) -> tuple[Head, Sent]:
-    """Read a stream to its end; what it holds.  Raises what `Reader` raises.
+) -> tuple[StreamHead, SendResult]:
+    """Read a stream to its end; what it holds.  Raises what `StreamReader` raises.
 
     `expect` and `progress` are told of bytes of file data, as for `receive`.
     """
-    head, found = await reader.head(), Sent()
+    head, found = await reader.head(), SendResult()
     expect(head.size)
     if head.after:
         raise Cut(
@@ -26,20 +26,20 @@ async def check(
         )
     while True:
         frame = await reader.next()
-        if isinstance(frame, End):
+        if isinstance(frame, PartEnd):
             if frame.last:
                 await reader.finish()
                 return head, found
-        elif not isinstance(frame, Head):
+        elif not isinstance(frame, StreamHead):
             size = _add(found, frame)
             found.size += size
             progress(size)
 
 
-def _add(found: Sent, frame: Chunk | tuple[tuple[bytes, bytes | None], ...]) -> int:
+def _add(found: SendResult, frame: StreamChunk | tuple[tuple[bytes, bytes | None], ...]) -> int:
     """Count a frame; the bytes of file data in it."""
-    if isinstance(frame, Chunk):
+    if isinstance(frame, StreamChunk):
         found.chunks += 1
-        return Header.parse(frame.encoded).length
+        return ChunkHeader.parse(frame.encoded).length
     found.items += len(frame)
     return inline_size(frame)

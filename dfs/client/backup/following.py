@@ -1,8 +1,8 @@
 """How a received volume follows its source: which increments it applies, and which settings.
 
 A stream holds a tree exactly, including the settings of that time, so the settings that the source
-has when it sends travel separately, in the head (`Offer`).  The registry entry of the copy records
-what has arrived (`Record`), which makes these rules hold in any order of retries:
+has when it sends travel separately, in the head (`SourceSettings`).  The registry entry of the copy records
+what has arrived (`ReceiveRecord`), which makes these rules hold in any order of retries:
 
 - A setting follows the source unless it was changed on the copy.
 - A stream that was written before one that has already arrived changes no setting.
@@ -12,29 +12,29 @@ what has arrived (`Record`), which makes these rules hold in any order of retrie
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from dfs.client.backup.format import Head, check_items
+from dfs.client.backup.format import StreamHead, check_items
 from dfs.client.registry import RECEIVED
-from dfs.client.settings import Present, Settings
+from dfs.client.settings import CurrentSettings, VolumeSettings
 from dfs.errors import DfsError, InvalidArgument
 
-OFFER = "settings"  # the key in `Head.params`; receivers of 0.2 ignore it
+SETTINGS_KEY = "settings"  # the key in `StreamHead.params`; receivers of 0.2 ignore it
 
 
-class Offer(NamedTuple):
+class SourceSettings(NamedTuple):
     """The settings that the volume with the id `source` had at entry `seq` of its journal."""
 
-    settings: Settings
+    settings: VolumeSettings
     source: bytes
     seq: int
 
     @classmethod
-    def of(cls, head: Head) -> "Offer | None":
+    def of(cls, head: StreamHead) -> "SourceSettings | None":
         """The offer in a stream, or None if it has none.  Raises `InvalidArgument`."""
-        if OFFER not in head.params:
+        if SETTINGS_KEY not in head.params:
             return None
         try:
-            found = head.params[OFFER]
-            offer = cls(Settings().changed(found), found["source"], found["seq"])
+            found = head.params[SETTINGS_KEY]
+            offer = cls(VolumeSettings().changed(found), found["source"], found["seq"])
             offer.check()
         except (DfsError, TypeError, LookupError) as e:
             raise InvalidArgument(f"the stream has invalid settings for the volume: {e}") from e
@@ -45,16 +45,16 @@ class Offer(NamedTuple):
         types = [type(value) for value in (*self.settings, self.source, self.seq)]
         if types != [int, int, int, bytes, bytes, int]:
             raise InvalidArgument("a value has the wrong type")
-        if edits := self.settings.edits(Settings()):
+        if edits := self.settings.edits(VolumeSettings()):
             check_items(tuple(edits), b"")
 
 
-def offered(present: Present, source: bytes) -> dict[str, Any]:
-    """What a sender adds to `Head.params`."""
-    return {OFFER: present.settings.in_params({"source": source, "seq": present.seq})}
+def settings_params(present: CurrentSettings, source: bytes) -> dict[str, Any]:
+    """What a sender adds to `StreamHead.params`."""
+    return {SETTINGS_KEY: present.settings.in_params({"source": source, "seq": present.seq})}
 
 
-class Record(NamedTuple):
+class ReceiveRecord(NamedTuple):
     """What a volume has received.  It is stored in the registry parameter `RECEIVED`."""
 
     # The newest state that has arrived:
@@ -66,29 +66,31 @@ class Record(NamedTuple):
     seq: int = 0
     # Settings that came from the source, the newest last.  There are several while it is not
     # certain that the volume has taken the newest.
-    sent: tuple[Settings, ...] = ()
+    sent: tuple[VolumeSettings, ...] = ()
 
     @classmethod
-    def of(cls, params: Mapping[str, Any]) -> "Record":
+    def of(cls, params: Mapping[str, Any]) -> "ReceiveRecord":
         """The record of a volume; empty if it has received nothing, or only from 0.2."""
         found = params.get(RECEIVED, {})
         record = cls(**{name: found[name] for name in cls._fields if name in found})
-        return record._replace(sent=tuple(map(Settings().changed, found.get("sent", ()))))
+        return record._replace(sent=tuple(map(VolumeSettings().changed, found.get("sent", ()))))
 
     def as_params(self) -> dict[str, Any]:
         """The registry parameters that store the record."""
-        return {RECEIVED: {**self._asdict(), "sent": tuple(map(Settings._asdict, self.sent))}}
+        return {RECEIVED: {**self._asdict(), "sent": tuple(map(VolumeSettings._asdict, self.sent))}}
 
-    def is_ahead_of(self, head: Head) -> bool:
+    def is_ahead_of(self, head: StreamHead) -> bool:
         """Whether a later state of the source has arrived, and the stream does not start there."""
         starts_there = head.base == self.root and head.base_snapshot in ("", self.snapshot)
         return head.time < self.time and not starts_there
 
-    def with_state(self, head: Head, snapshot: str) -> "Record":
+    def with_state(self, head: StreamHead, snapshot: str) -> "ReceiveRecord":
         """The record after the state of a stream has arrived under the name `snapshot`."""
         return self._replace(snapshot=snapshot, root=head.root, time=head.time)
 
-    def with_source_settings(self, offer: Offer | None, base: Settings, new: Settings) -> "Record":
+    def with_source_settings(
+        self, offer: SourceSettings | None, base: VolumeSettings, new: VolumeSettings
+    ) -> "ReceiveRecord":
         """The record after a stream has arrived whose trees hold the settings `base` and `new`."""
         sent = self.sent or (base,)
         if offer is None:  # an older sender: only a change between the two trees is news
@@ -97,20 +99,22 @@ class Record(NamedTuple):
             return self
         return self._replace(source=offer.source, seq=offer.seq, sent=_added(sent, offer.settings))
 
-    def follow(self, present: Settings) -> Settings:
+    def follow(self, present: VolumeSettings) -> VolumeSettings:
         """The settings that a copy gets which has the settings `present`."""
         return _merged(present, self.sent, self.sent[-1]) if self.sent else present
 
-    def applied(self) -> "Record":
+    def applied(self) -> "ReceiveRecord":
         """The record after the volume has taken the newest settings."""
         return self._replace(sent=self.sent[-1:])
 
 
-def _added(sent: tuple[Settings, ...], newest: Settings) -> tuple[Settings, ...]:
+def _added(sent: tuple[VolumeSettings, ...], newest: VolumeSettings) -> tuple[VolumeSettings, ...]:
     return (*(settings for settings in sent if settings != newest), newest)
 
 
-def _merged(present: Settings, inherited: tuple[Settings, ...], new: Settings) -> Settings:
+def _merged(
+    present: VolumeSettings, inherited: tuple[VolumeSettings, ...], new: VolumeSettings
+) -> VolumeSettings:
     """`present`, with the value of `new` for each setting that has an inherited value."""
     return present.changed(
         {

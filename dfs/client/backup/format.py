@@ -13,7 +13,7 @@ and goes on in frames, big endian:
     proof     16  BLAKE3 of the proof before (of the first frame: magic and version), length, kind
                   and body; of a CHUNK its id stands for the body, because that proves the rest
 
-    HEAD   first in each part: a map, see `Head`; whoever reads ignores keys he does not know
+    HEAD   first in each part: a map, see `StreamHead`; whoever reads ignores keys he does not know
     CHUNK  32 bytes of the chunk's id, then the chunk as it is stored (`dfs.chunks.format`)
     ITEMS  ((key, value or None: it is gone), ...), of `dfs.volume.items`, keys ascending through
            all parts
@@ -47,7 +47,7 @@ MAGIC = b"\x89DFS\r\n\x1a\n"
 VERSION = 1
 HEAD, CHUNK, ITEMS, END = range(4)
 PROOF = 16
-MOST = {  # bytes of a body
+MAX_BODY = {  # bytes of a body
     HEAD: 64 << 10,
     CHUNK: DIGEST_SIZE + chunks.MAX_ENCODED,
     ITEMS: 1 << 20,
@@ -65,7 +65,7 @@ Offload = Callable[..., Awaitable[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class StreamHead:
     """What a stream holds."""
 
     salt: bytes  # of the volume: ids of chunks and the tree depend on it
@@ -81,14 +81,14 @@ class Head:
     params: Mapping[str, Any] = field(default_factory=dict)  # what was chosen for the volume
 
 
-class Chunk(NamedTuple):
+class StreamChunk(NamedTuple):
     """A chunk as it is stored, verified."""
 
     chunk_id: bytes
     encoded: Buffer
 
 
-class End(NamedTuple):
+class PartEnd(NamedTuple):
     """The end of a part."""
 
     last: bool
@@ -101,7 +101,7 @@ class End(NamedTuple):
         return _END.pack(self.last, self.chunks, self.items, len(self.key), self.key)
 
     @classmethod
-    def decode(cls, body: Buffer) -> "End":
+    def decode(cls, body: Buffer) -> "PartEnd":
         """Parse the body of the frame; raises `Corrupt`."""
         if len(body) != _END.size:
             raise Corrupt(f"an end frame of {len(body)} bytes")
@@ -109,14 +109,14 @@ class End(NamedTuple):
         return cls(last, chunk_count, item_count, key[:length])
 
     @classmethod
-    def of_tail(cls, tail: bytes) -> "End | None":
+    def of_tail(cls, tail: bytes) -> "PartEnd | None":
         """What the last `TAIL` bytes of a file say; None if no part ends there."""
         if len(tail) < TAIL or not tail.startswith(_FRAME.pack(_END.size, END)):
             return None
         return cls.decode(tail[_FRAME.size : -PROOF])
 
 
-Frame = Head | Chunk | tuple[Change, ...] | End
+Frame = StreamHead | StreamChunk | tuple[Change, ...] | PartEnd
 
 
 class Cut(Corrupt):
@@ -126,7 +126,7 @@ class Cut(Corrupt):
 # ---------------------------------------------------------------------------------------- writing
 
 
-class Writer:
+class StreamWriter:
     """Makes the frames of one part: each call returns buffers to be written in order."""
 
     def __init__(self) -> None:
@@ -135,7 +135,7 @@ class Writer:
         self._chunks = self._items = 0
         self._key = b""
 
-    def head(self, head: Head) -> list[Buffer]:
+    def head(self, head: StreamHead) -> list[Buffer]:
         """The beginning."""
         self._key = head.after
         self._proof = _START.pack(MAGIC, VERSION)
@@ -158,11 +158,13 @@ class Writer:
 
     def end(self, *, last: bool) -> list[Buffer]:
         """The end of the part."""
-        return self._frame(END, End(last, self._chunks, self._items, self._key).encode())
+        return self._frame(END, PartEnd(last, self._chunks, self._items, self._key).encode())
 
     def _frame(self, kind: int, body: bytes) -> list[Buffer]:
-        if len(body) > MOST[kind]:
-            raise InvalidArgument(f"a frame of {len(body)} bytes exceeds the limit of {MOST[kind]}")
+        if len(body) > MAX_BODY[kind]:
+            raise InvalidArgument(
+                f"a frame of {len(body)} bytes exceeds the limit of {MAX_BODY[kind]}"
+            )
         start = _FRAME.pack(len(body), kind)
         self._proof = _prove(self._proof, start, body)
         return [start + body + self._proof]
@@ -178,7 +180,7 @@ def _prove(before: bytes, start: bytes, body: Buffer) -> bytes:
 # ---------------------------------------------------------------------------------------- reading
 
 
-class Reader:
+class StreamReader:
     """Reads a stream, all parts of it, and checks what it reads.
 
     Raises `Corrupt` that says where, `Cut`, and `WrongVersion` for a stream of a later version.
@@ -191,15 +193,15 @@ class Reader:
         self._name = name
         self._offload = offload
         self._proof = b""
-        self._head: Head | None = None
+        self._head: StreamHead | None = None
         self._key = b""  # the last one
         self._chunks = self._items = 0
         self._ended = True  # a part: another one may begin
 
-    async def head(self) -> Head:
+    async def head(self) -> StreamHead:
         """The head of the first part."""
         frame = await self.next()
-        assert isinstance(frame, Head)  # noqa: S101 - `_check` sees to it
+        assert isinstance(frame, StreamHead)  # noqa: S101 - `_check` sees to it
         return frame
 
     async def next(self) -> Frame:
@@ -209,7 +211,7 @@ class Reader:
         began = self.at
         start = await self._exactly(_FRAME.size)
         length, kind = _FRAME.unpack(start)
-        if kind not in MOST or length > MOST[kind]:
+        if kind not in MAX_BODY or length > MAX_BODY[kind]:
             raise self._corrupt(f"a frame of kind {kind} with {length} bytes", began)
         if kind == CHUNK and length < DIGEST_SIZE:
             raise self._corrupt("a chunk without an id", began)
@@ -222,13 +224,13 @@ class Reader:
         try:
             if kind == CHUNK:
                 return await self._chunk(body)
-            return self._parsed(kind, End.decode(body) if kind == END else unpack(body))
+            return self._parsed(kind, PartEnd.decode(body) if kind == END else unpack(body))
         except (DfsError, TypeError, ValueError, LookupError, AttributeError) as e:
             raise self._corrupt(str(e), began) from e
 
     async def skip(self) -> None:
         """Read the rest of the stream and discard it, so that its sender can finish."""
-        while not (isinstance(frame := await self.next(), End) and frame.last):
+        while not (isinstance(frame := await self.next(), PartEnd) and frame.last):
             pass
 
     async def finish(self) -> None:
@@ -281,11 +283,13 @@ class Reader:
     def _corrupt(self, what: str, at: int) -> Corrupt:
         return Corrupt(f"{self._name} is damaged at byte {at}: {what}; copy it or send it again")
 
-    async def _chunk(self, body: memoryview) -> Chunk:
+    async def _chunk(self, body: memoryview) -> StreamChunk:
         if self._ended or self._head is None:
             raise Corrupt("a chunk precedes the header")
-        chunk = Chunk(bytes(body[:DIGEST_SIZE]), body[DIGEST_SIZE:])
-        header: chunks.Header = await self._offload(chunks.verify, chunk.encoded, chunk.chunk_id)
+        chunk = StreamChunk(bytes(body[:DIGEST_SIZE]), body[DIGEST_SIZE:])
+        header: chunks.ChunkHeader = await self._offload(
+            chunks.verify, chunk.encoded, chunk.chunk_id
+        )
         if header.salt != self._head.salt:
             raise Corrupt("a chunk of another volume")
         self._chunks += 1
@@ -296,7 +300,7 @@ class Reader:
             raise Corrupt("the header is missing or is not the first frame of its part")
         if kind == HEAD:
             return self._begun(body)
-        if isinstance(body, End):
+        if isinstance(body, PartEnd):
             return self._done(body)
         changed: tuple[Change, ...] = body
         check_items(changed, self._key)
@@ -304,9 +308,9 @@ class Reader:
         self._items += len(changed)
         return changed
 
-    def _begun(self, body: Any) -> Head:
-        known = {f.name for f in fields(Head)}
-        head = Head(**{key: value for key, value in body.items() if key in known})
+    def _begun(self, body: Any) -> StreamHead:
+        known = {f.name for f in fields(StreamHead)}
+        head = StreamHead(**{key: value for key, value in body.items() if key in known})
         _check_head(head)
         before = self._head
         if before is not None and (
@@ -321,7 +325,7 @@ class Reader:
         self._chunks = self._items = 0
         return head
 
-    def _done(self, end: End) -> End:
+    def _done(self, end: PartEnd) -> PartEnd:
         if end != (end.last, self._chunks, self._items, self._key):
             raise Corrupt(
                 "the number of items or chunks in the part differs from the recorded number"
@@ -348,7 +352,7 @@ def effect(key: bytes, value: bytes | None) -> Effect:
     return (DELETE, key) if value is None else (PUT, key, value)
 
 
-def _check_head(head: Head) -> None:
+def _check_head(head: StreamHead) -> None:
     hashes = [head.root] if head.base is None else [head.root, head.base]
     texts = (head.volume, head.snapshot, head.base_snapshot)
     numbers = (head.part, head.time, head.size)

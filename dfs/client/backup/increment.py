@@ -20,11 +20,11 @@ from functools import partial
 from typing import Any
 
 from dfs.client import states
-from dfs.client.backup.following import Offer, Record
-from dfs.client.backup.format import Head
-from dfs.client.backup.receiving import Received
+from dfs.client.backup.following import ReceiveRecord, SourceSettings
+from dfs.client.backup.format import StreamHead
+from dfs.client.backup.receiving import ReceiveResult
 from dfs.client.backup.sending import differences
-from dfs.client.past.kept import Kept, kept
+from dfs.client.past.kept import RestorePoints, read_restore_points
 from dfs.client.registry import (
     PENDING,
     RECEIVING,
@@ -36,8 +36,8 @@ from dfs.client.registry import (
 )
 from dfs.client.rollback import roll_back
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import mark
-from dfs.client.settings import KINDS, Settings, read_settings
+from dfs.client.session.marking import force_checkpoint
+from dfs.client.settings import KINDS, VolumeSettings, read_settings
 from dfs.client.snapshots import check_there, delete_snapshot
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
@@ -51,7 +51,7 @@ SUFFIX = ".receiving"
 LONGEST = 63  # letters of a volume's name
 _NO_FILES = KINDS | {items.ORPHAN, items.USAGE}  # item types that change without any file changing
 
-Fill = Callable[[VolumeInfo], Awaitable[Received]]  # receives the stream into a volume
+Fill = Callable[[VolumeInfo], Awaitable[ReceiveResult]]  # receives the stream into a volume
 
 
 def staging_name(name: str) -> str:
@@ -62,10 +62,10 @@ def staging_name(name: str) -> str:
     return name + SUFFIX
 
 
-async def bring_forward(
+async def apply_increment(
     volumes: Registry,
     name: str,
-    head: Head,
+    head: StreamHead,
     params: dict[str, object],
     fill: Fill,
     new: State,
@@ -73,7 +73,7 @@ async def bring_forward(
     by: str,
     force: bool,
     skip: Callable[[], Awaitable[None]],
-) -> Received:
+) -> ReceiveResult:
     """Make the volume `name` what the stream says.
 
     `new`: how the new state is to be listed.  `force`: end the sessions of who has it open.
@@ -89,16 +89,18 @@ async def bring_forward(
             f"{e}; the stream contains only the changes since {_base(head)}: send a full stream"
             " first, without --from"
         ) from e
-    there = await volumes.read(partial(kept, info=info))
+    there = await volumes.read(partial(read_restore_points, info=info))
     state = next((s for s in there.snapshots if s.name == new.name), None)
-    known = Record.of(info.params).root
+    known = ReceiveRecord.of(info.params).root
     if state is None:
         received = await _stage(volumes, info, head, params, fill)
         state = new
         received.applied = await _list(volumes, info, head, state, received.settings)
     elif state.root == head.root:
         await skip()
-        received = Received(repeated=True, applied=await _is_due(volumes, info, head, there, state))
+        received = ReceiveResult(
+            repeated=True, applied=await _is_due(volumes, info, head, there, state)
+        )
     else:
         raise AlreadyExists(
             f"volume {name} has a different snapshot named {new.name}: delete it first, or send a"
@@ -113,12 +115,12 @@ async def bring_forward(
 
 
 async def _is_due(
-    volumes: Registry, info: VolumeInfo, head: Head, there: Kept, state: State
+    volumes: Registry, info: VolumeInfo, head: StreamHead, there: RestorePoints, state: State
 ) -> bool:
     """Whether a volume still has to be rolled to a snapshot that has arrived before."""
     if PENDING in info.params:
         return bool(info.params[PENDING] == state.name)
-    record = Record.of(info.params)
+    record = ReceiveRecord.of(info.params)
     if (record.snapshot, record.root) == (state.name, state.root) or record.is_ahead_of(head):
         return False
     # A receiver of 0.2 has left no note.  Moving on from the base loses nothing, provided that
@@ -127,7 +129,7 @@ async def _is_due(
         return False
     if not any(other.root == head.base for other in there.by_time()):
         return False
-    now = await mark(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+    now = await force_checkpoint(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
     return await _same_files(volumes, info, head.base or EMPTY, now.root)
 
 
@@ -146,7 +148,7 @@ async def _apply(
     `earlier`: the roots of the states that it probably held.
     """
     info = await volumes.find(name)
-    record = Record.of(info.params)
+    record = ReceiveRecord.of(info.params)
     try:
         before = await roll_back(
             volumes, name, state.name, by=by, force=force, adjust=record.follow
@@ -160,10 +162,12 @@ async def _apply(
         ) from e
 
     def applied(params: dict[str, Any]) -> dict[str, Any]:
-        return params | record.applied().as_params() if Record.of(params) == record else params
+        return (
+            params | record.applied().as_params() if ReceiveRecord.of(params) == record else params
+        )
 
     await volumes.session.transact(partial(change_params, info=info, change=applied))
-    there = await volumes.read(partial(kept, info=info))
+    there = await volumes.read(partial(read_restore_points, info=info))
     others = {s.root for s in there.snapshots if s.name != before.name}
     unchanged = before.root in others
     listed = others | {s.root for s in there.history}
@@ -214,8 +218,8 @@ async def _staging(volumes: Registry, name: str) -> VolumeInfo | None:
 
 
 async def _stage(
-    volumes: Registry, info: VolumeInfo, head: Head, params: dict[str, object], fill: Fill
-) -> Received:
+    volumes: Registry, info: VolumeInfo, head: StreamHead, params: dict[str, object], fill: Fill
+) -> ReceiveResult:
     """Receive the stream into the staging volume."""
     name = staging_name(info.name)
     chosen = {**params, ROOT: head.base, RECEIVING: head.root}
@@ -224,7 +228,7 @@ async def _stage(
         await volumes.delete(name)  # a part of other changes is of no use
 
     def start(txn: Txn) -> VolumeInfo:
-        there = kept(txn, info)
+        there = read_restore_points(txn, info)
         if not any(state.root == head.base for state in there.by_time()):
             raise NotFound(
                 f"volume {info.name} does not have the base of this incremental stream,"
@@ -238,17 +242,19 @@ async def _stage(
 
 
 async def _list(
-    volumes: Registry, info: VolumeInfo, head: Head, state: State, in_new: Settings
+    volumes: Registry, info: VolumeInfo, head: StreamHead, state: State, in_new: VolumeSettings
 ) -> bool:
     """Add the state that has arrived to the snapshots; whether the volume is to be rolled to it."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
-    now = await mark(cluster, info.volume_id, deadline=deadline)
+    now = await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     in_base = await read_settings(
         FixedSession(cluster, info.volume_id, info.params, head.base or EMPTY, 0, deadline=deadline)
     )
 
     def arrived(params: dict[str, Any]) -> dict[str, Any]:
-        record = Record.of(params).with_source_settings(Offer.of(head), in_base, in_new)
+        record = ReceiveRecord.of(params).with_source_settings(
+            SourceSettings.of(head), in_base, in_new
+        )
         params = {**params, FOREIGN: True}  # its clones have inode numbers from elsewhere, too
         if record.is_ahead_of(head):
             return params | record.as_params()
@@ -262,5 +268,5 @@ async def _list(
     return await volumes.session.transact(write)
 
 
-def _base(head: Head) -> str:
+def _base(head: StreamHead) -> str:
     return f"snapshot {head.base_snapshot}" if head.base_snapshot else "an unnamed restore point"

@@ -9,21 +9,21 @@ The only place of this package that knows how old chunks may be when a commit na
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from dfs.client.backup.format import Chunk
+from dfs.client.backup.format import StreamChunk
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.client.session.session import Session
 from dfs.errors import Corrupt, NotFound
 
 if TYPE_CHECKING:
     from dfs.codec import Buffer
 
-KNOWN = 100_000  # ids of chunks that are remembered
-HELD = 64 << 20  # bytes of chunks that nothing names yet; a sender has half of that at most
-NAMED = 0  # instead of a stamp: the volume's tree names it, so nobody takes it away
+MAX_REMEMBERED = 100_000  # ids of chunks that are remembered
+MAX_BUFFERED = 64 << 20  # bytes of chunks that nothing names yet; a sender has half of that at most
+REFERENCED = 0  # instead of a stamp: the volume's tree names it, so nobody takes it away
 
 
-class Landing:
+class IncomingChunks:
     """Puts chunks for the commits of one session, and says how old they are."""
 
     def __init__(self, session: Session, chunks: ChunkClient) -> None:
@@ -35,13 +35,13 @@ class Landing:
         self._held: dict[bytes, Buffer] = {}  # encoded, the latest last
         self._held_bytes = 0
 
-    async def put(self, chunk: Chunk) -> None:
+    async def put(self, chunk: StreamChunk) -> None:
         """Store a chunk; raises what `ChunkClient.put` raises."""
         self._hold(chunk)
         began, least = self._session.cluster.clock.elapsed_ns(), self._session.least_stamp
         (stamp,) = await self._chunks.renew([chunk.chunk_id], least=least)
         if stamp < least or stamp < 0:
-            prepared = Prepared(chunk.chunk_id, (chunk.encoded,), ())
+            prepared = PreparedChunk(chunk.chunk_id, (chunk.encoded,), ())
             stamp = await self._chunks.put_prepared(prepared, least=least)
             self.stored += len(chunk.encoded)
         self._note(chunk.chunk_id, stamp or began)
@@ -62,8 +62,8 @@ class Landing:
                 self._note(
                     chunk_id, (stamp if young else await self._again(chunk_id, least)) or began
                 )
-        stamps = [self._known.get(chunk_id, NAMED) for chunk_id in wanted]
-        return min((stamp for stamp in stamps if stamp != NAMED), default=0)
+        stamps = [self._known.get(chunk_id, REFERENCED) for chunk_id in wanted]
+        return min((stamp for stamp in stamps if stamp != REFERENCED), default=0)
 
     async def _again(self, chunk_id: bytes, least: int) -> int:
         """Put a chunk that fewer servers have than should, or with older stamps; its stamp."""
@@ -74,13 +74,13 @@ class Landing:
                 f"a file needs chunk {chunk_id.hex()[:16]}, which is neither in the stream nor in"
                 " this cluster"
             ) from e
-        prepared = Prepared(chunk_id, (encoded,), ())
+        prepared = PreparedChunk(chunk_id, (encoded,), ())
         return await self._chunks.put_prepared(prepared, durable=True, least=least)
 
     def mark_referenced(self, ids: Iterable[bytes]) -> None:
         """The commit that names these chunks is done."""
         for chunk_id in ids:
-            self._note(chunk_id, NAMED)
+            self._note(chunk_id, REFERENCED)
             self._held_bytes -= len(self._held.pop(chunk_id, b""))
 
     def mark_outdated(self, ids: Iterable[bytes]) -> None:
@@ -88,14 +88,14 @@ class Landing:
         for chunk_id in ids:
             self._known.pop(chunk_id, None)
 
-    def _hold(self, chunk: Chunk) -> None:
+    def _hold(self, chunk: StreamChunk) -> None:
         self._held_bytes += len(chunk.encoded) - len(self._held.pop(chunk.chunk_id, b""))
         self._held[chunk.chunk_id] = chunk.encoded
-        while self._held_bytes > HELD:
+        while self._held_bytes > MAX_BUFFERED:
             self._held_bytes -= len(self._held.pop(next(iter(self._held))))
 
     def _note(self, chunk_id: bytes, stamp: int) -> None:
         self._known.pop(chunk_id, None)
         self._known[chunk_id] = stamp
-        if len(self._known) > KNOWN:
+        if len(self._known) > MAX_REMEMBERED:
             del self._known[next(iter(self._known))]

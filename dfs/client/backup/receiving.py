@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.chunks.format import Header
-from dfs.client.backup.format import Change, Chunk, End, Head, Reader, effect
-from dfs.client.backup.landing import Landing
+from dfs.chunks.format import ChunkHeader
+from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader, effect
+from dfs.client.backup.landing import IncomingChunks
 from dfs.client.backup.sending import chunk_of, inline_size
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import Session
-from dfs.client.settings import Settings, read_settings
+from dfs.client.settings import VolumeSettings, read_settings
 from dfs.codec import pack, unpack
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.volume import items
@@ -32,12 +32,12 @@ from dfs.volume.view import Txn, View
 
 PUTS = 8  # chunks that are stored at the same time
 GROUPS = 2  # of items that wait for their turn to be committed
-FOLD = 300.0  # seconds that the homes may take to make a tree of the rest
+CHECKPOINT_TIMEOUT = 300.0  # seconds that the homes may take to make a tree of the rest
 SCAN = 1024  # items looked at in one go
 CURSOR = items.xattr_key(items.REGISTRY_INO, b"dfs.receiving")  # no file has this inode number
 
 
-class Cursor(NamedTuple):
+class ReceiveCursor(NamedTuple):
     """How far a volume is: it has the items of a stream up to `key`."""
 
     root: bytes
@@ -50,14 +50,14 @@ class Cursor(NamedTuple):
         return items.encode_xattr(pack(tuple(self)))
 
 
-def read_cursor(txn: Txn) -> Cursor | None:
+def read_cursor(txn: Txn) -> ReceiveCursor | None:
     """The cursor of a volume that has not arrived completely."""
     value = txn.get(CURSOR)
-    return None if value is None else Cursor(*unpack(items.decode_xattr(value)))
+    return None if value is None else ReceiveCursor(*unpack(items.decode_xattr(value)))
 
 
 @dataclass(slots=True)
-class Received:
+class ReceiveResult:
     """What was received: `size` in plain bytes of file data."""
 
     items: int = 0
@@ -69,7 +69,7 @@ class Received:
     snapshot: str = ""  # under which it is kept
     root: bytes = b""
     before: str = ""  # the snapshot of what the volume was, if somebody had changed it
-    settings: Settings = field(default_factory=Settings)  # in the tree that has arrived
+    settings: VolumeSettings = field(default_factory=VolumeSettings)  # in the tree that has arrived
     repeated: bool = False  # the volume had this state already
     applied: bool = True  # False: the volume's files were left as they were
 
@@ -81,18 +81,18 @@ class _Group(NamedTuple):
     puts: list[trio.Event]
 
 
-class Receiver:
+class StreamReceiver:
     """Fills one volume from one stream."""
 
     def __init__(
         self,
         session: Session,
-        landing: Landing,
-        reader: Reader,
+        landing: IncomingChunks,
+        reader: StreamReader,
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
         """`session`: exclusive, at the volume; `progress` is told of plain bytes that arrived."""
-        self.received = Received()
+        self.received = ReceiveResult()
         self._session = session
         self._landing = landing
         self._reader = reader
@@ -101,7 +101,7 @@ class Receiver:
         self._over = False  # there is something else beyond it
         self._failure: DfsError | None = None  # of storing
 
-    async def run(self, head: Head) -> Received:
+    async def run(self, head: StreamHead) -> ReceiveResult:
         """Receive what follows the head of the first part.
 
         Raises `Corrupt`, `Cut`, `InvalidArgument` for a stream that begins too late, and what
@@ -124,10 +124,10 @@ class Receiver:
         self.received.stored = self._landing.stored
         return self.received
 
-    async def _begin(self, head: Head) -> None:
+    async def _begin(self, head: StreamHead) -> None:
         """Find out what is there."""
 
-        def look(txn: Txn) -> tuple[Cursor | None, bool]:
+        def look(txn: Txn) -> tuple[ReceiveCursor | None, bool]:
             return read_cursor(txn), next(iter(self._session.view.scan()), None) is None
 
         await self._session.refresh()
@@ -143,7 +143,7 @@ class Receiver:
                 " without --resume"
             )
         if self._over and not self.received.resumed:  # nobody can go on with what was there
-            fresh = Cursor(head.root, head.base, b"", over=True).encode()
+            fresh = ReceiveCursor(head.root, head.base, b"", over=True).encode()
             await self._session.transact(lambda txn: txn.put(CURSOR, fresh))
 
     # ------------------------------------------------------------------------------------ reading
@@ -153,20 +153,20 @@ class Receiver:
         puts: list[trio.Event] = []
         while True:
             frame = await self._reader.next()
-            if isinstance(frame, Chunk):
+            if isinstance(frame, StreamChunk):
                 done = trio.Event()
                 puts.append(done)
                 await room.acquire_on_behalf_of(done)
                 nursery.start_soon(self._put, frame, done, room)
-            elif isinstance(frame, End):
+            elif isinstance(frame, PartEnd):
                 if frame.last:
                     return
-            elif not isinstance(frame, Head):
+            elif not isinstance(frame, StreamHead):
                 await groups.send(_Group(frame, puts))
                 puts = []
 
-    async def _put(self, chunk: Chunk, done: trio.Event, room: trio.CapacityLimiter) -> None:
-        length = Header.parse(chunk.encoded).length
+    async def _put(self, chunk: StreamChunk, done: trio.Event, room: trio.CapacityLimiter) -> None:
+        length = ChunkHeader.parse(chunk.encoded).length
         try:
             await self._landing.put(chunk)
         except DfsError as e:
@@ -180,7 +180,7 @@ class Receiver:
     # --------------------------------------------------------------------------------- committing
 
     async def _commit_all(
-        self, head: Head, ready: "trio.MemoryReceiveChannel[_Group]", scope: trio.CancelScope
+        self, head: StreamHead, ready: "trio.MemoryReceiveChannel[_Group]", scope: trio.CancelScope
     ) -> None:
         try:
             async for group in ready:
@@ -196,7 +196,7 @@ class Receiver:
         if self._failure is not None:
             scope.cancel()
 
-    async def _commit(self, head: Head, changed: Sequence[Change]) -> None:
+    async def _commit(self, head: StreamHead, changed: Sequence[Change]) -> None:
         last = changed[-1][0]
         if self._over:
             await self._clear(last + b"\0", {key for key, _ in changed})
@@ -206,7 +206,7 @@ class Receiver:
             if key[8] == items.EXTENT and value is not None and (chunk := chunk_of(value))
         ]
         wanted = [effect(key, value) for key, value in changed]
-        cursor = Cursor(head.root, head.base, last, self._over).encode()
+        cursor = ReceiveCursor(head.root, head.base, last, self._over).encode()
 
         def write(txn: Txn) -> None:
             txn.extend(wanted)
@@ -243,12 +243,14 @@ class Receiver:
                 return
             start = found[-1][0] + b"\0"
 
-    async def _finish(self, head: Head) -> None:
+    async def _finish(self, head: StreamHead) -> None:
         """Remove the cursor, and prove that everything has arrived."""
         if self._over:
             await self._clear(None, set())
         await self._session.transact(lambda txn: txn.delete(CURSOR))
-        now_is = await mark(self._session.cluster, self._session.volume, deadline=FOLD)
+        now_is = await force_checkpoint(
+            self._session.cluster, self._session.volume, deadline=CHECKPOINT_TIMEOUT
+        )
         if now_is.root != head.root:
             raise Corrupt(
                 f"the received volume has tree root {now_is.root.hex()[:16]}, but the stream"

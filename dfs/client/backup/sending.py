@@ -12,8 +12,8 @@ from typing import Protocol
 
 import trio
 
-from dfs.client.backup.format import Change, Head, Writer
-from dfs.client.past.places import Places
+from dfs.client.backup.format import Change, StreamHead, StreamWriter
+from dfs.client.past.places import TreePaths
 from dfs.client.session.fixed import FixedSession
 from dfs.codec import Buffer
 from dfs.errors import DfsError, FsError, NoQuorum
@@ -28,10 +28,10 @@ ITEMS = 800  # in one frame, which becomes a transaction
 ITEM_BYTES = 256 << 10
 CHUNK_BYTES = 32 << 20  # before the items that name them
 AHEAD = 8  # chunks that are fetched while others are written
-KNOWN = 100_000  # ids of chunks that are remembered: they are not sent again
+MAX_REMEMBERED = 100_000  # ids of chunks that are remembered: they are not sent again
 
 
-class Chunks(Protocol):
+class EncodedChunkSource(Protocol):
     """Where chunks come from."""
 
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
@@ -39,7 +39,7 @@ class Chunks(Protocol):
         ...
 
 
-class Sink(Protocol):
+class StreamSink(Protocol):
     """Where a stream goes."""
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
@@ -57,7 +57,7 @@ class Sink(Protocol):
 
 
 @dataclass(slots=True)
-class Sent:
+class SendResult:
     """What was sent: `size` in plain bytes of file data."""
 
     items: int = 0
@@ -77,14 +77,14 @@ class _Fetched:
     error: DfsError | None = None
 
 
-class Sender:
+class StreamSender:
     """Sends one difference."""
 
     def __init__(
         self,
         there: FixedSession,
-        chunks: Chunks,
-        sink: Sink,
+        chunks: EncodedChunkSource,
+        sink: StreamSink,
         *,
         alive: Callable[[], Awaitable[None]],
         progress: Callable[[int], None] = lambda _: None,
@@ -93,7 +93,7 @@ class Sender:
 
         `alive` is awaited now and then; `progress` is told of plain bytes that were written.
         """
-        self.sent = Sent()
+        self.sent = SendResult()
         self._there = there
         self._chunks = chunks
         self._sink = sink
@@ -101,7 +101,7 @@ class Sender:
         self._progress = progress
         self._known: dict[bytes, None] = {}  # chunks that the receiver has, the latest last
 
-    async def run(self, head: Head) -> Sent:
+    async def run(self, head: StreamHead) -> SendResult:
         """Send what comes after `head.after`; raises what reading and writing raise."""
         error: Exception | None = None
         pieces, ahead = trio.open_memory_channel[_Fetched | list[Change] | DfsError](AHEAD)
@@ -118,16 +118,16 @@ class Sender:
 
     async def _write(
         self,
-        head: Head,
+        head: StreamHead,
         ahead: "trio.MemoryReceiveChannel[_Fetched | list[Change] | DfsError]",
     ) -> None:
-        writer, sink, sent = Writer(), self._sink, self.sent
+        writer, sink, sent = StreamWriter(), self._sink, self.sent
         await sink.write(writer.head(head))
         full = False  # the part: whatever comes next is in another one
         async for piece in ahead:
             if full and not isinstance(piece, DfsError):
                 await sink.write(writer.end(last=False))
-                head, writer = replace(head, part=head.part + 1), Writer()
+                head, writer = replace(head, part=head.part + 1), StreamWriter()
                 await sink.next_part(head.part)
                 await sink.write(writer.head(head))
                 full = False
@@ -156,7 +156,7 @@ class Sender:
 
     async def _produce(
         self,
-        head: Head,
+        head: StreamHead,
         pieces: "trio.MemorySendChannel[_Fetched | list[Change] | DfsError]",
         nursery: trio.Nursery,
     ) -> None:
@@ -211,13 +211,13 @@ class Sender:
         known = self._known
         known.pop(chunk_id, None)
         known[chunk_id] = None
-        if len(known) > KNOWN:
+        if len(known) > MAX_REMEMBERED:
             del known[next(iter(known))]
 
-    async def _unreadable(self, head: Head, ino: int, error: DfsError) -> DfsError:
+    async def _unreadable(self, head: StreamHead, ino: int, error: DfsError) -> DfsError:
         """What to raise when a chunk of a file cannot be read: a part of a state is none."""
         try:
-            names = await Places(self._there, head.root, {}).path_of(ino)
+            names = await TreePaths(self._there, head.root, {}).path_of(ino)
         except FsError:
             names = None
         file = f"inode {ino:x}" if names is None else os.fsdecode(b"/" + b"/".join(names))

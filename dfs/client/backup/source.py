@@ -7,24 +7,31 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.backup.following import offered
-from dfs.client.backup.format import Head
-from dfs.client.past.kept import Kept, kept
+from dfs.client.backup.following import settings_params
+from dfs.client.backup.format import StreamHead
+from dfs.client.past.kept import RestorePoints, read_restore_points
 from dfs.client.pins import Pin, pin
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
-from dfs.client.settings import present_for
+from dfs.client.settings import current_settings_for
 from dfs.client.snapshots import flush_volume
 from dfs.client.states import State, until
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.volume import items
 from dfs.volume.history import PARAMETER
 
-CHOSEN = ("chunk_size", "compress", "class", "quota_bytes", "quota_inodes", PARAMETER)  # travel
-CLEANING = 5.0  # seconds for giving up what nobody will go on with
+SENT_PARAMS = (
+    "chunk_size",
+    "compress",
+    "class",
+    "quota_bytes",
+    "quota_inodes",
+    PARAMETER,
+)  # travel
+CLEANUP_TIMEOUT = 5.0  # seconds for giving up what nobody will go on with
 
 
-class Token(NamedTuple):
+class ResumeToken(NamedTuple):
     """Where a stream was cut: which tree, and the last item that has arrived."""
 
     root: bytes
@@ -35,7 +42,7 @@ class Token(NamedTuple):
         return f"{self.root.hex()}-{self.key.hex()}"
 
     @classmethod
-    def parse(cls, text: str) -> "Token | None":
+    def parse(cls, text: str) -> "ResumeToken | None":
         """What `str` made; None for an empty one; raises `InvalidArgument`."""
         if not text.strip():
             return None
@@ -48,11 +55,11 @@ class Token(NamedTuple):
         )
 
 
-class Source(NamedTuple):
+class SendSource(NamedTuple):
     """A state that is held, and the session that reads it."""
 
     there: FixedSession
-    head: Head
+    head: StreamHead
     pins: tuple[Pin, ...]
     silent: tuple[str, ...]  # who has it open and did not commit what was written before
 
@@ -72,18 +79,18 @@ async def source(
     resume: str = "",
     by: str = "",
     lasting: Callable[[], bool] = lambda: True,
-) -> AsyncIterator[Source]:
+) -> AsyncIterator[SendSource]:
     """A state of a volume for the length of the block.
 
     `at`: a snapshot or a time, as of `dfs.client.past`; default: now, with all that was written
     before, which is kept under a name meanwhile.  If the block fails that stays, for a day, so that
-    what was sent can be continued: `resume` is a `Token`.  `lasting` says then whether anybody has
+    what was sent can be continued: `resume` is a `ResumeToken`.  `lasting` says then whether anybody has
     a part of it.  `since`: only what has changed since that state.
 
     Raises `VolumeNotFound`, `NotFound` and `InvalidArgument` for states that are not there.
     """
-    token, info = Token.parse(resume), await volumes.find(volume)
-    there = await volumes.read(partial(kept, info=info))
+    token, info = ResumeToken.parse(resume), await volumes.find(volume)
+    there = await volumes.read(partial(read_restore_points, info=info))
     now = volumes.cluster.clock.time_ns()
     wanted = there.find(at, now) if at else None
     if token is not None:
@@ -104,10 +111,10 @@ async def source(
             deadline=volumes.session.deadline,
         )
         usage = await session.read(lambda txn: txn.get(items.USAGE_KEY))
-        params = {key: info.params[key] for key in CHOSEN if key in info.params}
-        if (present := await present_for(session)) is not None:
-            params |= offered(present, info.volume_id)
-        head = Head(
+        params = {key: info.params[key] for key in SENT_PARAMS if key in info.params}
+        if (present := await current_settings_for(session)) is not None:
+            params |= settings_params(present, info.volume_id)
+        head = StreamHead(
             salt=info.params["salt"],
             root=state.root,
             base=None if base is None else base.root,
@@ -119,10 +126,10 @@ async def source(
             size=0 if usage is None or base is not None else items.decode_usage(usage)[0],
             params=params,
         )
-        yield Source(session, head, tuple(pins), silent)
+        yield SendSource(session, head, tuple(pins), silent)
     except BaseException:
         if not lasting():
-            with trio.move_on_after(CLEANING, shield=True), contextlib.suppress(DfsError):
+            with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), contextlib.suppress(DfsError):
                 await _drop(pins)
         raise
     await _drop(pins)
@@ -138,7 +145,7 @@ def _shown(state: State | None) -> str:
     return state.name if state is not None and until(state.name) is None else ""
 
 
-def _resumed(there: Kept, token: Token, wanted: State | None, at: str) -> State:
+def _resumed(there: RestorePoints, token: ResumeToken, wanted: State | None, at: str) -> State:
     """The state that was sent before; raises `NotFound` if it was given up."""
     if wanted is not None:
         if wanted.root != token.root:

@@ -6,12 +6,12 @@ from functools import partial
 from typing import Any
 
 from dfs.client import states
-from dfs.client.backup.following import Offer, Record
-from dfs.client.backup.format import Cut, Head, Reader
-from dfs.client.backup.increment import bring_forward, staging_name
-from dfs.client.backup.landing import Landing
-from dfs.client.backup.receiving import Received, Receiver, read_cursor
-from dfs.client.backup.source import Token
+from dfs.client.backup.following import ReceiveRecord, SourceSettings
+from dfs.client.backup.format import Cut, StreamHead, StreamReader
+from dfs.client.backup.increment import apply_increment, staging_name
+from dfs.client.backup.landing import IncomingChunks
+from dfs.client.backup.receiving import ReceiveResult, StreamReceiver, read_cursor
+from dfs.client.backup.source import ResumeToken
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.registry import (
     CREATED,
@@ -24,9 +24,9 @@ from dfs.client.registry import (
     check_name,
     complete,
 )
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
-from dfs.client.settings import Settings
+from dfs.client.settings import VolumeSettings
 from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
@@ -42,21 +42,21 @@ _NUMBERS = ("chunk_size", "quota_bytes", "quota_inodes")
 async def receive(
     volumes: Registry,
     name: str,
-    reader: Reader,
+    reader: StreamReader,
     make_chunks: MakeChunks,
     *,
     by: str = "",
     force: bool = False,
     expect: Callable[[int], None] = lambda _: None,
     progress: Callable[[int], None] = lambda _: None,
-) -> Received:
+) -> ReceiveResult:
     """Make the volume `name` from a stream, or go on with one that was cut.
 
     Nobody can open it before all of it is there.  A stream that has only what has changed brings a
     volume forward that has the state before (`increment`); `force` ends the sessions of who has it
     open then.  `expect` is told how many bytes there will be, as far as is known, `progress` of
     those that arrived.  Raises `AlreadyExists`, `InUse` while somebody else receives it, and what
-    `Receiver.run` raises.
+    `StreamReceiver.run` raises.
     """
     check_name(name)
     head = await reader.head()
@@ -73,7 +73,7 @@ async def receive(
         await _publish(volumes, info, head, state, received.settings, by)
         received.snapshot = state.name
     else:
-        received = await bring_forward(
+        received = await apply_increment(
             *(volumes, name, head, params, fill, state), by=by, force=force, skip=reader.skip
         )
     received.root = head.root
@@ -81,13 +81,18 @@ async def receive(
 
 
 async def _publish(
-    volumes: Registry, info: VolumeInfo, head: Head, state: State, own: Settings, by: str
+    volumes: Registry,
+    info: VolumeInfo,
+    head: StreamHead,
+    state: State,
+    own: VolumeSettings,
+    by: str,
 ) -> None:
     """Give a volume the settings of its source instead of its `own`, and let clients open it."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
     record = (
-        Record()
-        .with_source_settings(Offer.of(head), own, own)
+        ReceiveRecord()
+        .with_source_settings(SourceSettings.of(head), own, own)
         .with_state(head, state.name)
         .applied()
     )
@@ -111,7 +116,7 @@ async def _publish(
     await volumes.session.transact(publish)
 
 
-async def _check_new(volumes: Registry, name: str, head: Head) -> None:
+async def _check_new(volumes: Registry, name: str, head: StreamHead) -> None:
     """Raise `AlreadyExists` that says what to do about a volume of that name."""
     there = next((v for v in await volumes.list() if v.name == name and v.state == CREATED), None)
     if there is None:
@@ -131,18 +136,18 @@ async def _check_new(volumes: Registry, name: str, head: Head) -> None:
 
 async def _fill(
     volumes: Registry,
-    head: Head,
-    reader: Reader,
+    head: StreamHead,
+    reader: StreamReader,
     make_chunks: MakeChunks,
     by: str,
     progress: Callable[[int], None],
     name: str,
     info: VolumeInfo,
-) -> Received:
+) -> ReceiveResult:
     """Have a volume hold what the stream says; `name`: of the one that people know."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
     try:  # in the end it is needed, and then it would be late to find out
-        await mark(cluster, info.volume_id, deadline=deadline)
+        await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     except UnknownMethod as e:
         raise UnknownMethod(
             "a metadata daemon runs a version that cannot receive volumes: upgrade all metadata"
@@ -151,9 +156,9 @@ async def _fill(
     async with open_session(
         cluster, info.volume_id, mode="rwx", name=by, deadline=deadline
     ) as session:
-        landing = Landing(session, make_chunks(info.params))
+        landing = IncomingChunks(session, make_chunks(info.params))
         try:
-            return await Receiver(session, landing, reader, progress).run(head)
+            return await StreamReceiver(session, landing, reader, progress).run(head)
         except Cut as e:
             raise Cut(
                 f"{e}; the received part of volume {name} is kept: send the rest with `dfs send"
@@ -173,10 +178,10 @@ async def token(volumes: Registry, name: str) -> str:
     ) as session:
         await session.refresh()
         cursor = await session.read(read_cursor)
-    return "" if cursor is None or not cursor.key else str(Token(cursor.root, cursor.key))
+    return "" if cursor is None or not cursor.key else str(ResumeToken(cursor.root, cursor.key))
 
 
-def _params(head: Head) -> dict[str, Any]:
+def _params(head: StreamHead) -> dict[str, Any]:
     """What was chosen for the volume that was sent, as far as we know what it means."""
     found: dict[str, Any] = {"salt": head.salt, FOREIGN: True}
     for key in (*_CHOSEN, *_NUMBERS):
@@ -185,7 +190,7 @@ def _params(head: Head) -> dict[str, Any]:
             if not (_is_number(value) if key in _NUMBERS else type(value) is _CHOSEN[key]):
                 raise InvalidArgument(f"the stream has {value!r} as the volume's {key}")
             found[key] = value
-    if (offer := Offer.of(head)) is not None and offer.settings.secret:
+    if (offer := SourceSettings.of(head)) is not None and offer.settings.secret:
         found[SEALED_KEY] = offer.settings.secret  # marks the volume as encrypted
     history.policy_of(found)  # or the collector would find out
     return found
@@ -195,7 +200,7 @@ def _is_number(value: Any) -> bool:
     return type(value) is int and 0 <= value < 1 << 63
 
 
-def _state(head: Head, by: str) -> State:
+def _state(head: StreamHead, by: str) -> State:
     """The state that has arrived, under its old name, or one after its time."""
     name = head.snapshot
     if name:

@@ -23,18 +23,18 @@ import trio
 
 from dfs.buffers import immutable
 from dfs.chunks import format as chunks
-from dfs.client.chunks.put import Put
+from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.reader import ChunkReader
-from dfs.client.chunks.store import Prepared
-from dfs.client.chunks.touch import Touch
+from dfs.client.chunks.store import PreparedChunk
+from dfs.client.chunks.touch import ChunkTouch
 from dfs.clock import Clock
 from dfs.cluster import chunkhomes
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import DfsError, StaleEpoch
 from dfs.ids import with_copies
-from dfs.rounds import round_of
-from dfs.rpc.descriptors import machine as this_machine
+from dfs.rounds import gc_cycle_of
+from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.threads import ThreadPool
 
 if TYPE_CHECKING:
@@ -108,8 +108,8 @@ class ChunkClient:
             machine=this_machine() if machine is None else machine,
         )
         # Chunks that no server has yet; who prepared them owns them.
-        self._prepared: WeakValueDictionary[bytes, Prepared] = WeakValueDictionary()
-        self._unsynced: dict[bytes, Put] = {}
+        self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
+        self._unsynced: dict[bytes, ChunkPut] = {}
         self._unsynced_bytes = 0
         self._in_flight = 0
         self._behind: dict[int, int] = {}  # node -> bytes sent to it and not answered
@@ -155,7 +155,7 @@ class ChunkClient:
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
-    async def prepare(self, data: Buffer | Sequence[Buffer]) -> Prepared:
+    async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
         """Hash and encode a chunk; see `dfs.client.chunks.store.ChunkStore.prepare`.
 
         Does not yield up to 64 KiB.  Raises `InvalidArgument` for a size outside the limits.
@@ -169,7 +169,7 @@ class ChunkClient:
         chunk_id = with_copies(chunk_id, copies)
         prepared = self._prepared.get(chunk_id)  # equal data under way already: one object for both
         if prepared is None:
-            prepared = self._prepared[chunk_id] = Prepared(chunk_id, buffers, pieces)
+            prepared = self._prepared[chunk_id] = PreparedChunk(chunk_id, buffers, pieces)
         return prepared
 
     def _encode(self, pieces: list[Buffer]) -> tuple[list[Buffer], bytes, list[Buffer]]:
@@ -183,13 +183,15 @@ class ChunkClient:
         return pieces, chunk_id, buffers
 
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Send a prepared chunk to >= W servers; see `put` for what that means and raises.
 
         Returns the stamp of their copies, see `dfs.client.chunks.store.ChunkStore.put_prepared`.
         """
-        put = Put(self, prepared.chunk_id, prepared.buffers, durable=durable, least=round_of(least))
+        put = ChunkPut(
+            self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
+        )
         await self._wait_for_room(put)
         await self._send(put)
         stamp = put.settled()
@@ -211,7 +213,7 @@ class ChunkClient:
         if size < 0:
             self._room.unpark_all()
 
-    async def _wait_for_room(self, put: Put) -> None:
+    async def _wait_for_room(self, put: ChunkPut) -> None:
         """Wait until the budget of bytes allows the put, and W servers take it."""
         put.aim()
         while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or not put.is_quorum(
@@ -219,7 +221,7 @@ class ChunkClient:
         ):
             await self._room.park()
 
-    async def _send(self, put: Put) -> None:
+    async def _send(self, put: ChunkPut) -> None:
         """Send until W servers have it; raises when they cannot be had."""
         self._in_flight += put.size
         put.start()
@@ -247,12 +249,12 @@ class ChunkClient:
                 self._in_flight += put.size
             put.start()
 
-    def put_ended(self, put: Put) -> None:
+    def put_ended(self, put: ChunkPut) -> None:
         """Every server asked so far has answered: its bytes are not in flight any more."""
         self._in_flight -= put.size
         self._room.unpark_all()
 
-    def _keep(self, put: Put) -> None:
+    def _keep(self, put: ChunkPut) -> None:
         old = self._unsynced.pop(put.chunk_id, None)
         self._unsynced_bytes += put.size - (old.size if old else 0)
         self._unsynced[put.chunk_id] = put
@@ -303,13 +305,13 @@ class ChunkClient:
             if again:
                 await self._put_all_again(again)
 
-    def _proven(self, put: Put) -> None:
+    def _proven(self, put: ChunkPut) -> None:
         """W servers have it durably: its buffers need not be kept, unless for a later put."""
         if self._unsynced.get(put.chunk_id) is put:
             del self._unsynced[put.chunk_id]
             self._unsynced_bytes -= put.size
 
-    async def _sync_servers(self, puts: list[Put]) -> set[bytes]:
+    async def _sync_servers(self, puts: list[ChunkPut]) -> set[bytes]:
         """Ask every server that acknowledged something to sync; ids that fewer than W proved.
 
         Returns as soon as every chunk is proven, or when all answered or were silent for long.
@@ -361,7 +363,7 @@ class ChunkClient:
         """COMPAT(0.2): the number of `provers`."""
         return len(self.provers(acks, runs))
 
-    async def _put_all_again(self, puts: list[Put]) -> None:
+    async def _put_all_again(self, puts: list[ChunkPut]) -> None:
         """Servers restarted or vanished since they acknowledged: send the kept buffers again.
 
         Each waits for disks, which a few at a time share.  After an error nothing new is sent.
@@ -371,7 +373,7 @@ class ChunkClient:
 
         async def send() -> None:
             for put in left:
-                again = Put(self, put.chunk_id, put.buffers, durable=True, least=put.least)
+                again = ChunkPut(self, put.chunk_id, put.buffers, durable=True, least=put.least)
                 self._reputs += 1
                 try:
                     await self._send(again)
@@ -401,7 +403,7 @@ class ChunkClient:
         0 before the first round of the collector, -1: put it.  `least` stands for the stamp of a
         server of a version without rounds, which deletes nothing.
         """
-        touch = Touch(self.rpc, self.get_map, self.clock, self.quorum, least=least)
+        touch = ChunkTouch(self.rpc, self.get_map, self.clock, self.quorum, least=least)
         return await touch.ask(ids)
 
     # ------------------------------------------------------------------------------------ reading

@@ -26,13 +26,13 @@ ABSENT = ("absent", "quarantined")  # a server's word that it has none
 Progress = Callable[[str, int, int], None]  # (what, done, total)
 
 
-class Copies:
+class ChunkReplicas:
     """What the servers say of one chunk: node number -> "ok", "absent", "quarantined", or why not.
 
     `homes` should have it; `others` are asked only when no home has a good one.
     """
 
-    __slots__ = ("replicas", "others")
+    __slots__ = ("others", "replicas")
 
     def __init__(self, homes: dict[int, str], others: dict[int, str]) -> None:
         """As the servers answered."""
@@ -60,12 +60,12 @@ class Copies:
         return [n for n, state in said.items() if state != GOOD and state not in ABSENT]
 
 
-async def count(
+async def check_replicas(
     cluster: Cluster, chunks: Iterable[bytes], progress: Progress | None = None
-) -> dict[bytes, Copies]:
+) -> dict[bytes, ChunkReplicas]:
     """What the servers say of each chunk."""
     wanted = sorted(chunks)
-    found: dict[bytes, Copies] = {}
+    found: dict[bytes, ChunkReplicas] = {}
 
     async def worker(pending: Iterator[bytes]) -> None:
         for chunk_id in pending:
@@ -80,7 +80,7 @@ async def count(
     return found
 
 
-async def missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes, tuple[int, ...]]:
+async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes, tuple[int, ...]]:
     """Those that no server which answers holds -> the numbers of the servers that do not answer.
 
     Servers look into their indexes, a thousand chunks at a time, and read nothing.  Most chunks are
@@ -116,7 +116,7 @@ async def missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes, tupl
     while True:
         first: dict[int, list[bytes]] = {}
         for chunk_id in left:
-            for home in chunkhomes.homes_of(node_map, chunk_id)[turn : turn + 1]:
+            for home in chunkhomes.replicas_of(node_map, chunk_id)[turn : turn + 1]:
                 first.setdefault(home, []).append(chunk_id)
         if not first:
             break
@@ -130,13 +130,13 @@ async def missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes, tupl
 
 async def wait_repaired(
     cluster: Cluster, chunks: Iterable[bytes], *, patience: float = PATIENCE
-) -> dict[bytes, Copies]:
+) -> dict[bytes, ChunkReplicas]:
     """Wait until each home that answers has a good copy; returns what the servers said last.
 
     Gives up what has no good copy anywhere, and the rest when nothing got better for `patience`
     seconds.
     """
-    found = await count(cluster, chunks)
+    found = await check_replicas(cluster, chunks)
     best, since = -1, trio.current_time()
     while True:
         left = [chunk_id for chunk_id, copies in found.items() if copies.repairable]
@@ -146,13 +146,13 @@ async def wait_repaired(
         if not left or trio.current_time() - since >= patience:
             return found
         await trio.sleep(AGAIN)
-        found.update(await count(cluster, left))
+        found.update(await check_replicas(cluster, left))
 
 
-async def _ask_all(cluster: Cluster, chunk_id: bytes) -> Copies:
+async def _ask_all(cluster: Cluster, chunk_id: bytes) -> ChunkReplicas:
     node_map = cluster.get_map()
-    homes = chunkhomes.homes_of(node_map, chunk_id)
-    copies = Copies({n: await _ask(cluster, n, chunk_id) for n in homes}, {})
+    homes = chunkhomes.replicas_of(node_map, chunk_id)
+    copies = ChunkReplicas({n: await _ask(cluster, n, chunk_id) for n in homes}, {})
     if not copies.good:
         numbers = [n.number for n in node_map.nodes if n.chunk_addr and n.number not in homes]
         copies.others = {n: await _ask(cluster, n, chunk_id) for n in numbers}

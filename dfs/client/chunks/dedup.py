@@ -5,12 +5,12 @@ from typing import Any
 import trio
 
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 
 TOUCH_PATIENCE = 2.0  # seconds to wait for servers to say that they have a chunk already
 
 
-class DedupChunks(ChunkClient):
+class DedupChunkClient(ChunkClient):
     """A chunk client that asks first and sends only chunks that W servers do not have.
 
     The question costs a round trip and 50 bytes per chunk; for a copy of data that the cluster has
@@ -23,7 +23,7 @@ class DedupChunks(ChunkClient):
         self.known_bytes = 0  # plain bytes that did not have to be sent
 
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """See `ChunkClient.put_prepared`."""
         stamp = -1

@@ -16,7 +16,7 @@ from dfs.cluster import chunkhomes
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority
 from dfs.errors import DfsError, DiskFull, NoQuorum, Outdated, StaleEpoch, Unreachable
-from dfs.rounds import stamp_of
+from dfs.rounds import gc_epoch_of
 
 if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 TIMEOUT = 20.0  # seconds of one request
 
 
-class Put:
+class ChunkPut:
     """One chunk on its way: who has it, who failed, who is next."""
 
     __slots__ = (
@@ -162,7 +162,7 @@ class Put:
         """The stamp that W copies have at least, 0 before the first round; others do not count."""
         known = sorted((self.rounds.get(node, 0) for node in self.acks), reverse=True)
         self.least = known[self.wanted - 1]
-        return stamp_of(self.least) if self.least else 0
+        return gc_epoch_of(self.least) if self.least else 0
 
     def enough(self) -> bool:
         """Whether a write quorum has the chunk."""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.chunks import format as chunks
-from dfs.client.chunks.shortcut import Shortcut
+from dfs.client.chunks.shortcut import ShortCircuitReader
 from dfs.clock import Clock
 from dfs.cluster import chunkhomes
 from dfs.cluster.map import CHUNK, ClusterMap
@@ -37,7 +37,7 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -63,7 +63,7 @@ class ChunkReader:
         machine: bytes = b"",
     ) -> None:
         """See `ChunkClient`."""
-        self.short_circuit = Shortcut(rpc, get_map, clock, machine)
+        self.short_circuit = ShortCircuitReader(rpc, get_map, clock, machine)
         self.sealer: Sealer | None = None
         self._rpc = rpc
         self._get_map = get_map
@@ -73,7 +73,7 @@ class ChunkReader:
         self._offload = offload
         self._inline = inline
         self._latency: dict[int, float] = {}
-        self._silence = silence_of(rpc, clock)
+        self._silence = unresponsive_nodes_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
 
     def order(self, chunk_id: bytes) -> list[int]:

@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 
-from dfs.client.chunks.store import ChunkStore, Prepared
+from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.clock import Clock
 from dfs.errors import DfsError
 
 
-async def renewed(
+async def renew_chunks(
     store: ChunkStore,
     clock: Clock,
     chunks: Mapping[bytes, int],
@@ -36,6 +36,6 @@ async def renewed(
                 continue
             prepared = await store.prepare(data)
             if prepared.chunk_id != chunk_id:  # another number of copies is asked for now
-                prepared = Prepared(chunk_id, prepared.buffers, prepared.pieces)
+                prepared = PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
             stamps[i] = await store.put_prepared(prepared, durable=True, least=least)
     return min(stamps) or began

@@ -80,7 +80,7 @@ class _Place:
         self.spot = spot  # run_id, segment, offset, stored and plain length
         self.file = file
         self.base = 0  # where the first block is, once `_prove` read the header; 0 before
-        self.header: chunks.Header
+        self.header: chunks.ChunkHeader
 
 
 class _Quick:
@@ -115,13 +115,13 @@ class _Quick:
         return data
 
 
-class Shortcut:
+class ShortCircuitReader:
     """Places of chunks on this machine; call from the loop, start `run` before use."""
 
     def __init__(
         self, rpc: Rpc, get_map: Callable[[], ClusterMap], clock: Clock, machine: bytes
     ) -> None:
-        """`machine`: `dfs.rpc.descriptors.machine()`; with b"" every read goes over the network."""
+        """`machine`: `dfs.rpc.descriptors.boot_id()`; with b"" every read goes over the network."""
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
@@ -351,7 +351,7 @@ class Shortcut:
 def _prove(place: _Place, chunk_id: bytes) -> None:
     """Read the header at a place and prove that it is the chunk's; blocking."""
     _, _, offset, _, plain = place.spot
-    header = chunks.Header.parse(os.pread(place.file.fd, chunks.header_size(plain), offset))
+    header = chunks.ChunkHeader.parse(os.pread(place.file.fd, chunks.header_size(plain), offset))
     header.verify_id(chunk_id)
     header.sealer = place.sealer
     if header.length != plain:

@@ -12,7 +12,7 @@ from dfs.env import Buffers
 from dfs.errors import InvalidArgument
 
 
-class Prepared:
+class PreparedChunk:
     """A chunk that is hashed and encoded but perhaps not sent; immutable.
 
     Attributes: `chunk_id`; `length` in plain bytes; `buffers`, what goes over the wire, header
@@ -61,7 +61,7 @@ class ChunkStore(Protocol):
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...  # noqa: D102
 
-    async def prepare(self, data: Buffers) -> Prepared:
+    async def prepare(self, data: Buffers) -> PreparedChunk:
         """Hash and encode a chunk: its id is known before anything of it is sent.
 
         Extents may name it at once where nobody else sees them: until the put has ended, and as
@@ -70,7 +70,7 @@ class ChunkStore(Protocol):
         ...
 
     async def put_prepared(
-        self, prepared: Prepared, *, durable: bool = False, least: int = 0
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Send a prepared chunk; returns once W servers have it.  May be called again if it failed.
 

@@ -16,15 +16,15 @@ from dfs.cluster import chunkhomes
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError
-from dfs.rounds import round_of, stamp_of
-from dfs.rpc.silence import silence_of
+from dfs.rounds import gc_cycle_of, gc_epoch_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 TIMEOUT = 20.0
 PATIENCE = 2.0  # seconds without an answer after which the silent servers are not waited for
 GRACE = 0.1  # the same when they could only tell a newer stamp
 
 
-class Touch:
+class ChunkTouch:
     """One question to all servers that may have some chunks; see `ChunkClient.renew`."""
 
     def __init__(
@@ -41,8 +41,8 @@ class Touch:
         self._get_map = get_map
         self._clock = clock
         self._quorum = quorum
-        self._least = round_of(least)
-        self._silence = silence_of(rpc, clock)
+        self._least = gc_cycle_of(least)
+        self._silence = unresponsive_nodes_of(rpc, clock)
         self._rounds: dict[bytes, list[int]] = {}  # of the servers that have each chunk
         self._left: dict[int, tuple[bytes, ...]] = {}  # who has not answered -> what he was asked
         self._news = trio.Event()
@@ -53,7 +53,7 @@ class Touch:
         self._rounds = {chunk_id: [] for chunk_id in wanted}
         by_node: dict[int, list[bytes]] = {}
         for chunk_id in self._rounds:
-            for node in chunkhomes.homes_of(cluster, chunk_id):
+            for node in chunkhomes.replicas_of(cluster, chunk_id):
                 by_node.setdefault(node, []).append(chunk_id)
         self._left = {node: tuple(asked) for node, asked in by_node.items()}
         stamp = self._clock.time_ns()
@@ -113,4 +113,4 @@ class Touch:
         rounds: Sequence[int] = sorted(self._rounds[chunk_id], reverse=True)
         if len(rounds) < quorum:
             return -1
-        return stamp_of(rounds[quorum - 1]) if rounds[quorum - 1] else 0
+        return gc_epoch_of(rounds[quorum - 1]) if rounds[quorum - 1] else 0

@@ -13,7 +13,7 @@ import trio
 from dfs.client.posix.attributes import Attr, patch_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.ids import PAST_INO
+from dfs.ids import HISTORY_INO
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.view import Txn
@@ -41,7 +41,7 @@ class AccessTimes:
 
     def record_access(self, attr: Attr) -> bool:
         """Somebody reads the inode whose attributes these are; whether that moves its time."""
-        if attr.ino >= PAST_INO:
+        if attr.ino >= HISTORY_INO:
             return False
         now = self._time_ns()
         atime = max(attr.atime, self._noted.get(attr.ino, attr.atime))

@@ -23,7 +23,7 @@ Key = tuple[bytes, int, int]  # (chunk id, part size, part number)
 Pieces = list[memoryview]
 
 
-class ChunkReader(Protocol):
+class ChunkSource(Protocol):
     """What the cache needs of `dfs.client.chunks.client.ChunkClient`."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
@@ -51,7 +51,7 @@ def _ended() -> DfsError:
 class ChunkCache:
     """Least recently used parts of chunks; see the module's docstring."""
 
-    def __init__(self, chunks: ChunkReader, nursery: trio.Nursery, budget: int = BUDGET) -> None:
+    def __init__(self, chunks: ChunkSource, nursery: trio.Nursery, budget: int = BUDGET) -> None:
         """Read through `chunks`; fetches run in `nursery`."""
         self._chunks = chunks
         self._nursery = nursery

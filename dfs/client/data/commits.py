@@ -22,20 +22,20 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from dfs.client.data.contents import INLINE, Contents, extents_of, moved
-from dfs.client.data.dirty import Dirty
-from dfs.client.data.openfile import File, place
+from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents
+from dfs.client.data.dirty import DirtyFiles
+from dfs.client.data.openfile import OpenFile, append_offset
 from dfs.client.data.quota import Quota
-from dfs.client.data.uploads import Uploads
-from dfs.client.data.writebuffer import Segment, Upload, WriteBuffer
+from dfs.client.data.uploads import ChunkUploader
+from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import fs_error, get_inode
-from dfs.client.session.sent import Sent
+from dfs.client.session.sent import CommitTrace
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume.commitsize import TooLarge
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.lockasks import WAIT
-from dfs.volume.locks import END, EXCLUSIVE, Lock, Place
+from dfs.volume.locks import END, EXCLUSIVE, LockTarget, RangeLock
 from dfs.volume.view import Txn
 
 if TYPE_CHECKING:
@@ -47,24 +47,24 @@ TURNS = 1 << 63  # of inodes for which locks say whose turn it is to append
 PATIENCE = 2.0  # seconds that somebody waits for his turn
 REST = 0.25  # seconds in which the rest of what is being appended comes
 LOOK = 32  # commits of a file, of which one looks whether it is cut to pieces
-INLINE_HERE = 16 << 10  # bytes that need no chunk under the delegation: many share one entry
+INLINE_LEASED = 16 << 10  # bytes that need no chunk under the delegation: many share one entry
 
 
 class _Dropped(FsError):
     """The data of a commit was dropped before the commit took place."""
 
 
-class Commits:
+class FileCommitter:
     """Commits dirty files of one client, each by itself."""
 
     def __init__(
         self,
         session: Session,
-        contents: Contents,
+        contents: FileContents,
         quota: Quota,
-        dirty: Dirty,
-        uploads: Uploads,
-        forget: Callable[[File], None],
+        dirty: DirtyFiles,
+        uploads: ChunkUploader,
+        forget: Callable[[OpenFile], None],
     ) -> None:
         """Compose; `forget` is called with files that may be of no use any more."""
         self.inline = True  # a few bytes may lie beside names and sizes, where servers read them
@@ -81,7 +81,7 @@ class Commits:
         self._forget = forget
         self._clock = session.cluster.clock
 
-    def commit_nowait(self, file: File, *, settling: bool = False) -> bool:
+    def commit_nowait(self, file: OpenFile, *, settling: bool = False) -> bool:
         """Commit a few dirty bytes without waiting, under the delegation; False where it cannot be.
 
         `settling`: the caller then waits for the session to `sync`, in the same step.
@@ -97,7 +97,7 @@ class Commits:
             or file.orphan
             or file.lock.locked()
             or file.rest is not None
-            or buffer.size > (INLINE_HERE if self.inline else 0)
+            or buffer.size > (INLINE_LEASED if self.inline else 0)
             or buffer.uploading
         ):
             return False
@@ -116,12 +116,12 @@ class Commits:
         self._dirty.unsaved.data_committed(file.ino, upto)
         return True
 
-    async def commit(self, file: File) -> None:
+    async def commit(self, file: OpenFile) -> None:
         """Commit what is dirty of a file; raises `FsError`."""
         async with file.lock:
             await self.commit_now(file)
 
-    async def commit_now(self, file: File) -> None:
+    async def commit_now(self, file: OpenFile) -> None:
         """`commit` for who has the lock."""
         if file.doubt is not None:
             await self._decide(file, *file.doubt)
@@ -159,12 +159,17 @@ class Commits:
         self._dirty.unsaved.data_committed(file.ino, upto)
 
     async def _publish(
-        self, file: File, buffer: WriteBuffer, segments: list[Segment], oldest: int, upto: int
-    ) -> tuple[list[Segment], tuple[int, bool]]:
+        self,
+        file: OpenFile,
+        buffer: WriteBuffer,
+        segments: list[DirtySegment],
+        oldest: int,
+        upto: int,
+    ) -> tuple[list[DirtySegment], tuple[int, bool]]:
         """Commit stored segments; returns those of the last transaction, and its result.
 
         The caller notes that one.  It holds all that was appended, which must stay in one piece,
-        and only its commit tells `Unsaved` that the writes up to `upto` are in the file.
+        and only its commit tells `ChangeRecorder` that the writes up to `upto` are in the file.
         """
         most = len(segments)  # in one transaction
         while True:
@@ -173,9 +178,9 @@ class Commits:
                 placed = bisect_right(segments, file.tail, key=attrgetter("end"))
             last = placed == 0 or len(segments) <= most
             part = segments if last else segments[: min(most, placed)]
-            sent = Sent()
+            sent = CommitTrace()
             if last:
-                sent = Sent(
+                sent = CommitTrace(
                     partial(self._dirty.unsaved.data_committing, file.ino, upto, file.tail >= 0)
                 )
             publish = self._publication(file, buffer, part, upto, last=last)
@@ -194,7 +199,7 @@ class Commits:
             segments = segments[len(part) :]
             await trio.lowlevel.checkpoint()
 
-    async def _whole(self, file: File) -> None:
+    async def _whole(self, file: OpenFile) -> None:
         """Wait for the rest of what is being appended: nobody may get in between."""
         with trio.move_on_after(REST):
             while file.rest is not None:
@@ -203,11 +208,11 @@ class Commits:
 
     async def _transact(
         self,
-        file: File,
-        segments: list[Segment],
+        file: OpenFile,
+        segments: list[DirtySegment],
         publish: Callable[[Txn], tuple[int, bool]],
         oldest: int,
-        sent: Sent,
+        sent: CommitTrace,
         *,
         last: bool,
     ) -> tuple[int, bool]:
@@ -216,7 +221,10 @@ class Commits:
         Where many append, those that are always too late get a turn.
         """
         buffer, locks, appended = file.buffer, self._session.locks, last and file.tail >= 0
-        place, lock = Place(file.ino | TURNS, flock=False), Lock(0, END, EXCLUSIVE, (0, 1))
+        place, lock = (
+            LockTarget(file.ino | TURNS, flock=False),
+            RangeLock(0, END, EXCLUSIVE, (0, 1)),
+        )
         asked = False
 
         async def turn() -> None:
@@ -241,7 +249,7 @@ class Commits:
                 locks.unlock(place, lock)
 
     async def _decide(
-        self, file: File, sent: Sent, segments: list[Segment], appended: bool
+        self, file: OpenFile, sent: CommitTrace, segments: list[DirtySegment], appended: bool
     ) -> None:
         """Find out what became of a commit, and forget its segments if they are in the file.
 
@@ -262,19 +270,19 @@ class Commits:
                 self.lose(file, fs_error(errno.EIO, f"inode {file.ino:x}: {what}"))
 
     def _committed(
-        self, file: File, segments: list[Segment], began: float, size: int, crowded: bool
+        self, file: OpenFile, segments: list[DirtySegment], began: float, size: int, crowded: bool
     ) -> None:
         """Note that segments were committed by a transaction begun at `began`."""
         self._forget_segments(file, segments)
         self._note(file, segments, began, size, crowded)
 
-    def _forget_segments(self, file: File, segments: list[Segment]) -> None:
+    def _forget_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
         before = file.buffer.size
         file.buffer.forget(segments)
         self._dirty.size -= before - file.buffer.size
 
     def _note(
-        self, file: File, segments: list[Segment], began: float, size: int, crowded: bool
+        self, file: OpenFile, segments: list[DirtySegment], began: float, size: int, crowded: bool
     ) -> None:
         """The same, when they have left the buffer."""
         if file.held:
@@ -292,11 +300,11 @@ class Commits:
         self.count += 1
         file.span, file.size, file.rewritten = None, size, True
         if crowded and self.compactor:
-            bulk = isinstance(segments[0].source, Upload)
+            bulk = isinstance(segments[0].source, ChunkUpload)
             self.compactor.want(file, segments[0].start, segments[-1].end, bulk=bulk)
         self._forget(file)
 
-    def _follow(self, file: File, size: int) -> None:
+    def _follow(self, file: OpenFile, size: int) -> None:
         """Have what was appended since the last commit come after the `size` bytes there are."""
         rest = file.buffer.size and file.buffer.overlapping(file.tail, sys.maxsize)
         if not rest:
@@ -307,19 +315,21 @@ class Commits:
         file.buffer.shift(start, at - start)
         file.tail = at
 
-    async def _store(self, buffer: WriteBuffer) -> tuple[list[Segment], int]:
+    async def _store(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
         """Make the bytes of the dirty segments durable, unless they are few enough to be inline.
 
         Returns the segments, and the stamp of the chunk among them that was sent first, 0 for none.
         """
-        limit = INLINE_HERE if self._session.here else INLINE
+        limit = INLINE_LEASED if self._session.here else INLINE
         if self.inline and buffer.size <= limit and not buffer.uploading:
             return buffer.segments(), 0
         self._pack(buffer)
         # All of them, though some may be written over before the last chunk is stored: what is
         # committed is the file as it was at one moment, and never nothing, however fast it changes.
         segments = buffer.segments()
-        wanted = list(dict.fromkeys(s.source for s in segments if isinstance(s.source, Upload)))
+        wanted = list(
+            dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
+        )
         return segments, await self._uploads.store(wanted)
 
     def _pack(self, buffer: WriteBuffer) -> None:
@@ -332,9 +342,9 @@ class Commits:
 
     def _publication(
         self,
-        file: File,
+        file: OpenFile,
         buffer: WriteBuffer,
-        segments: list[Segment],
+        segments: list[DirtySegment],
         upto: int,
         *,
         here: bool = False,
@@ -342,7 +352,7 @@ class Commits:
     ) -> Callable[[Txn], tuple[int, bool]]:
         """The transaction with the extents of stored segments of a buffer, the size and the times.
 
-        `upto`: the `Unsaved.position` of the segments.  `here`: it is committed under the delegation;
+        `upto`: the `ChangeRecorder.position` of the segments.  `here`: it is committed under the delegation;
         then only one of `LOOK` commits counts the extents that are there.  `last`: no more of the
         segments follow in another transaction.
         """
@@ -356,8 +366,8 @@ class Commits:
             if file.buffer is not buffer:  # a transaction may wait for another session
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode, placed = get_inode(txn, ino), new
-            if tail >= 0 and (by := place(inode.size, tail, before) - tail):
-                placed = moved(new, tail, by)
+            if tail >= 0 and (by := append_offset(inode.size, tail, before) - tail):
+                placed = shift_extents(new, tail, by)
             done = self._contents.publish(txn, ino, placed, mtime, look=look, inode=inode)
             if tail >= 0 and isinstance(txn, LocalTxn):
                 self._dirty.unsaved.append_placing(ino, upto)
@@ -365,12 +375,12 @@ class Commits:
 
         return publish
 
-    def lose(self, file: File, error: FsError) -> None:
+    def lose(self, file: OpenFile, error: FsError) -> None:
         """What was written to the file, by whomever here, is lost or may be."""
         file.error, file.lost = error, True
         self.lost({file.ino})
 
-    def gone(self, file: File, error: FsError) -> FsError:
+    def gone(self, file: OpenFile, error: FsError) -> FsError:
         """What is told who has a file open that is gone: programs have never heard of ESTALE."""
         if self._session.generation < 2:  # an older program removed it, or it is a past state
             return error

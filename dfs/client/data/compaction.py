@@ -15,9 +15,9 @@ from operator import methodcaller
 import trio
 
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.contents import Contents, crowded_windows, overlapping, reaching
-from dfs.client.data.openfile import File
-from dfs.client.data.reader import Reader
+from dfs.client.data.contents import FileContents, crowded_windows, find_extents, overlapping
+from dfs.client.data.openfile import OpenFile
+from dfs.client.data.reader import FileReader
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
@@ -46,10 +46,10 @@ class Compactor:
         self,
         session: Session,
         chunks: ChunkStore,
-        reader: Reader,
-        contents: Contents,
+        reader: FileReader,
+        contents: FileContents,
         nursery: trio.Nursery,
-        find: Callable[[int], File | None],
+        find: Callable[[int], OpenFile | None],
     ) -> None:
         """Compose; `nursery` is where the work is done, `find` tells what is open or dirty now."""
         self._session = session
@@ -64,7 +64,7 @@ class Compactor:
         self._wanted: dict[int, tuple[int, int]] = {}  # inode -> range that was found crowded
         self.saved = 0  # extents
 
-    def want(self, file: File, start: int, end: int, *, bulk: bool) -> None:
+    def want(self, file: OpenFile, start: int, end: int, *, bulk: bool) -> None:
         """Compact the windows that a range touches, some time.
 
         `bulk`: they are crowded by what came without a sync for each write, and more may come.
@@ -113,7 +113,7 @@ class Compactor:
 
             def op(txn: Txn) -> list[extents.Extent]:
                 get_inode(txn, ino)
-                found = overlapping(reaching(txn, ino, start, end), start, end)
+                found = overlapping(find_extents(txn, ino, start, end), start, end)
                 # What is large stays as it is: a file that grows by small appends is not written
                 # again and again, but once.
                 return [e for e in found if e.length < LARGE]

@@ -3,13 +3,13 @@
 import errno
 from collections.abc import Iterator, Sequence
 
-from dfs.client.data.writebuffer import Segment, Upload
+from dfs.client.data.writebuffer import ChunkUpload, DirtySegment
 from dfs.client.posix.attributes import fs_error, get_inode, patch_inode, without_privileges
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
 from dfs.volume import extents, holes, items
-from dfs.volume.floor import Stretch, last_before
+from dfs.volume.floor import KeyRangeIndex, last_before
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.view import Txn
 
@@ -24,7 +24,7 @@ COUNTED = 1000  # extents beyond a new end that are looked at to know what is cu
 STEP = 256  # extents that a copy or a new hole handles in one transaction; each is 16 KiB at most
 
 
-class Contents:
+class FileContents:
     """The operations, bound to the volume's namespace (for its usage and quota).
 
     `clear_privileges`: whether changing content clears set-ID bits and file capabilities here.
@@ -57,7 +57,7 @@ class Contents:
         few = None not in [e.data for e in new]
         crowded, gaps = False, holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else extents.beyond(new, inode.size)
-        for run in neighbours(new) if len(new) > 1 else [list(new)]:
+        for run in nearby_runs(new) if len(new) > 1 else [list(new)]:
             start, end = run[0].offset, run[-1].end
             if not inode.dataver:  # nothing was ever written, and whoever does so now conflicts
                 txn.reads(items.group(ino, items.EXTENT))
@@ -66,14 +66,14 @@ class Contents:
                     txn.put(key, value)
                 continue
             if look:
-                old, seen = touched(txn, ino, [(e.offset, e.end + 1) for e in run])
+                old, seen = find_overwritten(txn, ino, [(e.offset, e.end + 1) for e in run])
                 windows = 1 + (end - start) // items.MAX_EXTENT
                 # The look at what is there reaches a window back: hence the one more.
                 crowded = crowded or seen > CROWDED * (windows + 1)
             elif start >= inode.size and (not few or end - start >= INLINE):
                 old = []  # nothing is beyond the end, and nothing will be joined with what is
             else:
-                old = reaching(txn, ino, start, end + 1)
+                old = find_extents(txn, ino, start, end + 1)
             if gaps:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
             joined = merge_inline(old, run) if few and old else run
@@ -199,7 +199,7 @@ def _regular(txn: Txn, ino: int) -> Inode:
 
 def _first_extents(txn: Txn, ino: int, start: int, end: int) -> tuple[list[extents.Extent], int]:
     """About `STEP` extents at most that overlap a range, and the offset up to which that is all."""
-    found = overlapping(reaching(txn, ino, start, end, STEP + 1), start, end)
+    found = overlapping(find_extents(txn, ino, start, end, STEP + 1), start, end)
     return (found[:-1], found[-1].offset) if len(found) > STEP else (found, end)
 
 
@@ -207,7 +207,7 @@ def _data_beyond(txn: Txn, ino: int, start: int) -> int:
     """Bytes of data of a file from `start` on; 0 if that is much, so that it passes for fuller."""
     if not start:
         return 0
-    found = reaching(txn, ino, start, items.MAX_OFFSET, COUNTED + 1)
+    found = find_extents(txn, ino, start, items.MAX_OFFSET, COUNTED + 1)
     return extents.beyond(found, start) if len(found) <= COUNTED else 0
 
 
@@ -215,7 +215,7 @@ def find_data(txn: Txn, ino: int, start: int) -> int:
     """The first offset from `start` on at which a file has data; raises ENXIO if there is none."""
     size = get_inode(txn, ino).size
     if start < size:
-        if overlapping(reaching(txn, ino, start, start + 1), start, start + 1):
+        if overlapping(find_extents(txn, ino, start, start + 1), start, start + 1):
             return start
         behind = items.group_end(items.group(ino, items.EXTENT))
         for key, _ in txn.scan_range(items.extent_key(ino, start), behind, 1):
@@ -235,7 +235,7 @@ def find_hole(txn: Txn, ino: int, start: int) -> int:
             if extent.offset > at:
                 return at
             at = extent.end
-        if not overlapping(reaching(txn, ino, at, at + 1), at, at + 1):
+        if not overlapping(find_extents(txn, ino, at, at + 1), at, at + 1):
             break
     return min(at, size)
 
@@ -251,7 +251,7 @@ def chunks_of(txn: Txn, ino: int) -> list[bytes]:
     return list(dict.fromkeys(extent[2] for extent in found if extent[1]))
 
 
-def touched(
+def find_overwritten(
     txn: Txn, ino: int, ranges: Sequence[tuple[int, int]]
 ) -> tuple[list[extents.Extent], int]:
     """Committed extents that may overlap ranges (start, end) of a file, and how many there are.
@@ -263,7 +263,7 @@ def touched(
     The transaction must have changed none that reach there.
     """
     txn.reads(items.group(ino, items.EXTENT))
-    stretch = Stretch(txn.view, *extents.bounds(ino, ranges[0][0], ranges[-1][1]))
+    stretch = KeyRangeIndex(txn.view, *extents.bounds(ino, ranges[0][0], ranges[-1][1]))
     found = stretch.near(
         [(items.extent_key(ino, start), items.extent_key(ino, end)) for start, end in ranges]
     )
@@ -282,12 +282,12 @@ def crowded_windows(txn: Txn, ino: int, start: int, end: int, many: int) -> list
     def edge(key: bytes) -> bytes:
         return items.extent_key(ino, (items.suffix_u64(key) // size + 1) * size)
 
-    parts = Stretch(txn.view, *extents.bounds(ino, start, end)).parts(edge)
+    parts = KeyRangeIndex(txn.view, *extents.bounds(ino, start, end)).parts(edge)
     numbers = [items.suffix_u64(key) // size - 1 for key, count in parts.items() if count >= many]
     return sorted(number for number in numbers if number >= start // size)
 
 
-def reaching(
+def find_extents(
     txn: Txn, ino: int, start: int, end: int, most: int | None = None
 ) -> list[extents.Extent]:
     """Committed extents that may overlap a range of a file, in order, and no others; the first.
@@ -306,11 +306,11 @@ def overlapping(found: Sequence[extents.Extent], start: int, end: int) -> list[e
     return [e for e in found if e.offset < end and e.end > start]
 
 
-def extents_of(segments: Sequence[Segment]) -> list[extents.Extent]:
+def extents_of(segments: Sequence[DirtySegment]) -> list[extents.Extent]:
     """The extents that stored or short segments become; short neighbours become one."""
     if len(segments) == 1:
         return [extent_of(segments[0])]
-    if any(isinstance(s.source, Upload) for s in segments):
+    if any(isinstance(s.source, ChunkUpload) for s in segments):
         return [extent_of(s) for s in segments]
     found: list[extents.Extent] = []
     parts: list[memoryview] = []
@@ -327,14 +327,14 @@ def extents_of(segments: Sequence[Segment]) -> list[extents.Extent]:
     return found
 
 
-def extent_of(s: Segment) -> extents.Extent:
+def extent_of(s: DirtySegment) -> extents.Extent:
     """The extent that a stored or short segment becomes."""
-    if isinstance(s.source, Upload):
+    if isinstance(s.source, ChunkUpload):
         return extents.in_chunk(s.start, s.length, s.source.chunk_id, s.at, s.source.length)
     return extents.Extent(s.start, s.length, bytes(s.source[s.at : s.at + s.length]))
 
 
-def moved(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Extent]:
+def shift_extents(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Extent]:
     """Extents with those from `start` on in another place; one across it becomes two."""
     if not by:
         return list(new)
@@ -347,7 +347,7 @@ def moved(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Ex
     return found
 
 
-def neighbours(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]:
+def nearby_runs(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]:
     """Runs of extents that lie close enough for one look at what they replace."""
     run: list[extents.Extent] = []
     for extent in new:

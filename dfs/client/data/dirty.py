@@ -1,19 +1,19 @@
-"""`Dirty`: what all files of a client have uncommitted, and how much that is."""
+"""`DirtyFiles`: what all files of a client have uncommitted, and how much that is."""
 
 from collections.abc import Callable
 
 import trio
 
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
-from dfs.client.session.unsaved import Unsaved
+from dfs.client.session.unsaved import ChangeRecorder
 from dfs.clock import Clock
 
 MAX_DIRTY = 96 << 20  # bytes of all files, uncommitted or on their way, beyond which writers wait
 
 
-class Dirty:
+class DirtyFiles:
     """The files in order of becoming dirty, by inode, and `size`, the bytes in their buffers.
 
     `unsaved` is told what is in no commit yet, for who keeps it elsewhere; `dropped` of inodes
@@ -24,9 +24,9 @@ class Dirty:
 
     def __init__(self, clock: Clock, quota: Quota) -> None:
         """Nothing is dirty."""
-        self.files: dict[int, File] = {}
+        self.files: dict[int, OpenFile] = {}
         self.size = 0
-        self.unsaved = Unsaved()
+        self.unsaved = ChangeRecorder()
         self.dropped: Callable[[int], None] = lambda _ino: None
         self._clock = clock
         self._quota = quota
@@ -37,7 +37,7 @@ class Dirty:
         """Whether who writes has to wait for commits."""
         return self.size > MAX_DIRTY or self.unsaved.backlogged
 
-    def add(self, file: File) -> None:
+    def add(self, file: OpenFile) -> None:
         """Something is written to a file that was clean."""
         file.dirty_since = self._clock.monotonic()
         self.files[file.ino] = file
@@ -49,7 +49,7 @@ class Dirty:
             self._wake = trio.Event()
             await self._wake.wait()
 
-    def resize(self, file: File, change: Callable[[], None]) -> None:
+    def resize(self, file: OpenFile, change: Callable[[], None]) -> None:
         """Change what is in a file's buffer by other means than a write or a commit."""
         before = file.buffer.size
         change()
@@ -59,7 +59,7 @@ class Dirty:
         elif file.ino not in self.files:
             self.add(file)
 
-    def drop(self, file: File) -> None:
+    def drop(self, file: OpenFile) -> None:
         """Give up what is uncommitted of a file."""
         if file.buffer:
             self.dropped(file.ino)

@@ -19,10 +19,10 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.lockasks import DONE, TAKE, TEST, WAIT
-from dfs.volume.locks import END, EXCLUSIVE, SHARED, Lock, Place
+from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 
-class Claim(NamedTuple):
+class LockClaim(NamedTuple):
     """Whose lock it is, and what of a file it is about.
 
     `owner`: a number for a process or an open file.  `flock`: of flock(2), which knows nothing of
@@ -45,7 +45,7 @@ class FileLocks:
         self._handles = handles
         session.on_fenced(self._fenced)
 
-    async def lock(self, handle: FileHandle, claim: Claim, *, shared: bool, wait: bool) -> None:
+    async def lock(self, handle: FileHandle, claim: LockClaim, *, shared: bool, wait: bool) -> None:
         """Lock; EAGAIN if somebody has it and we do not `wait`, EDEADLK if that would not end.
 
         On return all that was committed before can be seen.
@@ -64,7 +64,7 @@ class FileLocks:
             assert isinstance(outcome, int)  # noqa: S101 - only tests are answered otherwise
             raise fs_error(outcome)
 
-    def unlock_nowait(self, handle: FileHandle, claim: Claim) -> bool:
+    def unlock_nowait(self, handle: FileHandle, claim: LockClaim) -> bool:
         """`unlock` without a wait; False where there is something to wait for, or to tell."""
         place, lock = _parts(handle, claim, shared=True)
         if handle.error or handle.locks_lost or not self._commit_here(handle, place, claim.owner):
@@ -72,7 +72,7 @@ class FileLocks:
         self._locks.unlock(place, lock)
         return True
 
-    async def unlock(self, handle: FileHandle, claim: Claim) -> None:
+    async def unlock(self, handle: FileHandle, claim: LockClaim) -> None:
         """Commit what was written, then unlock; raises what went wrong with that, once.
 
         Whoever is cancelled still has it.
@@ -88,7 +88,7 @@ class FileLocks:
             self._files.told(handle.file.ino)
             raise fs_error(errno.EIO, _LOST)
 
-    async def find(self, handle: FileHandle, claim: Claim, *, shared: bool) -> Lock | None:
+    async def find(self, handle: FileHandle, claim: LockClaim, *, shared: bool) -> RangeLock | None:
         """The first lock that would be in the way.
 
         Its owner is (0, number), or `ELSEWHERE` for a number if that is another client's.
@@ -98,18 +98,18 @@ class FileLocks:
         if isinstance(outcome, int):
             return None
         start, end, kind, owner = outcome
-        return Lock(start, end, kind, (0, owner))
+        return RangeLock(start, end, kind, (0, owner))
 
     async def descriptor_closed(self, handle: FileHandle, owner: int) -> None:
         """A process closed one, and with it gives up its ranges, whatever it took them through."""
         taken_here = handle.locks is not None and (False, owner) in handle.locks
-        if taken_here or self._locks.holds(Place(handle.file.ino, False), owner):
-            await self.unlock(handle, Claim(owner))
+        if taken_here or self._locks.holds(LockTarget(handle.file.ino, False), owner):
+            await self.unlock(handle, LockClaim(owner))
 
     async def closed(self, handle: FileHandle) -> None:
         """The handle is about to be closed; if that is cancelled, what is not committed is lost."""
         for flock, owner in sorted(handle.locks or ()):
-            place = Place(handle.file.ino, flock)
+            place = LockTarget(handle.file.ino, flock)
             shared = any(
                 other is not handle and (flock, owner) in (other.locks or ())
                 for other in self._handles.files()
@@ -122,7 +122,7 @@ class FileLocks:
                     self._files.give_up(place.ino)
                     raise
                 finally:
-                    self._locks.unlock(place, Lock(0, END, SHARED, (0, owner)))
+                    self._locks.unlock(place, RangeLock(0, END, SHARED, (0, owner)))
 
     def check(self, handle: FileHandle) -> None:
         """Raise EIO if others may have what was locked through this handle."""
@@ -130,7 +130,7 @@ class FileLocks:
         if handle.locks_lost:
             raise fs_error(errno.EIO, _LOST)
 
-    async def _commit(self, handle: FileHandle, place: Place, owner: int) -> FsError | None:
+    async def _commit(self, handle: FileHandle, place: LockTarget, owner: int) -> FsError | None:
         """Commit what was written to a file on which the owner has a lock; else why it is lost."""
         file, files = handle.file, self._files
         error, handle.error = handle.error, None
@@ -152,7 +152,7 @@ class FileLocks:
             return e
         return None
 
-    def _commit_here(self, handle: FileHandle, place: Place, owner: int) -> bool:
+    def _commit_here(self, handle: FileHandle, place: LockTarget, owner: int) -> bool:
         """The same without a wait, if it can be.
 
         Under the delegation a few bytes are committed here: who else wants to lock waits for it.
@@ -176,16 +176,16 @@ class FileLocks:
         return any(
             lock.owner[1] == owner
             for flock, owner in handle.locks or ()
-            for lock in self._locks.lost.at(Place(handle.file.ino, flock))
+            for lock in self._locks.lost.at(LockTarget(handle.file.ino, flock))
         )
 
 
-def _parts(handle: FileHandle, claim: Claim, *, shared: bool) -> tuple[Place, Lock]:
+def _parts(handle: FileHandle, claim: LockClaim, *, shared: bool) -> tuple[LockTarget, RangeLock]:
     if not 0 <= claim.start <= claim.end <= END:
         raise fs_error(errno.EINVAL, f"bytes {claim.start} to {claim.end}")
     kind = SHARED if shared else EXCLUSIVE
     start, end = (0, END) if claim.flock else (claim.start, claim.end)
-    return Place(handle.file.ino, claim.flock), Lock(start, end, kind, (0, claim.owner))
+    return LockTarget(handle.file.ino, claim.flock), RangeLock(start, end, kind, (0, claim.owner))
 
 
 _LOST = "the session was lost, and its locks were released: unlock or close the file"

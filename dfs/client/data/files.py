@@ -4,13 +4,13 @@ Writes go to the file's `WriteBuffer`.  Whole 4 MiB windows are uploaded at once
 the rest when the file is committed (`commits`): by flush or fsync, by a task a second after the
 first write or once there are many pieces, or because too much is uncommitted.
 
-Concurrency contract.  One loop; code between awaits is atomic.  `File.lock` is held by commits and
+Concurrency contract.  One loop; code between awaits is atomic.  `OpenFile.lock` is held by commits and
 truncation of a file, never by reads or writes.  While a commit waits, writes go on: they cut the
 segments under commit, and `WriteBuffer.forget` afterwards drops only what is still as it was
 committed.  A reader takes committed extents and dirty segments in one step, so it sees a write
 either in the buffer or in the extents; chunk bytes are fetched afterwards and are immutable.  What
 a commit or truncation looked at before it waited may be gone afterwards: the buffer is another
-object if its data was given up, and the `File` if it was closed and opened (`pins` prevent that).
+object if its data was given up, and the `OpenFile` if it was closed and opened (`pins` prevent that).
 
 What a write adds to its file is taken from the volume's quota when the write is accepted (`quota`).
 
@@ -33,19 +33,19 @@ import trio
 
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET, ChunkCache
-from dfs.client.data.commits import Commits
+from dfs.client.data.commits import FileCommitter
 from dfs.client.data.compaction import Compactor
-from dfs.client.data.contents import Contents
-from dfs.client.data.dirty import MAX_DIRTY, Dirty
-from dfs.client.data.foresight import Foresight
+from dfs.client.data.contents import FileContents
+from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
+from dfs.client.data.foresight import SyncPredictor
 from dfs.client.data.handles import FileHandle
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
-from dfs.client.data.reader import Reader
-from dfs.client.data.spill import Spill
-from dfs.client.data.truncation import Truncation
-from dfs.client.data.uploads import Uploads
-from dfs.client.data.writebuffer import WINDOW, Upload
+from dfs.client.data.reader import FileReader
+from dfs.client.data.spill import InlineSpiller
+from dfs.client.data.truncation import Truncator
+from dfs.client.data.uploads import ChunkUploader
+from dfs.client.data.writebuffer import WINDOW, ChunkUpload
 from dfs.client.posix.attributes import Attr, fs_error, get_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
@@ -62,7 +62,7 @@ AGE = 1.0  # seconds after which dirty data is committed without being asked
 # Pieces of dirty data that are committed earlier: nobody is answered while a commit works them out.
 MANY = 2000
 MAX_SIZE = items.MAX_OFFSET
-APPENDED = (1 << 64) - 1  # stands for the offset of what is appended, in `Unsaved`
+APPENDED = (1 << 64) - 1  # stands for the offset of what is appended, in `ChangeRecorder`
 _ORPHANS = items.group(items.ADMIN_INO, items.ORPHAN)
 
 
@@ -86,26 +86,26 @@ class Files:
         self._chunks = chunks
         self._namespace = namespace
         self._quota = quota
-        self.contents = Contents(namespace, clear_privileges=clear_privileges)
+        self.contents = FileContents(namespace, clear_privileges=clear_privileges)
         self._cache_bytes = cache_bytes
-        self._files: dict[int, File] = {}
+        self._files: dict[int, OpenFile] = {}
         self._losses: set[int] = set()  # inodes not open here with lost changes, not told yet
         self.orphans: set[int] = set()  # without a name, and open here
         self.leave: Callable[[int], Awaitable[None]] | None = None  # told of those not open here
         self._doubts = 0  # times that entries were skipped, which may have made orphans
         self._sure = trio.Event()  # to be set by the next doubt
-        self._uploads = Uploads(session, chunks, quota)
-        self.dirty = Dirty(session.cluster.clock, quota)
-        self.commits = Commits(
+        self._uploads = ChunkUploader(session, chunks, quota)
+        self.dirty = DirtyFiles(session.cluster.clock, quota)
+        self.commits = FileCommitter(
             *(session, self.contents, quota, self.dirty, self._uploads, self._maybe_forget)
         )
-        self._truncation = Truncation(
+        self._truncation = Truncator(
             *(session, self.contents, quota, self.dirty), kernel_times=kernel_times
         )
-        self._foresight = Foresight(times_follow=kernel_times)
+        self._foresight = SyncPredictor(times_follow=kernel_times)
         self._cache: ChunkCache | None = None
-        self._reader: Reader | None = None
-        self._spill: Spill | None = None
+        self._reader: FileReader | None = None
+        self._spill: InlineSpiller | None = None
         self._clock = session.cluster.clock
         session.on_change(self._on_change)
         session.on_fenced(self._on_fenced)
@@ -115,7 +115,7 @@ class Files:
         async with trio.open_nursery() as nursery:
             self._uploads.begin(nursery)
             self._cache = ChunkCache(self._chunks, nursery, self._cache_bytes)
-            self._reader = Reader(self._session, self._cache)
+            self._reader = FileReader(self._session, self._cache)
             self.commits.compactor = Compactor(
                 self._session,
                 self._chunks,
@@ -124,7 +124,7 @@ class Files:
                 nursery,
                 self._files.get,
             )
-            self._spill = Spill(self._session, self._chunks, nursery)
+            self._spill = InlineSpiller(self._session, self._chunks, nursery)
             self._session.before_commit(self._spill.before_commit)
             nursery.start_soon(self._look_after)
             task_status.started()
@@ -146,11 +146,11 @@ class Files:
 
     # ------------------------------------------------------------------ open files
 
-    def open(self, ino: int) -> File:
+    def open(self, ino: int) -> OpenFile:
         """The file, with one more handle."""
         file = self._files.get(ino)
         if file is None:
-            file = self._files[ino] = File(ino)
+            file = self._files[ino] = OpenFile(ino)
             self._foresight.made(file)
         file.handles += 1
         if file.orphan:
@@ -162,13 +162,13 @@ class Files:
         file = self._files.get(ino)
         return file is not None and file.handles > 0
 
-    def open_unnamed(self, ino: int) -> File:
+    def open_unnamed(self, ino: int) -> OpenFile:
         """`open` a file that is about to be made without a name."""
         file = self.open_orphan(ino)
         file.unnamed = True
         return file
 
-    def open_orphan(self, ino: int) -> File:
+    def open_orphan(self, ino: int) -> OpenFile:
         """`open` a file that is known to have no name."""
         file = self.open(ino)
         self._outlive(file)
@@ -190,7 +190,7 @@ class Files:
         """Whether the file has uncommitted data."""
         return ino in self.dirty.files
 
-    async def close(self, file: File, *, purge: bool = True) -> None:
+    async def close(self, file: OpenFile, *, purge: bool = True) -> None:
         """Give up a handle: commit what is left, and purge the file if that was its last hold.
 
         Without `purge`, that is left to the client that removed the file.
@@ -224,7 +224,7 @@ class Files:
         if value is not None and not self.is_open(ino):  # or closed while that was on its way
             await self._purge(ino)
 
-    def _outlive(self, file: File) -> None:
+    def _outlive(self, file: OpenFile) -> None:
         """The file has no name any more; whoever has it open goes on using it."""
         file.orphan = True
         if file.handles:
@@ -266,7 +266,7 @@ class Files:
             if doubts == self._doubts:
                 self._doubts = 0
 
-    def _maybe_forget(self, file: File) -> None:
+    def _maybe_forget(self, file: OpenFile) -> None:
         held = file.handles or file.pins or file.buffer
         if not held and self._files.get(file.ino) is file:
             del self._files[file.ino]
@@ -327,7 +327,7 @@ class Files:
 
     # ------------------------------------------------------------------ writing
 
-    async def write(self, file: File, offset: int, data: Buffer) -> int:
+    async def write(self, file: OpenFile, offset: int, data: Buffer) -> int:
         """Buffer a write; waits only when too much is uncommitted."""
         self._raise_error(file)
         self._session.check()
@@ -349,7 +349,9 @@ class Files:
             await self._make_room(file)
         return length
 
-    async def append(self, file: File, data: Buffer, *, at: int = -1, more: bool = False) -> int:
+    async def append(
+        self, file: OpenFile, data: Buffer, *, at: int = -1, more: bool = False
+    ) -> int:
         """Buffer a write to the end of the file; returns where that seems to be.
 
         Others may append as well: the commit decides who is first.  `at`, `more`: see
@@ -385,14 +387,14 @@ class Files:
                 await self._make_room(file)
         return at
 
-    def _end(self, file: File) -> int:
+    def _end(self, file: OpenFile) -> int:
         """Where the file ends as far as is known here; -1: look it up."""
         if file.tail >= 0:
             return file.buffer.end
         size = file.size if file.cut < 0 else file.cut
         return -1 if size < 0 else max(size, file.buffer.end)
 
-    def _accept(self, file: File, offset: int, data: Buffer) -> None:
+    def _accept(self, file: OpenFile, offset: int, data: Buffer) -> None:
         length, buffer = len(data), file.buffer
         before = buffer.size
         if not before:
@@ -424,7 +426,7 @@ class Files:
             file.handles -= 1
             self._maybe_forget(file)
 
-    def _upload_window(self, file: File, window: int) -> None:
+    def _upload_window(self, file: OpenFile, window: int) -> None:
         start = window * WINDOW
         pieces = [
             piece
@@ -433,11 +435,11 @@ class Files:
                 max(s.start, start), min(s.end, start + WINDOW) - max(s.start, start)
             )
         ]
-        upload = Upload(pieces)
+        upload = ChunkUpload(pieces)
         file.buffer.gather([(start, WINDOW)], upload, [0])
         self._uploads.send(upload)
 
-    async def _make_room(self, file: File) -> None:
+    async def _make_room(self, file: OpenFile) -> None:
         """Commit the writer's own file, then those that are dirty longest, until there is room.
 
         What goes wrong with another file is told to who uses that.  The writer is told, too, if
@@ -457,14 +459,14 @@ class Files:
 
     # ------------------------------------------------------------------ committing
 
-    async def flush(self, file: File) -> None:
+    async def flush(self, file: OpenFile) -> None:
         """Commit the file's dirty data; raises what went wrong with it, now or before, once."""
         if file.buffer or file.cut >= 0:
             await self.commits.commit(file)
         self._raise_error(file)
 
     async def edit(
-        self, file: File, change: Callable[[Txn, int], int], check: Callable[[], None]
+        self, file: OpenFile, change: Callable[[Txn, int], int], check: Callable[[], None]
     ) -> None:
         """Change what is committed of a file: `change(txn, now)` returns the size that it has then.
 
@@ -494,7 +496,7 @@ class Files:
         if self._truncation.here(file, ino, size, check):
             return
         if file is None:  # whoever opens it meanwhile shall know of this
-            file = self._files[ino] = File(ino)
+            file = self._files[ino] = OpenFile(ino)
         file.pins += 1
         try:
             async with file.lock:
@@ -528,7 +530,7 @@ class Files:
         if file is not None:
             self._foresight.timed(file)
 
-    def synced(self, file: File) -> None:
+    def synced(self, file: OpenFile) -> None:
         """Somebody waits for what was written to the file: more may come in the same way."""
         self._foresight.synced(file)
 
@@ -542,7 +544,7 @@ class Files:
             self._losses.discard(ino)
             raise fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
 
-    def _keeps(self, file: File) -> bool:
+    def _keeps(self, file: OpenFile) -> bool:
         """Whether something is not committed; a truncation that fails puts back what it has cut."""
         return file.ino in self.dirty.files or file.cut >= 0
 
@@ -561,7 +563,7 @@ class Files:
         if file is not None:
             file.error, file.lost = None, False
 
-    def _raise_error(self, file: File) -> None:
+    def _raise_error(self, file: OpenFile) -> None:
         if file.error is not None:
             error, file.error, file.lost = file.error, None, False
             raise error
@@ -570,7 +572,7 @@ class Files:
         """Commit everything, many files at a time; raises the first error there is."""
         failures: dict[int, FsError] = {}
 
-        async def flush(file: File) -> None:
+        async def flush(file: OpenFile) -> None:
             try:
                 await self.flush(file)
             except FsError as e:
@@ -590,7 +592,7 @@ class Files:
         """
         failures: list[FsError] = []
 
-        async def commit(file: File, slots: trio.Semaphore) -> None:
+        async def commit(file: OpenFile, slots: trio.Semaphore) -> None:
             async with slots:
                 failures.extend(filter(None, [await self._commit_quietly(file)]))
 
@@ -616,7 +618,7 @@ class Files:
                     nursery.start_soon(self._commit_quietly, file)
             await trio.sleep(AGE / 4)
 
-    async def _commit_quietly(self, file: File) -> FsError | None:
+    async def _commit_quietly(self, file: OpenFile) -> FsError | None:
         """Commit; an error is kept for the next write, flush or fsync, and returned."""
         try:
             await self.commits.commit(file)

@@ -15,7 +15,7 @@ and then asks for the sync.  There the commit begins after the times, or they wo
 
 from collections import deque
 
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 
 # Files in a row that were synced after as many writes, before it is expected of a new one.
 FIRST = 3
@@ -23,7 +23,7 @@ EARLY = 2  # intervals between syncs of a new file that are compared with those 
 MOST = 16  # files that are due at a time; if nobody begins their commits, the older are forgotten
 
 
-class Foresight:
+class SyncPredictor:
     """Counts writes and syncs of files; `due` holds those whose sync is expected now."""
 
     __slots__ = ("_habits", "_times_follow", "due")
@@ -31,7 +31,7 @@ class Foresight:
     def __init__(self, *, times_follow: bool = False) -> None:
         """Nothing is expected.  `times_follow`: after the last write, in a request of their own."""
         self._times_follow = times_follow
-        self.due: deque[File] = deque(maxlen=MOST)
+        self.due: deque[OpenFile] = deque(maxlen=MOST)
         # Of the first intervals between syncs of a new file: the writes of the last file's, and in
         # how many files in a row there were as many.
         self._habits = [[0, 0] for _ in range(EARLY)]
@@ -42,22 +42,22 @@ class Foresight:
         writes, alike = self._habits[interval]
         return writes if alike >= FIRST else 0
 
-    def made(self, file: File) -> None:
+    def made(self, file: OpenFile) -> None:
         """A file was opened that nothing is known of yet."""
         file.rhythm = self._habit(0)
 
-    def wrote(self, file: File) -> None:
+    def wrote(self, file: OpenFile) -> None:
         """Something was written to a file."""
         file.writes += 1
         if file.writes == file.rhythm and not self._times_follow:
             self.due.append(file)
 
-    def timed(self, file: File) -> None:
+    def timed(self, file: OpenFile) -> None:
         """The times of a file were set."""
         if self._times_follow and file.writes and file.writes == file.rhythm:
             self.due.append(file)
 
-    def synced(self, file: File) -> None:
+    def synced(self, file: OpenFile) -> None:
         """Somebody waits for what was written to a file."""
         writes, file.writes = file.writes, 0
         if not writes:
@@ -70,7 +70,7 @@ class Foresight:
         file.rhythm = self._habit(file.syncs) or (writes if writes == expected else 0)
         file.before = writes
 
-    def closed(self, file: File) -> None:
+    def closed(self, file: OpenFile) -> None:
         """The last handle of a file was closed."""
         if file.writes and file.syncs < EARLY:
             self._habits[file.syncs][1] = 0

@@ -8,7 +8,7 @@ from dfs.client.posix.attributes import fs_error
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from dfs.client.data.openfile import File
+    from dfs.client.data.openfile import OpenFile
     from dfs.errors import FsError
 
 READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
@@ -16,14 +16,23 @@ SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads 
 
 
 class FileHandle:
-    """An open file: its shared `File`, how it was opened, and where its reader seems to go."""
+    """An open file: its shared `OpenFile`, how it was opened, and where its reader seems to go."""
 
     __slots__ = (
-        "ahead", "error", "file", "locks", "locks_lost", "next", "readable", "run", "loss_unreported", "window",
+        "ahead",
+        "error",
+        "file",
+        "locks",
+        "locks_lost",
+        "loss_unreported",
+        "next",
+        "readable",
+        "run",
+        "window",
         "writable",
     )  # fmt: skip
 
-    def __init__(self, file: "File", *, readable: bool, writable: bool) -> None:
+    def __init__(self, file: "OpenFile", *, readable: bool, writable: bool) -> None:
         """A handle that has read nothing yet."""
         self.file = file
         self.readable = readable
@@ -73,7 +82,7 @@ class DirHandle:
     so that a reader stopped inside a bucket continues there.
     """
 
-    __slots__ = ("cookie", "ino", "names", "loss_unreported")
+    __slots__ = ("cookie", "ino", "loss_unreported", "names")
 
     def __init__(self, ino: int) -> None:
         """At the beginning."""

@@ -1,20 +1,20 @@
-"""`File`: what this client knows of a regular file that is open or dirty."""
+"""`OpenFile`: what this client knows of a regular file that is open or dirty."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import trio
 
-from dfs.client.data.writebuffer import Segment, WriteBuffer
+from dfs.client.data.writebuffer import DirtySegment, WriteBuffer
 
 if TYPE_CHECKING:
     from dfs.client.data.handles import FileHandle
-    from dfs.client.session.sent import Sent
+    from dfs.client.session.sent import CommitTrace
     from dfs.errors import FsError
     from dfs.volume import extents
 
 
-class File:
+class OpenFile:
     """State of one file; owned by `dfs.client.data.files`, read by `dfs.client.data.reader`."""
 
     __slots__ = (
@@ -45,7 +45,7 @@ class File:
         self.grower: FileHandle | None = None  # through which something was appended last
         self.rest: trio.Event | None = None  # more of that may come
         # A commit whose outcome is not known, the segments in it, and whether some were appended.
-        self.doubt: tuple[Sent, list[Segment], bool] | None = None
+        self.doubt: tuple[CommitTrace, list[DirtySegment], bool] | None = None
         self.orphan = False  # the last name is gone: purge at the last close
         self.unnamed = False  # it was made without a name, and has had none yet
         self.rewritten = False  # by a commit of ours, since extents were looked up for a read
@@ -65,7 +65,7 @@ class File:
 
     def place(self, size: int) -> int:
         """Where the tail belongs, if `size` bytes are committed."""
-        return place(size, self.tail, self.buffer.overlapping(0, self.tail))
+        return append_offset(size, self.tail, self.buffer.overlapping(0, self.tail))
 
     def size_with(self, size: int) -> int:
         """Size of the file, if `size` bytes are committed."""
@@ -73,6 +73,6 @@ class File:
         return max(size, end) if self.tail < 0 else self.place(size) + end - self.tail
 
 
-def place(size: int, tail: int, before: Sequence[Segment]) -> int:
+def append_offset(size: int, tail: int, before: Sequence[DirtySegment]) -> int:
     """Where what was appended belongs: after all that is there, and all that was written before."""
     return max(size, min(before[-1].end, tail)) if before else size

@@ -44,7 +44,7 @@ class _Left:
         self.ours = ours
 
 
-class Orphans:
+class OrphanPurger:
     """Purges what was left here and what was left by others; see the module's docstring."""
 
     def __init__(self, session: Session, namespace: Namespace, files: Files) -> None:

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import trio
 
 from dfs.client.posix.attributes import fs_error
-from dfs.client.posix.limits import Get, Limits, limits_of
+from dfs.client.posix.limits import Get, VolumeLimits, limits_of
 from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.items import Inode
 from dfs.volume.tree import Missing
 
 if TYPE_CHECKING:
-    from dfs.client.data.openfile import File
+    from dfs.client.data.openfile import OpenFile
     from dfs.client.session.session import Session
     from dfs.volume.view import Txn
 
@@ -33,7 +33,7 @@ ROOM_NEWS = (
 )
 
 
-class Quota(Limits):
+class Quota(VolumeLimits):
     """The limits of the volume of a session, and the files that hold some of them."""
 
     __slots__ = ("_holders", "_news", "_session", "look", "make_room", "tell_freed")
@@ -46,7 +46,7 @@ class Quota(Limits):
         self.look: Callable[[], None] | None = None  # have somebody find out whether it has
         self.tell_freed: Callable[[], None] | None = None  # and that it may have more now
         self.make_room: Callable[[], Awaitable[bool]] | None = None  # purge what was removed
-        self._holders: dict[int, File] = {}
+        self._holders: dict[int, OpenFile] = {}
         session.on_change(self._on_change)
 
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
@@ -54,7 +54,7 @@ class Quota(Limits):
             self.limited = True
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
-        """See `Limits.refuse`."""
+        """See `VolumeLimits.refuse`."""
         super().refuse(full, full_of_data, coming=coming)
         self._news.set()
         self._news = trio.Event()
@@ -70,7 +70,7 @@ class Quota(Limits):
         for file in list(self._holders.values()):
             self.recount(file)
 
-    async def hold(self, file: "File", end: int) -> None:
+    async def hold(self, file: "OpenFile", end: int) -> None:
         """Take what a write up to `end` makes the file longer; raises EDQUOT, ENOSPC.
 
         While the collector makes room, the write waits for it.
@@ -100,7 +100,7 @@ class Quota(Limits):
         await self.wait_room()
         return not (self.full or self.full_of_data)
 
-    async def reserve(self, file: "File", end: int) -> None:
+    async def reserve(self, file: "OpenFile", end: int) -> None:
         """`hold` for what needs no chunkserver."""
         tried = False
         while True:
@@ -128,7 +128,7 @@ class Quota(Limits):
                 raise
         return await work()
 
-    def _hold(self, file: "File", end: int, get: Get) -> None:
+    def _hold(self, file: "OpenFile", end: int, get: Get) -> None:
         if file.size < 0:
             value = get(items.inode_key(file.ino))
             file.size = 0 if value is None else Inode.decode(value).size
@@ -138,11 +138,11 @@ class Quota(Limits):
             if self.limited:
                 self.regain(file, more)
 
-    def committed(self, file: "File", size: int) -> None:
+    def committed(self, file: "OpenFile", size: int) -> None:
         """The file has `size` bytes committed: hold no more than what its buffer adds to that."""
         self.regain(file, min(0, max(0, file.buffer.end - size) - file.held))
 
-    def recount(self, file: "File") -> None:
+    def recount(self, file: "OpenFile") -> None:
         """Settle with the size that is committed as far as the view knows.
 
         The view has a commit a while before who asked for it goes on; until then what it added is
@@ -154,13 +154,13 @@ class Quota(Limits):
         file.size, file.span = -1 if value is None else Inode.decode(value).size, None
         self.committed(file, max(0, file.size))
 
-    def release(self, file: "File") -> int:
+    def release(self, file: "OpenFile") -> int:
         """Hold nothing for a file; returns what was held, for `regain`."""
         held = file.held
         self.regain(file, -held)
         return held
 
-    def regain(self, file: "File", held: int) -> None:
+    def regain(self, file: "OpenFile", held: int) -> None:
         """Hold again what was released: what it was for is still there."""
         file.held += held
         self.reserved += held

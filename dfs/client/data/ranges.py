@@ -11,7 +11,7 @@ from collections.abc import Callable
 import trio
 
 from dfs.client.data.files import MAX_SIZE, Files
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -20,7 +20,7 @@ from dfs.volume.view import Txn
 AT_ONCE = 1 << 30  # bytes that one call copies
 
 
-class Ranges:
+class RangeOperations:
     """The operations on files that are open."""
 
     __slots__ = ("_files", "_session")
@@ -31,7 +31,7 @@ class Ranges:
         self._files = files
 
     async def clear(
-        self, file: File, start: int, end: int, reach: int, check: Callable[[], None]
+        self, file: OpenFile, start: int, end: int, reach: int, check: Callable[[], None]
     ) -> None:
         """Make a hole of [start, end), and the file `reach` bytes long at least.
 
@@ -55,9 +55,9 @@ class Ranges:
 
     async def copy(
         self,
-        source: File,
+        source: OpenFile,
         start: int,
-        file: File,
+        file: OpenFile,
         at: int,
         length: int,
         check: Callable[[], None],
@@ -98,7 +98,7 @@ class Ranges:
                 return copied
             await trio.lowlevel.checkpoint()
 
-    async def find(self, file: File, start: int, what: Callable[[Txn, int, int], int]) -> int:
+    async def find(self, file: OpenFile, start: int, what: Callable[[Txn, int, int], int]) -> int:
         """The next data or hole from `start` on, as `what` finds it."""
         if start < 0:
             raise fs_error(errno.ENXIO)

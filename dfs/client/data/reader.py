@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from operator import attrgetter
 
 from dfs.client.data.cache import ChunkCache, join
-from dfs.client.data.contents import reaching, scan_extents
+from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import READAHEAD_MAX, FileHandle
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
 from dfs.codec import Buffer
@@ -27,7 +27,7 @@ SMALL_READ = 128 << 10  # longest read of a scattered reader that fetches blocks
 _offset = attrgetter("offset")
 
 
-class Reader:
+class FileReader:
     """Reads files of one session through one cache of chunks."""
 
     def __init__(self, session: Session, cache: ChunkCache) -> None:
@@ -56,7 +56,7 @@ class Reader:
         )
         # From here to the fetch nothing awaits: buffer and extents belong together.
         if file.cut >= 0:
-            size, committed = file.cut, shorter(committed, file.cut)
+            size, committed = file.cut, truncate_extents(committed, file.cut)
         length = min(length, max(size, file.buffer.end) - offset)
         if length <= 0:
             return b""
@@ -73,7 +73,7 @@ class Reader:
             whole[begin - offset : end - offset] = b"".join(s.read(begin, end - begin))
         return whole
 
-    def read_whole_nowait(self, file: File, limit: int) -> Buffer | None:
+    def read_whole_nowait(self, file: OpenFile, limit: int) -> Buffer | None:
         """All of a file of up to `limit` bytes, if it is at hand and all of it is committed."""
         if file.buffer or file.cut >= 0 or not self._session.fresh:
             return None
@@ -94,7 +94,7 @@ class Reader:
         return join(pieces, size)
 
     async def committed(
-        self, file: File, start: int, end: int, *, reach: int, scattered: bool
+        self, file: OpenFile, start: int, end: int, *, reach: int, scattered: bool
     ) -> tuple[int, list[extents.Extent]]:
         """Committed size, and the extents of a range and of what may be read ahead after it.
 
@@ -121,7 +121,7 @@ class Reader:
                 size = get_inode(txn, ino).size
                 if not limit:
                     return size, scan_extents(txn, ino, first, stop), stop
-                return size, *glance(txn, ino, first, end, stop, limit)
+                return size, *scan_ahead(txn, ino, first, end, stop, limit)
 
             file.size, found, stop = await self._session.read(op)
             if stop == end:
@@ -135,7 +135,9 @@ class Reader:
         j = bisect_left(found, end + READAHEAD_MAX, lo=i, key=_offset)
         return file.size, found[i:j]
 
-    def _widen(self, file: File, start: int, end: int, *, scattered: bool) -> tuple[int, int, int]:
+    def _widen(
+        self, file: OpenFile, start: int, end: int, *, scattered: bool
+    ) -> tuple[int, int, int]:
         """The part of a file whose extents are looked up now, and how many of them; 0 is all.
 
         A reader that jumps about in a file of few extents misses what was looked up last again and
@@ -186,16 +188,16 @@ class Reader:
                 )
 
 
-def shorter(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
+def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
     """Extents as they are once the file is cut to `size` bytes."""
     return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]
 
 
-def glance(
+def scan_ahead(
     txn: Txn, ino: int, start: int, end: int, stop: int, limit: int
 ) -> tuple[list[extents.Extent], int]:
     """Extents of [start, end) and at most `limit` after it, before `stop`; and where they end."""
-    found = reaching(txn, ino, start, end)
+    found = find_extents(txn, ino, start, end)
     if stop > end:
         keys = extent_key(ino, end), extent_key(ino, stop)
         more = extents.decode(txn.scan_range(*keys, limit))

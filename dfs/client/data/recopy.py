@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.chunks.format import Header
+from dfs.chunks.format import ChunkHeader
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.store import Prepared
-from dfs.client.data.contents import Contents
+from dfs.client.chunks.store import PreparedChunk
+from dfs.client.data.contents import FileContents
 from dfs.client.data.redundancy import read_copies
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
@@ -35,14 +35,14 @@ ATTEMPTS = 5  # of a batch that the collector's rounds are quicker than
 PASSES = 5  # through the volume: mounts may hear of the new number a moment late
 
 
-class Place(NamedTuple):
+class ExtentToRecopy(NamedTuple):
     """An extent that names a chunk with another number of copies."""
 
     ino: int
     extent: extents.Extent
 
 
-class Recopied(NamedTuple):
+class RecopyResult(NamedTuple):
     """What was done."""
 
     chunks: int
@@ -55,26 +55,28 @@ async def recopy(
     namespace: Namespace,
     chunks: ChunkClient,
     told: Callable[[int], None] = lambda _size: None,
-) -> Recopied:
+) -> RecopyResult:
     """Have all data of a volume ask for as many copies as what is written now.
 
     `told(bytes)` is called for each chunk that is done.  Raises what reading and writing raise.
     """
     copies = await read_copies(session)
-    work = _Recopying(session, Contents(namespace, clear_privileges=False), chunks, copies, told)
+    work = _Recopying(
+        session, FileContents(namespace, clear_privileges=False), chunks, copies, told
+    )
     for _ in range(PASSES):
         before = work.chunks
         await work.run()
         if work.chunks == before:
             break
-    return Recopied(work.chunks, work.bytes, len(work.lost) - 1)
+    return RecopyResult(work.chunks, work.bytes, len(work.lost) - 1)
 
 
 class _Recopying:
     def __init__(
         self,
         session: Session,
-        contents: Contents,
+        contents: FileContents,
         chunks: ChunkClient,
         copies: int,
         told: Callable[[int], None],
@@ -89,7 +91,7 @@ class _Recopying:
 
     async def run(self) -> None:
         """Go through the volume once."""
-        waiting: list[Place] = []
+        waiting: list[ExtentToRecopy] = []
         sizes: dict[bytes, int] = {}
         after = b""
         while page := await self._session.read(partial(_page, after=after)):
@@ -103,15 +105,15 @@ class _Recopying:
         if waiting:
             await self._replace(waiting)
 
-    def _others(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[Place]:
+    def _others(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
         for key, value in page:
             if key[GROUP_SIZE - 1] == items.EXTENT:
                 (extent,) = extents.decode([(key, value)])
                 chunk_id = extent.chunk_id
                 if chunk_id and copies_of(chunk_id) != self._copies and chunk_id not in self.lost:
-                    yield Place(int.from_bytes(key[:8], "big"), extent)
+                    yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
 
-    async def _replace(self, places: list[Place]) -> None:
+    async def _replace(self, places: list[ExtentToRecopy]) -> None:
         """Store the chunks anew and have the extents name those."""
         for attempt in range(ATTEMPTS):
             began, least = self._session.cluster.clock.elapsed_ns(), self._session.least_stamp
@@ -152,9 +154,9 @@ class _Recopying:
                     return
                 try:
                     encoded = await self._chunks.read_encoded(chunk_id)
-                    header = Header.parse(encoded)
+                    header = ChunkHeader.parse(encoded)
                     other = with_copies(header.chunk_id, self._copies)
-                    prepared = Prepared(other, (encoded,), ())
+                    prepared = PreparedChunk(other, (encoded,), ())
                     stamp = await self._chunks.put_prepared(prepared, durable=True, least=least)
                 except NotFound:
                     self.lost.add(chunk_id)

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dfs.client.capacity import chunkservers
 from dfs.client.connect import Cluster
 from dfs.client.session.session import Session
-from dfs.cluster.chunkhomes import able
+from dfs.cluster.chunkhomes import usable_servers
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.ids import MAX_COPIES
 from dfs.volume import items
@@ -25,7 +25,7 @@ TIMEOUT = 5.0  # seconds that a server has to say what it can do
 STATUS = "copies"  # field of `node.status` of a chunkserver that knows such ids
 
 
-class Wanted:
+class ReplicationFactor:
     """The number of copies that what is written now asks for; follows the volume."""
 
     def __init__(self, session: Session) -> None:
@@ -64,12 +64,12 @@ async def read_copies(session: Session) -> int:
 
 
 async def set_copies(session: Session, copies: int) -> None:
-    """Have what is written from now on ask for so many copies (of `asked_for`)."""
+    """Have what is written from now on ask for so many copies (of `validate_copies`)."""
     value = items.encode_copies(copies)
     await session.transact(lambda txn: txn.put(items.COPIES_KEY, value))
 
 
-async def asked_for(cluster: Cluster, copies: int) -> int:
+async def validate_copies(cluster: Cluster, copies: int) -> int:
     """What a volume keeps for a number that somebody asks for: 0 where the cluster keeps as many.
 
     Raises `InvalidArgument` if there are too few servers, `ConfigError` naming one that is too old.
@@ -77,9 +77,9 @@ async def asked_for(cluster: Cluster, copies: int) -> int:
     current = cluster.get_map()
     if not 0 < copies <= MAX_COPIES:
         raise InvalidArgument(f"the replication factor must be 1 to {MAX_COPIES}, not {copies}")
-    if copies > able(current):
+    if copies > usable_servers(current):
         raise InvalidArgument(
-            f"{copies} replicas need {copies} chunkservers, but the cluster has {able(current)}:"
+            f"{copies} replicas need {copies} chunkservers, but the cluster has {usable_servers(current)}:"
             " add nodes or lower the replication factor"
         )
     if copies == current.n:

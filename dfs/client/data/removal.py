@@ -17,7 +17,7 @@ from dfs.volume import items
 from dfs.volume.view import Txn
 
 
-class Removals:
+class PendingRemovals:
     """The removals under way of one client: `leaving` are files that will be gone, by inode.
 
     `kept` are those that are open here and will be orphans.
@@ -29,23 +29,23 @@ class Removals:
         """None yet; `is_open`: whether a file is open here."""
         self.session = session
         self.is_open = is_open
-        self.leaving: dict[int, Removal] = {}
-        self.kept: dict[int, Removal] = {}
+        self.leaving: dict[int, PendingRemoval] = {}
+        self.kept: dict[int, PendingRemoval] = {}
 
 
-class Removal:
+class PendingRemoval:
     """One removal under way; called as the `is_open` of the operation."""
 
     __slots__ = ("_all", "_done", "_inos", "_txn")
 
-    def __init__(self, removals: Removals) -> None:
+    def __init__(self, removals: PendingRemovals) -> None:
         """`removals`: all that are under way."""
         self._all = removals
         self._inos: list[int] = []
         self._done: trio.Event | None = None
         self._txn: Txn
 
-    def within(self, txn: Txn) -> "Removal":
+    def within(self, txn: Txn) -> "PendingRemoval":
         """This one, for an operation that is worked out on a transaction."""
         self._txn = txn
         return self

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.client.chunks.store import ChunkStore, Prepared
+from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import items
@@ -46,7 +46,7 @@ class _Piece(NamedTuple):
 _Run = list[_Piece]  # that follow each other
 
 
-class Spill:
+class InlineSpiller:
     """Of one session; `before_commit` is what it is given to call."""
 
     def __init__(self, session: Session, chunks: ChunkStore, nursery: trio.Nursery) -> None:
@@ -98,7 +98,7 @@ class Spill:
     async def _spill(self, files: list[list[_Run]]) -> None:
         session = self._session
         generation, began, least = session.generation, self._clock.elapsed_ns(), session.least_stamp
-        stored: list[tuple[list[_Run], Prepared, int]] = []
+        stored: list[tuple[list[_Run], PreparedChunk, int]] = []
         failures: list[DfsError] = []
         lone = len(files) == 1  # its put syncs it, which saves the round trip of a barrier
 
@@ -124,7 +124,7 @@ class Spill:
             )
 
 
-def _replace(txn: Txn, runs: list[_Run], chunk: Prepared) -> int:
+def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
     """Have a file refer to the chunk of its runs; returns how many bytes do."""
     at = spilled = 0
     for run in runs:

@@ -6,23 +6,23 @@ See `dfs.client.data.files` for the contract.
 import sys
 from collections.abc import Callable
 
-from dfs.client.data.contents import Contents
-from dfs.client.data.dirty import Dirty
-from dfs.client.data.openfile import File
+from dfs.client.data.contents import FileContents
+from dfs.client.data.dirty import DirtyFiles
+from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.session.session import Session
 from dfs.volume.view import Txn
 
 
-class Truncation:
+class Truncator:
     """Cuts and extends files of one client; `sizes` are those that it is about to give them."""
 
     def __init__(
         self,
         session: Session,
-        contents: Contents,
+        contents: FileContents,
         quota: Quota,
-        dirty: Dirty,
+        dirty: DirtyFiles,
         *,
         kernel_times: bool,
     ) -> None:
@@ -36,7 +36,7 @@ class Truncation:
         self._clock = session.cluster.clock
 
     async def edit(
-        self, file: File, change: Callable[[Txn, int], int], check: Callable[[], None]
+        self, file: OpenFile, change: Callable[[Txn, int], int], check: Callable[[], None]
     ) -> None:
         """Change what is committed of a file: `change(txn, now)` returns the size that it has then.
 
@@ -60,7 +60,7 @@ class Truncation:
                 file.mtime = max(file.mtime, now)  # or the next commit would set it back
 
     def here(
-        self, file: File | None, ino: int, size: int, check: Callable[[], None] | None
+        self, file: OpenFile | None, ino: int, size: int, check: Callable[[], None] | None
     ) -> bool:
         """Truncate under the delegation, where nothing of the file waits to be committed."""
         if check is not None:
@@ -76,7 +76,7 @@ class Truncation:
             file.size, file.span = size, None
         return True
 
-    async def cut(self, file: File, size: int, check: Callable[[], None] | None = None) -> None:
+    async def cut(self, file: OpenFile, size: int, check: Callable[[], None] | None = None) -> None:
         """From its first step on the file is shown as it will be, and written as if it were so.
 
         In between it would be neither as before nor as after: what is not committed is cut at once,

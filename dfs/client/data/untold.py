@@ -12,7 +12,7 @@ from dfs.client.session.session import Session
 from dfs.errors import FsError
 
 
-class Untold:
+class WriteErrors:
     """Tells what `HandleTable.lose` has noted."""
 
     __slots__ = ("_files", "_quota", "_session")

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from dfs.client.chunks.renewal import renewed
+from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.quota import ROOM_PATIENCE, Quota
-from dfs.client.data.writebuffer import Upload
+from dfs.client.data.writebuffer import ChunkUpload
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull
@@ -17,7 +17,7 @@ SLOTS = 4  # chunks on their way at once
 RENEW = 6 * 3600.0  # seconds after which a chunk is put again before it is named; homes take twice
 
 
-class Uploads:
+class ChunkUploader:
     """Those that have not ended, the oldest first."""
 
     def __init__(self, session: Session, chunks: ChunkStore, quota: Quota) -> None:
@@ -26,7 +26,7 @@ class Uploads:
         self._chunks = chunks
         self._quota = quota
         self._clock = session.cluster.clock
-        self._ends: dict[Upload, trio.Event] = {}
+        self._ends: dict[ChunkUpload, trio.Event] = {}
         self._slots = trio.Semaphore(SLOTS)
         self._nursery: trio.Nursery | None = None
         self.bytes = 0  # in them; what was written over since is only there
@@ -40,7 +40,7 @@ class Uploads:
         """How many have not ended."""
         return len(self._ends)
 
-    def send(self, upload: Upload, *, durable: bool = False) -> None:
+    def send(self, upload: ChunkUpload, *, durable: bool = False) -> None:
         """Put a chunk; what goes wrong is kept in `upload.error`, for the commit that wants it."""
         upload.error = None
         self._ends[upload] = trio.Event()
@@ -49,7 +49,7 @@ class Uploads:
             raise RuntimeError("Files.run is not running")
         self._nursery.start_soon(self._put, upload, durable)
 
-    async def _put(self, upload: Upload, durable: bool) -> None:
+    async def _put(self, upload: ChunkUpload, durable: bool) -> None:
         try:
             async with self._slots:
                 began, upload.session = self._clock.elapsed_ns(), self._session.generation
@@ -84,14 +84,14 @@ class Uploads:
 
     async def _renewed(self, named: Mapping[bytes, int]) -> int:
         least = self._session.least_stamp
-        return await renewed(self._chunks, self._clock, named, least=least)
+        return await renew_chunks(self._chunks, self._clock, named, least=least)
 
     async def keep_below(self, size: int) -> None:
         """Wait until no more than `size` bytes are on their way."""
         while self.bytes > size:
             await next(iter(self._ends.values())).wait()
 
-    async def store(self, wanted: Sequence[Upload]) -> int:
+    async def store(self, wanted: Sequence[ChunkUpload]) -> int:
         """Have chunks durable and young enough to be named; the stamp of the oldest.
 
         Raises what went wrong with one that was sent again, or that is on its way.

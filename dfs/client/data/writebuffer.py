@@ -1,7 +1,7 @@
 """What was written to one file and is not committed yet: a map from file ranges to their bytes.
 
 Segments never overlap; writing over a segment cuts it.  A segment's bytes lie in a `Source`: the
-buffer that came with the write, or an `Upload`, a chunk being sent, into which many segments were
+buffer that came with the write, or an `ChunkUpload`, a chunk being sent, into which many segments were
 gathered.  Nothing is copied: segments are windows on the buffers that the caller handed over, and
 must not be changed afterwards.
 
@@ -16,14 +16,14 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.codec import Buffer
 from dfs.volume.extents import plan_pack
 
 WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk
 
 
-class Upload:
+class ChunkUpload:
     """A chunk on its way: its pieces, its id once it arrived, or why it failed.
 
     `stamp`: how old it is at least on W servers, as `ChunkStore.put_prepared` has it; `session`:
@@ -45,7 +45,7 @@ class Upload:
         self.error: BaseException | None = None
         self.stamp = self.session = 0
 
-    def exchange(self, prepared: Prepared) -> None:
+    def exchange(self, prepared: PreparedChunk) -> None:
         """Hold the same bytes as the prepared chunk does: short pieces may be one there."""
         self.pieces, self.starts = prepared.pieces, prepared.starts
 
@@ -63,12 +63,12 @@ class Upload:
         return found
 
 
-class Segment:
+class DirtySegment:
     """`length` bytes of a file at `start`, found at `at` in `source`."""
 
     __slots__ = ("at", "length", "source", "start")
 
-    def __init__(self, start: int, length: int, source: "Buffer | Upload", at: int) -> None:
+    def __init__(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
         """See the class."""
         self.start = start
         self.length = length
@@ -83,7 +83,7 @@ class Segment:
     def read(self, offset: int, length: int) -> list[memoryview]:
         """Views on a range given in file offsets."""
         at = self.at + offset - self.start
-        if isinstance(self.source, Upload):
+        if isinstance(self.source, ChunkUpload):
             return self.source.read(at, length)
         return [memoryview(self.source)[at : at + length]]
 
@@ -96,7 +96,7 @@ class _Window:
     def __init__(self) -> None:
         """Empty."""
         self.starts: list[int] = []
-        self.segments: list[Segment] = []
+        self.segments: list[DirtySegment] = []
 
     def touching(self, start: int, end: int) -> tuple[int, int]:
         """Indexes [i, j) of the segments that overlap a range."""
@@ -128,21 +128,21 @@ class WriteBuffer:
         windows = self._windows.values()
         return sum([len(window.segments) for window in windows])
 
-    def __iter__(self) -> Iterator[Segment]:
+    def __iter__(self) -> Iterator[DirtySegment]:
         """Segments in order of offsets."""
         windows = self._windows
         return chain.from_iterable([windows[number].segments for number in self._order])
 
-    def segments(self) -> list[Segment]:
+    def segments(self) -> list[DirtySegment]:
         """The same in a list of their own."""
-        found: list[Segment] = []
+        found: list[DirtySegment] = []
         for number in self._order:
             found += self._windows[number].segments
         return found
 
     @property
     def uploading(self) -> bool:
-        """Whether the source of some segment is an `Upload`."""
+        """Whether the source of some segment is an `ChunkUpload`."""
         return self.size > sum(self.loose.values())
 
     @property
@@ -161,20 +161,20 @@ class WriteBuffer:
         if length:
             self._place(offset, length, data, 0)
 
-    def _place(self, start: int, length: int, source: "Buffer | Upload", at: int) -> None:
+    def _place(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
         """Put a segment over whatever was there, cut where windows meet."""
         number = start // WINDOW
         edge = (number + 1) * WINDOW
         while start + length > edge:
-            self._put(number, Segment(start, edge - start, source, at))
+            self._put(number, DirtySegment(start, edge - start, source, at))
             length -= edge - start
             at += edge - start
             start = edge
             number += 1
             edge += WINDOW
-        self._put(number, Segment(start, length, source, at))
+        self._put(number, DirtySegment(start, length, source, at))
 
-    def _put(self, number: int, segment: Segment) -> None:
+    def _put(self, number: int, segment: DirtySegment) -> None:
         """Put a segment that does not leave window `number` over whatever was there."""
         start, length = segment.start, segment.length
         window = self._windows.get(number)
@@ -193,7 +193,7 @@ class WriteBuffer:
         starts.insert(i, start)
         segments.insert(i, segment)
         self.size += length
-        if not isinstance(segment.source, Upload):
+        if not isinstance(segment.source, ChunkUpload):
             self.loose[number] = self.loose.get(number, 0) + length
 
     def _numbers(self, start: int, end: int) -> list[int]:
@@ -228,20 +228,20 @@ class WriteBuffer:
         first, last = old[0], old[-1]
         left = []
         if first.start < start:
-            left.append(Segment(first.start, start - first.start, first.source, first.at))
+            left.append(DirtySegment(first.start, start - first.start, first.source, first.at))
         if last.end > end:
-            left.append(Segment(end, last.end - end, last.source, last.at + end - last.start))
+            left.append(DirtySegment(end, last.end - end, last.source, last.at + end - last.start))
         self._exchange(number, window, i, j, left)
 
     def _exchange(
-        self, number: int, window: _Window, i: int, j: int, new: Sequence[Segment]
+        self, number: int, window: _Window, i: int, j: int, new: Sequence[DirtySegment]
     ) -> None:
         """Put other segments in the place of those with the indexes [i, j)."""
         size = loose = 0
         for sign, segments in ((-1, window.segments[i:j]), (1, new)):
             for s in segments:
                 size += sign * s.length
-                if not isinstance(s.source, Upload):
+                if not isinstance(s.source, ChunkUpload):
                     loose += sign * s.length
         window.segments[i:j] = new
         window.starts[i:j] = [s.start for s in new]
@@ -253,9 +253,9 @@ class WriteBuffer:
             else:
                 del self.loose[number]
 
-    def overlapping(self, start: int, end: int) -> list[Segment]:
+    def overlapping(self, start: int, end: int) -> list[DirtySegment]:
         """Segments that overlap a range, in order."""
-        found: list[Segment] = []
+        found: list[DirtySegment] = []
         if start < end:
             for number in self._numbers(start, end):
                 window = self._windows[number]
@@ -264,13 +264,13 @@ class WriteBuffer:
         return found
 
     def gather(
-        self, parts: Sequence[tuple[int, int]], upload: Upload, offsets: Sequence[int]
+        self, parts: Sequence[tuple[int, int]], upload: ChunkUpload, offsets: Sequence[int]
     ) -> None:
         """Let an upload be the source of `parts` (start, length), at `offsets` in the chunk."""
         for (start, length), at in zip(parts, offsets, strict=True):
             self._place(start, length, upload, at)
 
-    def pack(self) -> list[Upload]:
+    def pack(self) -> list[ChunkUpload]:
         """Gather what is in no upload yet in new ones, in order; see `extents.plan_pack`.
 
         Adjacent pieces come together, short ones share chunks.
@@ -281,7 +281,7 @@ class WriteBuffer:
             if number not in self.loose:
                 continue
             for s in self._windows[number].segments:
-                if isinstance(s.source, Upload):
+                if isinstance(s.source, ChunkUpload):
                     continue
                 if s.start == end:
                     end += s.length
@@ -293,7 +293,7 @@ class WriteBuffer:
             ranges.append((begin, end - begin))
         return [self._gathered(chunk) for chunk in plan_pack(ranges, WINDOW)]
 
-    def _gathered(self, chunk: Sequence[tuple[int, int, int]]) -> Upload:
+    def _gathered(self, chunk: Sequence[tuple[int, int, int]]) -> ChunkUpload:
         """A new upload of parts (start, length, offset in the chunk) that are in none yet."""
         pieces: list[Buffer] = []
         filled = 0
@@ -317,11 +317,11 @@ class WriteBuffer:
             for s in self.overlapping(start, filled - at + start):
                 begin = max(s.start, start)
                 pieces += s.read(begin, min(s.end, start + length) - begin)
-        upload = Upload(pieces)
+        upload = ChunkUpload(pieces)
         loose = self.loose
         for window, i, at in single:
             s = window.segments[i]
-            window.segments[i] = Segment(s.start, s.length, upload, at)
+            window.segments[i] = DirtySegment(s.start, s.length, upload, at)
             number = s.start // WINDOW
             left = loose[number] - s.length
             if left:
@@ -345,7 +345,7 @@ class WriteBuffer:
             skipped = max(0, start - s.start)
             self._place(s.start + skipped + by, s.length - skipped, s.source, s.at + skipped)
 
-    def restore(self, start: int, segments: Sequence[Segment]) -> None:
+    def restore(self, start: int, segments: Sequence[DirtySegment]) -> None:
         """Put back what was cut from `start` on, except where something was written since."""
         for segment in segments:
             at = max(start, segment.start)
@@ -356,7 +356,7 @@ class WriteBuffer:
                     self._place(at, end - at, segment.source, segment.at + skipped)
                 at = at if now is None else max(at, now.end)
 
-    def forget(self, committed: Sequence[Segment]) -> None:
+    def forget(self, committed: Sequence[DirtySegment]) -> None:
         """Drop what was committed, except where it was written over since.
 
         `committed`: some of the segments that were here at one time, in order.
@@ -373,7 +373,7 @@ class WriteBuffer:
                 self._forget(number, window, committed[i:j])
             i = j
 
-    def _forget(self, number: int, window: _Window, committed: Sequence[Segment]) -> None:
+    def _forget(self, number: int, window: _Window, committed: Sequence[DirtySegment]) -> None:
         segments = window.segments
         left = [] if segments == committed else _later(segments, committed)
         if len(left) < len(segments):
@@ -382,7 +382,9 @@ class WriteBuffer:
                 self._drop(number)
 
 
-def _later(segments: Sequence[Segment], committed: Sequence[Segment]) -> list[Segment]:
+def _later(
+    segments: Sequence[DirtySegment], committed: Sequence[DirtySegment]
+) -> list[DirtySegment]:
     """Those segments, in order, that are not parts of committed ones.
 
     A segment is never changed, only replaced by parts of itself or by others: with the same source

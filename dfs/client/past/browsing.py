@@ -4,7 +4,7 @@ Whoever asks for the name finds a directory with an entry for each kept state: s
 names, the others by their times.  Listing the root does not show it, so what walks a tree never
 comes here unless it is told to.  If the root has something of that name, that is what is found.
 
-Numbers of inodes and handles from `PAST_INO` on are of the past; all others are as in `FileSystem`,
+Numbers of inodes and handles from `HISTORY_INO` on are of the past; all others are as in `FileSystem`,
 which refuses to change what is past.
 """
 
@@ -15,25 +15,25 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.client.chunks.store import ChunkStore
-from dfs.client.data.filelocks import Claim
+from dfs.client.data.filelocks import LockClaim
 from dfs.client.data.handles import DirHandle, FileHandle
-from dfs.client.data.openfile import File
+from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import SCAN, FileSystem
-from dfs.client.past.numbers import Numbers, Place
-from dfs.client.past.shelf import Opened, Shelf
+from dfs.client.past.numbers import HistoryInode, HistoryInodeNumbers
+from dfs.client.past.shelf import OpenRestorePoint, RestorePointPool
 from dfs.client.posix.attributes import Attr, fs_error, get_attr
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.session.session import Session
 from dfs.client.states import State
 from dfs.codec import Buffer
 from dfs.errors import FsError
-from dfs.ids import PAST_INO, ROOT_INO
+from dfs.ids import HISTORY_INO, ROOT_INO
 from dfs.volume.items import DIR, Inode
-from dfs.volume.locks import Lock
+from dfs.volume.locks import RangeLock
 
 T = TypeVar("T")
 NAME = b".snapshots"
-TOP = PAST_INO  # its inode number
+TOP = HISTORY_INO  # its inode number
 
 
 class _Handle:
@@ -41,7 +41,9 @@ class _Handle:
 
     __slots__ = ("inner", "opened", "place")
 
-    def __init__(self, place: Place | None, opened: Opened | None = None, inner: int = 0) -> None:
+    def __init__(
+        self, place: HistoryInode | None, opened: OpenRestorePoint | None = None, inner: int = 0
+    ) -> None:
         self.place = place
         self.opened = opened
         self.inner = inner  # handle of its file system
@@ -53,8 +55,8 @@ class BrowsingFileSystem(FileSystem):
     def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
         """As `FileSystem`."""
         super().__init__(session, chunks, **options)
-        self.numbers = Numbers(self.namespace.salt, errno.ESTALE)
-        self._shelf = Shelf(session, chunks)
+        self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
+        self._shelf = RestorePointPool(session, chunks)
         self._past_handles: dict[int, _Handle] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -71,7 +73,7 @@ class BrowsingFileSystem(FileSystem):
         made = self.session.params["created"]
         return Attr(TOP, Inode(DIR, 0o555, nlink=1, atime=made, mtime=made, ctime=made, btime=made))
 
-    def _shown(self, attr: Attr, place: Place) -> Attr:
+    def _shown(self, attr: Attr, place: HistoryInode) -> Attr:
         """Attributes of an inode of the same state as `place`, with the number that it has here."""
         attr.ino = self.numbers.of(place._replace(ino=attr.ino))
         return attr
@@ -86,7 +88,7 @@ class BrowsingFileSystem(FileSystem):
 
     async def getattr(self, ino: int) -> Attr:
         """See `FileSystem.getattr`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().getattr(ino)
         if ino == TOP:
             return self._top()
@@ -96,7 +98,7 @@ class BrowsingFileSystem(FileSystem):
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
         """See `FileSystem.find`."""
-        if parent < PAST_INO:
+        if parent < HISTORY_INO:
             attr = await super().find(parent, name)
             return self._top() if attr is None and (parent, name) == (ROOT_INO, NAME) else attr
         if parent == TOP:
@@ -118,14 +120,14 @@ class BrowsingFileSystem(FileSystem):
             return None
         attr = await self._root_of(state)
         self.numbers.prune()
-        return self._shown(attr, Place(name, state, ROOT_INO))
+        return self._shown(attr, HistoryInode(name, state, ROOT_INO))
 
     async def _root_of(self, state: State) -> Attr:
         return await self._shelf.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
 
-    async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, File | None]:
+    async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """See `FileSystem.find_held`; nobody removes what is past."""
-        if parent < PAST_INO:
+        if parent < HISTORY_INO:
             return await super().find_held(parent, name)
         return await self.find(parent, name), None
 
@@ -155,13 +157,13 @@ class BrowsingFileSystem(FileSystem):
 
     async def readlink(self, ino: int) -> bytes:
         """See `FileSystem.readlink`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().readlink(ino)
         return await self._at(ino, FileSystem.readlink)
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         """See `FileSystem.getxattr`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().getxattr(ino, name)
         if ino == TOP:
             raise fs_error(errno.ENODATA)
@@ -169,7 +171,7 @@ class BrowsingFileSystem(FileSystem):
 
     async def listxattr(self, ino: int) -> list[bytes]:
         """See `FileSystem.listxattr`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().listxattr(ino)
         return [] if ino == TOP else await self._at(ino, FileSystem.listxattr)
 
@@ -187,11 +189,11 @@ class BrowsingFileSystem(FileSystem):
             except BaseException:
                 self._shelf.release(opened)
                 raise
-        number = PAST_INO | self.handles.reserve()
+        number = HISTORY_INO | self.handles.reserve()
         self._past_handles[number] = handle
         return number
 
-    async def resume(self, handle: int, place: Place | None, *, directory: bool) -> None:
+    async def resume(self, handle: int, place: HistoryInode | None, *, directory: bool) -> None:
         """Take over a handle that an earlier process of the same mount gave out.
 
         `place` is None for the directory of states.  Nothing is read, so this succeeds even if the
@@ -215,7 +217,7 @@ class BrowsingFileSystem(FileSystem):
             raise fs_error(errno.EBADF, f"handle {handle:x}")
         return held
 
-    def _held(self, handle: int) -> tuple[FileSystem, int, Place]:
+    def _held(self, handle: int) -> tuple[FileSystem, int, HistoryInode]:
         """(file system, handle there, what is open) of an open file or directory of a state."""
         held = self._past(handle)
         if held.opened is None or held.place is None:
@@ -224,7 +226,7 @@ class BrowsingFileSystem(FileSystem):
 
     def open_file(self, handle: int) -> tuple[Session, FileHandle]:
         """See `FileSystem.open_file`; each past state has a session of its own."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return super().open_file(handle)
         fs, inner, _ = self._held(handle)
         return fs.open_file(inner)
@@ -239,7 +241,7 @@ class BrowsingFileSystem(FileSystem):
         refreshed: bool = False,
     ) -> int:
         """See `FileSystem.open`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().open(
                 ino, readable=readable, writable=writable, truncate=truncate, refreshed=refreshed
             )
@@ -249,90 +251,92 @@ class BrowsingFileSystem(FileSystem):
 
     async def read(self, handle: int, offset: int, length: int) -> Buffer:
         """See `FileSystem.read`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().read(handle, offset, length)
         fs, inner, _ = self._held(handle)
         return await fs.read(inner, offset, length)
 
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
         """See `FileSystem.read_whole_nowait`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return super().read_whole_nowait(handle, limit, held)
         fs, inner, _ = self._held(handle)
         return fs.read_whole_nowait(inner, limit, held)
 
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
         """See `FileSystem.flush`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().flush(handle, owner=owner)
         elif owner is not None:
             fs, inner, _ = self._held(handle)
             await fs.flush(inner, owner=owner)
 
     async def lock(
-        self, handle: int, claim: Claim, *, shared: bool = False, wait: bool = True
+        self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
     ) -> None:
         """See `FileSystem.lock`; what is past is locked for this client only."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().lock(handle, claim, shared=shared, wait=wait)
         else:
             fs, inner, _ = self._held(handle)
             await fs.lock(inner, claim, shared=shared, wait=wait)
 
-    def unlock_nowait(self, handle: int, claim: Claim) -> bool:
+    def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
         """See `FileSystem.unlock_nowait`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return super().unlock_nowait(handle, claim)
         fs, inner, _ = self._held(handle)
         return fs.unlock_nowait(inner, claim)
 
-    async def unlock(self, handle: int, claim: Claim) -> None:
+    async def unlock(self, handle: int, claim: LockClaim) -> None:
         """See `FileSystem.unlock`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().unlock(handle, claim)
         else:
             fs, inner, _ = self._held(handle)
             await fs.unlock(inner, claim)
 
-    async def find_lock(self, handle: int, claim: Claim, *, shared: bool = False) -> Lock | None:
+    async def find_lock(
+        self, handle: int, claim: LockClaim, *, shared: bool = False
+    ) -> RangeLock | None:
         """See `FileSystem.find_lock`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().find_lock(handle, claim, shared=shared)
         fs, inner, _ = self._held(handle)
         return await fs.find_lock(inner, claim, shared=shared)
 
     async def copy(self, source: int, start: int, handle: int, at: int, length: int) -> int:
         """See `FileSystem.copy`; a state may be given up at any moment, with its chunks."""
-        if source >= PAST_INO:
+        if source >= HISTORY_INO:
             raise fs_error(errno.EOPNOTSUPP)
         return await super().copy(source, start, handle, at, length)
 
     async def find_data(self, handle: int, start: int) -> int:
         """See `FileSystem.find_data`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().find_data(handle, start)
         fs, inner, _ = self._held(handle)
         return await fs.find_data(inner, start)
 
     async def find_hole(self, handle: int, start: int) -> int:
         """See `FileSystem.find_hole`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().find_hole(handle, start)
         fs, inner, _ = self._held(handle)
         return await fs.find_hole(inner, start)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
         """See `FileSystem.fsync_with_callback`."""
-        return handle < PAST_INO and super().fsync_with_callback(handle, then)
+        return handle < HISTORY_INO and super().fsync_with_callback(handle, then)
 
     async def fsync(self, handle: int) -> None:
         """See `FileSystem.fsync`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().fsync(handle)
 
     async def release(self, handle: int) -> None:
         """See `FileSystem.release`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().release(handle)
             return
         held = self._past_handles.pop(handle, None)
@@ -346,25 +350,25 @@ class BrowsingFileSystem(FileSystem):
 
     async def opendir(self, ino: int) -> int:
         """See `FileSystem.opendir`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().opendir(ino)
         return await self._hold(ino, FileSystem.opendir)
 
     async def releasedir(self, handle: int) -> None:
         """See `FileSystem.releasedir`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().releasedir(handle)
         else:
             await self.release(handle)
 
     async def fsyncdir(self, handle: int) -> None:
         """See `FileSystem.fsyncdir`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             await super().fsyncdir(handle)
 
     async def readdir(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Entry]:
         """See `FileSystem.readdir`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().readdir(handle, cookie, limit)
         if self._past(handle).opened is None:
             return await self._list_states(cookie, limit)
@@ -395,14 +399,14 @@ class BrowsingFileSystem(FileSystem):
             raise failed[0]
         self.numbers.prune()
         return [
-            (name, at, self._shown(found[name], Place(name, known[name], ROOT_INO)))
+            (name, at, self._shown(found[name], HistoryInode(name, known[name], ROOT_INO)))
             for at, name in names
             if name in found
         ]
 
     async def readdir_names(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Name]:
         """See `FileSystem.readdir_names`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             return await super().readdir_names(handle, cookie, limit)
         fs, inner, place = self._held(handle)
         names = await fs.readdir_names(inner, cookie, limit)
@@ -412,7 +416,7 @@ class BrowsingFileSystem(FileSystem):
 
     def returned(self, handle: int, name: bytes, cookie: int) -> None:
         """See `FileSystem.returned`."""
-        if handle < PAST_INO:
+        if handle < HISTORY_INO:
             super().returned(handle, name, cookie)
         elif self._past(handle).opened is not None:
             fs, inner, _ = self._held(handle)
@@ -422,7 +426,7 @@ class BrowsingFileSystem(FileSystem):
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
     ) -> list[Entry]:
         """See `FileSystem.list`."""
-        if ino < PAST_INO:
+        if ino < HISTORY_INO:
             return await super().list(ino, cookie, limit, taken)
         if ino == TOP:
             return await self._list_states(cookie, limit)

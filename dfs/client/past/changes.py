@@ -8,7 +8,7 @@ directory did not change.
 from functools import partial
 from typing import NamedTuple
 
-from dfs.client.past.places import Found, Names, Places
+from dfs.client.past.places import FoundInode, Names, TreePaths
 from dfs.client.past.versions import (
     ATTRIBUTES,
     CHANGED,
@@ -16,8 +16,8 @@ from dfs.client.past.versions import (
     REMOVED,
     RENAMED,
     attributes_of,
-    became,
     changes_of,
+    compare_replacement,
 )
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import Corrupt
@@ -33,7 +33,7 @@ PAGE = 2000  # items that are compared in one step
 Entry = tuple[int, bytes]  # a directory and a name in it
 
 
-class Change(NamedTuple):
+class PathChange(NamedTuple):
     """What one path became."""
 
     what: str  # CREATED, CHANGED, ATTRIBUTES, RENAMED or REMOVED
@@ -45,7 +45,7 @@ class Change(NamedTuple):
 class _Side:
     """What only one of two states has."""
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, places: TreePaths) -> None:
         self.places = places
         self.entries: dict[Entry, int] = {}  # -> inode
         self.inodes: dict[int, Inode] = {}
@@ -69,10 +69,10 @@ class _Side:
         return path, inode
 
 
-async def changes_between(session: FixedSession, old: bytes, new: bytes) -> list[Change]:
+async def changes_between(session: FixedSession, old: bytes, new: bytes) -> list[PathChange]:
     """What is different in the tree `new`, by path."""
     hints: dict[int, bytes] = {}
-    was, now = (_Side(Places(session, root, hints)) for root in (old, new))
+    was, now = (_Side(TreePaths(session, root, hints)) for root in (old, new))
     last = b""
     while page := await session.read_tree(new, partial(_page, old=old, after=last)):
         for last, before, after in page:
@@ -92,45 +92,47 @@ def _page(txn: Txn, old: bytes, after: bytes) -> list[Difference]:
     return changes(txn.view.nodes.get, old, txn.view.root, after, PAGE)
 
 
-async def _names(was: _Side, now: _Side) -> list[Change]:
+async def _names(was: _Side, now: _Side) -> list[PathChange]:
     """What came, went and moved, and what stands where something else did."""
-    found: list[Change] = []
+    found: list[PathChange] = []
     left: dict[int, list[Entry]] = {}  # names that inodes do not have any more
-    gone: dict[Names, Found] = {}
+    gone: dict[Names, FoundInode] = {}
     for entry, ino in was.entries.items():
         left.setdefault(ino, []).append(entry)
-    came: list[tuple[Names, Found]] = []
+    came: list[tuple[Names, FoundInode]] = []
     for entry, ino in now.entries.items():
         path, inode = await now.described(entry, ino)
         before = await was.places.path(*left[ino].pop()) if left.get(ino) else None
         if before is None:
-            came.append((path, Found(ino, inode)))
+            came.append((path, FoundInode(ino, inode)))
         elif before != path:  # else its directory was replaced by another one
-            found.append(Change(RENAMED, path, inode, before))
+            found.append(PathChange(RENAMED, path, inode, before))
     for ino, entries in left.items():
         for entry in entries:
             path, inode = await was.described(entry, ino)
-            gone[path] = Found(ino, inode)
+            gone[path] = FoundInode(ino, inode)
     for path, new in came:
         old = gone.pop(path, None)
-        what = CREATED if old is None else await became(was.places, old, now.places, new)
+        what = (
+            CREATED if old is None else await compare_replacement(was.places, old, now.places, new)
+        )
         if what:
-            found.append(Change(what, path, new.inode))
+            found.append(PathChange(what, path, new.inode))
     taken = {change.path for change in found}
-    found += [Change(REMOVED, path, None) for path in gone if path not in taken]
+    found += [PathChange(REMOVED, path, None) for path in gone if path not in taken]
     return found
 
 
-async def _contents(was: _Side, now: _Side) -> list[Change]:
+async def _contents(was: _Side, now: _Side) -> list[PathChange]:
     """Which inodes changed that were there before, each by one of its names."""
     moved = set(now.entries.values())
-    found: list[Change] = []
+    found: list[PathChange] = []
     wanted: dict[int, dict[int, str]] = {}  # directory -> inode -> what happened
     for ino in sorted(was.inodes.keys() & now.inodes.keys()):
         inode = now.inodes[ino]
         what = _change(was.inodes[ino], inode, moved=ino in moved)
         if what and ino == ROOT_INO:
-            found.append(Change(what, (), inode))
+            found.append(PathChange(what, (), inode))
         elif what and inode.nlink:
             wanted.setdefault(inode.parent, {})[ino] = what
     for parent, inodes in wanted.items():
@@ -142,7 +144,7 @@ async def _contents(was: _Side, now: _Side) -> list[Change]:
                 entry = next((link for link in links if link not in now.entries), entry)
             path = await now.places.path(*entry)
             if path is not None:
-                found.append(Change(inodes[ino], path, now.inodes[ino]))
+                found.append(PathChange(inodes[ino], path, now.inodes[ino]))
     return found
 
 

@@ -7,7 +7,7 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.past.moments import EXAMPLES, SECOND, parse
 from dfs.client.registry import VolumeInfo
-from dfs.client.session.marking import mark, wrote
+from dfs.client.session.marking import force_checkpoint, recent_writers
 from dfs.client.session.session import DEADLINE, open_session
 from dfs.client.states import State, until
 from dfs.errors import InvalidArgument, NotFound
@@ -21,13 +21,13 @@ When = str | datetime
 
 
 def reference(state: State) -> str:
-    """What `Kept.find` finds exactly this state by."""
+    """What `RestorePoints.find` finds exactly this state by."""
     if state.name:
         return SNAPSHOT + state.name
     return f"@{state.time // SECOND}.{state.time % SECOND:09}"
 
 
-class Kept(NamedTuple):
+class RestorePoints(NamedTuple):
     """The past states of one volume."""
 
     volume: str
@@ -101,19 +101,21 @@ class Kept(NamedTuple):
         return told
 
 
-def kept(txn: Txn, info: VolumeInfo) -> Kept:
+def read_restore_points(txn: Txn, info: VolumeInfo) -> RestorePoints:
     """What the system volume lists of a volume."""
     volume_id = info.volume_id
-    return Kept(info.name, states.history(txn, volume_id), states.snapshots(txn, volume_id))
+    return RestorePoints(
+        info.name, states.history(txn, volume_id), states.snapshots(txn, volume_id)
+    )
 
 
-async def present(cluster: Cluster, volume_id: bytes, *, deadline: float = DEADLINE) -> State:
+async def current_state(cluster: Cluster, volume_id: bytes, *, deadline: float = DEADLINE) -> State:
     """The volume as it is now, as a state that nobody keeps for long.
 
     It has what any client has synced or closed.
     """
     async with open_session(cluster, volume_id, mode="ro", deadline=deadline) as session:
         await session.refresh()  # who holds the delegation hands over what was done under it
-    marked = await mark(cluster, volume_id, deadline=deadline)
-    _, writers = await wrote(cluster, volume_id)
+    marked = await force_checkpoint(cluster, volume_id, deadline=deadline)
+    _, writers = await recent_writers(cluster, volume_id)
     return State(marked.seq, marked.time_ns, marked.root, made_by=writers)

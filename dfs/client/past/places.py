@@ -24,14 +24,14 @@ PARALLEL = 16  # states in which a path is looked up at once
 Names = tuple[bytes, ...]  # of a path, from the root down
 
 
-class Found(NamedTuple):
+class FoundInode(NamedTuple):
     """An inode and its number."""
 
     ino: int
     inode: Inode
 
 
-class Places:
+class TreePaths:
     """The tree `root` of a session's volume.
 
     `hints`: names by which inodes were found elsewhere, shared by the states that one question is
@@ -55,7 +55,7 @@ class Places:
 
         return await self._session.read_tree(self._root, op)
 
-    async def find(self, names: Names) -> Found | None:
+    async def find(self, names: Names) -> FoundInode | None:
         """What a path leads to, links not followed; None if nothing."""
 
         def op(txn: Txn) -> tuple[int, bytes] | None:
@@ -70,7 +70,7 @@ class Places:
             return None if value is None else (ino, value)
 
         found = await self._session.read_tree(self._root, op)
-        return None if found is None else Found(found[0], Inode.decode(found[1]))
+        return None if found is None else FoundInode(found[0], Inode.decode(found[1]))
 
     async def getattr(self, ino: int) -> Attr:
         """See `dfs.client.paths.Tree`."""
@@ -184,14 +184,14 @@ async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) 
     above, last = (names, ()) if names[-1:] == (b"..",) else (names[:-1], names[-1:])
     for state in states if above else ():
         try:
-            real = await real_path(Places(session, state.root, {}), b"/" + b"/".join(above))
+            real = await real_path(TreePaths(session, state.root, {}), b"/" + b"/".join(above))
         except FsError:
             continue  # not there yet, or not any more; what cannot be read is told later
         return (*split(real), *last)
     return names
 
 
-async def look_ahead(session: FixedSession, names: Names, states: Iterable[State]) -> None:
+async def prefetch_path(session: FixedSession, names: Names, states: Iterable[State]) -> None:
     """Fetch what leads to a path in all of these states; what cannot be had is told later."""
     roots = dict.fromkeys(state.root for state in states)
     with contextlib.suppress(FsError):
@@ -201,7 +201,7 @@ async def look_ahead(session: FixedSession, names: Names, states: Iterable[State
     async def work() -> None:
         for root in left:
             with contextlib.suppress(FsError):
-                await Places(session, root, {}).find(names)
+                await TreePaths(session, root, {}).find(names)
 
     async with trio.open_nursery() as nursery:
         for _ in range(PARALLEL):

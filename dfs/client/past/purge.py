@@ -14,8 +14,8 @@ from functools import partial
 from typing import NamedTuple
 
 from dfs.client import states
-from dfs.client.past.kept import kept, present
-from dfs.client.past.places import Places, look_ahead, names_of
+from dfs.client.past.kept import current_state, read_restore_points
+from dfs.client.past.places import TreePaths, names_of, prefetch_path
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.fixed import FixedSession
 from dfs.client.snapshots import check_there, list_found
@@ -26,44 +26,44 @@ from dfs.volume.view import Txn
 AT_ONCE = 256  # states given up in one transaction
 
 
-class Purged(NamedTuple):
+class PurgeResult(NamedTuple):
     """What became of the states that had the file."""
 
     given_up: list[State]
     snapshots: list[str]  # that have it still: only people delete those
 
 
-async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> Purged:
+async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult:
     """Give up the states of history that have what a path leads to, or led to.
 
     Raises `InUse` if the file is still there, by whatever name, and `NotFound` if no state has it.
     """
     now, new = await _list_now(volumes, info)
-    past = await volumes.read(partial(kept, info=info))
+    past = await volumes.read(partial(read_restore_points, info=info))
     everything = past.by_time()
     session = FixedSession(
         *(volumes.cluster, info.volume_id, info.params, now.root, now.seq),
         deadline=volumes.session.deadline,
     )
     names = await names_of(session, path, (now, *reversed(everything)))
-    await look_ahead(session, names, everything)
+    await prefetch_path(session, names, everything)
     hints: dict[int, bytes] = {}
     inos = {
         found.ino
         for state in everything
-        if (found := await Places(session, state.root, hints).find(names)) is not None
+        if (found := await TreePaths(session, state.root, hints).find(names)) is not None
     }
     if not inos:
         raise NotFound(f"no restore point of the volume contains this path: {past}")
     try:
-        await _check_gone(Places(session, now.root, hints), inos)
+        await _check_gone(TreePaths(session, now.root, hints), inos)
     except InUse:
         await _give_up(volumes, info, [now] if new else [])  # it has the file
         raise
     having = [state for state in everything if await _has(session, state, inos)]
     gone = [state for state in having if not state.name]
     await _give_up(volumes, info, gone)
-    return Purged(gone, [state.name for state in having if state.name])
+    return PurgeResult(gone, [state.name for state in having if state.name])
 
 
 async def _give_up(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -> None:
@@ -81,7 +81,9 @@ async def _list_now(volumes: Registry, info: VolumeInfo) -> tuple[State, bool]:
     """Have history keep the volume as it is; that state, and whether it is new there."""
 
     async def find() -> State:
-        return await present(volumes.cluster, info.volume_id, deadline=volumes.session.deadline)
+        return await current_state(
+            volumes.cluster, info.volume_id, deadline=volumes.session.deadline
+        )
 
     def write(txn: Txn, now: State) -> tuple[State, bool]:
         check_there(txn, info)
@@ -95,7 +97,7 @@ async def _list_now(volumes: Registry, info: VolumeInfo) -> tuple[State, bool]:
     return await list_found(volumes, find, write)
 
 
-async def _check_gone(now: Places, inos: set[int]) -> None:
+async def _check_gone(now: TreePaths, inos: set[int]) -> None:
     """Raise `InUse` that says where one of the inodes still is."""
     for ino in sorted(inos):
         inode = await now.inode(ino)
@@ -111,7 +113,7 @@ async def _check_gone(now: Places, inos: set[int]) -> None:
 
 
 async def _has(session: FixedSession, state: State, inos: set[int]) -> bool:
-    places = Places(session, state.root, {})
+    places = TreePaths(session, state.root, {})
     for ino in inos:
         if await places.inode(ino) is not None:
             return True

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.renewal import renewed
+from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.data.quota import read_limits
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import list_directory, resolve_parent, split
@@ -43,11 +43,11 @@ PAGE = 1000  # entries of a directory, or extents of a file, that are read at on
 XATTR_PAGE = 100  # extended attributes likewise: each may be 63 KiB
 BATCH = 200  # inodes in one transaction
 BATCH_BYTES = 512 << 10  # of items in one transaction
-CLEANING = 30.0  # seconds for removing what was not finished
+CLEANUP_TIMEOUT = 30.0  # seconds for removing what was not finished
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoreProgress:
     """What a restore did, or has done so far."""
 
     files: int = 0  # and whatever else is no directory
@@ -86,7 +86,7 @@ class Restore:
         past: FileSystem,
         fs: FileSystem,
         chunks: ChunkClient,
-        done: Restored,
+        done: RestoreProgress,
         *,
         unreadable: Callable[[bytes, FsError], None],
     ) -> None:
@@ -138,7 +138,7 @@ class Restore:
             if await fs.find(parent, temporary) is not None:
                 await remove_tree(fs, place)  # what was replaced
         except BaseException:
-            with trio.CancelScope(deadline=trio.current_time() + CLEANING, shield=True):
+            with trio.CancelScope(deadline=trio.current_time() + CLEANUP_TIMEOUT, shield=True):
                 if await fs.find(parent, temporary) is not None:
                     await remove_tree(fs, place)
             raise
@@ -298,7 +298,9 @@ class Restore:
             chunks = {chunk[0]: chunk[2] for item in batch.items if (chunk := _chunk(*item))}
             try:
                 least = self._fs.session.least_stamp
-                oldest = await renewed(self._chunks, self._clock, chunks, least=least, lost=lost)
+                oldest = await renew_chunks(
+                    self._chunks, self._clock, chunks, least=least, lost=lost
+                )
             except FsError:
                 raise
             except DfsError as e:

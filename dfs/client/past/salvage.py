@@ -13,7 +13,7 @@ from typing import NamedTuple
 from dfs.client import states
 from dfs.client.chunks.copies import Progress
 from dfs.client.connect import Cluster
-from dfs.client.past.kept import kept
+from dfs.client.past.kept import read_restore_points
 from dfs.client.registry import Registry, VolumeInfo, open_registry
 from dfs.client.session.backlog import read_backlog
 from dfs.client.session.replacing import replace_tree
@@ -24,18 +24,18 @@ from dfs.errors import Corrupt, FsError, InUse, NotFound
 from dfs.volume import entries, items, tree
 from dfs.volume.effects import of_entry
 from dfs.volume.extents import decode
-from dfs.volume.node import ID_SIZE, Missing, Node
+from dfs.volume.node import ID_SIZE, Missing, TreeNode
 from dfs.volume.nodecache import ALL, NodeCache
 from dfs.volume.overlay import Item
 from dfs.volume.salvage import (
     EVERYTHING,
     Fill,
     Gap,
-    Journal,
-    Outcome,
+    JournalEffects,
     Salvage,
+    SalvagedVolume,
     Span,
-    look,
+    read_surviving,
     without,
 )
 from dfs.volume.view import Txn
@@ -44,15 +44,15 @@ FETCH = 256  # tree nodes asked for at once
 TIMEOUT = 60.0  # seconds for them
 PUT_BYTES = 4 << 20  # of nodes that are stored at a time
 PIN = "unfinished-repair"  # how snapshots are called that last as long as a repair
-_NOTHING = Node(0, (), ())
+_NOTHING = TreeNode(0, (), ())
 
 
-class Salvaged(NamedTuple):
+class SalvageResult(NamedTuple):
     """What became of a damaged tree, or would become of it."""
 
     lost: int  # nodes
     exact: bool  # they could be made again as they were
-    outcome: Outcome
+    outcome: SalvagedVolume
     damaged: list[State]  # that are kept and lack the same nodes, the oldest first
     seq: int  # of the last journal entry in it
 
@@ -72,7 +72,7 @@ async def salvage(
     repair: bool,
     deadline: float = DEADLINE,
     progress: Progress | None = None,
-) -> Salvaged | None:
+) -> SalvageResult | None:
     """Put a volume together whose newest tree lacks nodes; None if it lacks none now.
 
     With `repair` the volume holds the outcome then.  Raises `InUse` while others have it open, and
@@ -98,7 +98,7 @@ class _Holes(NodeCache):
         super().__init__(ALL)
         self.lost: dict[bytes, None] = {}
 
-    def get(self, name: bytes) -> Node:
+    def get(self, name: bytes) -> TreeNode:
         return _NOTHING if name in self.lost else super().get(name)
 
     def __contains__(self, name: object) -> bool:
@@ -152,7 +152,7 @@ class _Job:
         self._blobs = volumes.cluster.blobs
         self._progress = progress
 
-    async def run(self, *, repair: bool) -> Salvaged | None:
+    async def run(self, *, repair: bool) -> SalvageResult | None:
         session, salt = self._session, self._session.params["salt"]
         while True:
             root, covered = session.view.root, session.view.root_seq
@@ -184,7 +184,7 @@ class _Job:
                 await self._replace(root, outcome, [s for s in used if s in listed], now)
         damaged = [] if exact else await self._damaged(job.gaps, listed)
         seq = journal.entries[-1][0] if journal.entries else covered
-        return Salvaged(len(gaps), exact, outcome, damaged, seq)
+        return SalvageResult(len(gaps), exact, outcome, damaged, seq)
 
     # ------------------------------------------------------------------------- reading
 
@@ -192,7 +192,7 @@ class _Job:
         """What can be read of a part of a tree, and what nobody has."""
         while True:
             try:
-                return look(self._nodes.get, root, self._nodes.lost, span)
+                return read_surviving(self._nodes.get, root, self._nodes.lost, span)
             except Missing as e:
                 for start in range(0, len(e.hashes), FETCH):
                     await self._fetch(e.hashes[start : start + FETCH])
@@ -211,7 +211,7 @@ class _Job:
         if self._progress is not None:
             self._progress("tree nodes", len(nodes), len(nodes))
 
-    async def _read_journal(self) -> tuple[Journal, list[State]]:
+    async def _read_journal(self) -> tuple[JournalEffects, list[State]]:
         """What the journal still has, and the checkpoints that it names."""
         floor, backlog = await read_backlog(self._session)
         checkpoints: list[State] = []
@@ -224,11 +224,11 @@ class _Job:
         opened = {
             entry.body[0] for seq, entry in backlog if seq > floor and entry.kind == entries.SESSION
         }
-        return Journal(floor, done, opened), checkpoints
+        return JournalEffects(floor, done, opened), checkpoints
 
     async def _listed(self) -> list[State]:
         """The states that are kept, but for the outcome of a repair that came to nothing."""
-        found = await self._volumes.read(lambda txn: kept(txn, self._info))
+        found = await self._volumes.read(lambda txn: read_restore_points(txn, self._info))
         return [state for state in found.by_time() if state.name != PIN]
 
     async def _fill(
@@ -303,7 +303,7 @@ class _Job:
             await self._blobs.put_many(part, timeout=TIMEOUT)
 
     async def _replace(
-        self, root: bytes, outcome: Outcome, used: Sequence[State], now: int
+        self, root: bytes, outcome: SalvagedVolume, used: Sequence[State], now: int
     ) -> None:
         """Have the volume hold the outcome; `root` names the tree that it has now."""
         volumes, info, session = self._volumes, self._info, self._session

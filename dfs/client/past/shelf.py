@@ -21,22 +21,22 @@ from dfs.client.pins import reading
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import Session, open_session
-from dfs.client.session.users import named
+from dfs.client.session.users import make_session_name
 from dfs.client.states import State, until
 from dfs.errors import DfsError
 from dfs.ids import SYSTEM_VOLUME
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import Txn
 
-NEWS = 5.0  # seconds for which the list is taken as it was
-PATIENCE = 3.0  # seconds without an answer after which what was known before will do
-KEPT = 4  # file systems that are kept besides those in use
+LIST_TTL = 5.0  # seconds for which the list is taken as it was
+LIST_TIMEOUT = 3.0  # seconds without an answer after which what was known before will do
+MAX_IDLE = 4  # file systems that are kept besides those in use
 IDLE = 300.0  # seconds after which they are closed, too
 CACHE = 16 << 20  # bytes of file data, for each of them
 NODES = 32 << 20  # bytes of tree nodes, for all
 
 
-class Opened:
+class OpenRestorePoint:
     """The file system of one state, how many use it now, and when the last one did."""
 
     __slots__ = ("fs", "last", "scope", "users")
@@ -56,12 +56,12 @@ class _Question:
 
     def __init__(self) -> None:
         """It was asked for just now."""
-        self.until = trio.current_time() + PATIENCE
+        self.until = trio.current_time() + LIST_TIMEOUT
         self.done = trio.Event()
         self.error: DfsError | None = None
 
 
-class Shelf:
+class RestorePointPool:
     """The states of the volume of a session, by name."""
 
     def __init__(self, session: Session, chunks: ChunkStore) -> None:
@@ -73,7 +73,7 @@ class Shelf:
         self._states: dict[bytes, State] = {}
         self._listed_at = -inf
         self._question: _Question | None = None
-        self._opened: dict[State, Opened] = {}  # what was used last is the last
+        self._opened: dict[State, OpenRestorePoint] = {}  # what was used last is the last
         self._opening = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
@@ -91,10 +91,10 @@ class Shelf:
     async def states(self, wanted: bytes | None = None) -> dict[bytes, State]:
         """All that are kept or read: snapshots by name, the others by time.
 
-        If no answer comes for `PATIENCE`, those that were known last; but if `wanted` is none of
+        If no answer comes for `LIST_TIMEOUT`, those that were known last; but if `wanted` is none of
         them, whether there is one of that name is waited for.  Raises `FsError`.
         """
-        if self._clock.monotonic() - self._listed_at <= NEWS:
+        if self._clock.monotonic() - self._listed_at <= LIST_TTL:
             return self._states
         question = self._question
         if question is None:
@@ -154,7 +154,7 @@ class Shelf:
         finally:
             self.release(opened)
 
-    async def acquire(self, state: State) -> Opened:
+    async def acquire(self, state: State) -> OpenRestorePoint:
         """The file system of a state, until it is given back."""
         if state not in self._opened:
             async with self._opening:
@@ -164,28 +164,28 @@ class Shelf:
         opened.users += 1
         return opened
 
-    def release(self, opened: Opened) -> None:
+    def release(self, opened: OpenRestorePoint) -> None:
         """It is not used any more by one who took it."""
         opened.users -= 1
         opened.last = self._clock.monotonic()
         idle = [state for state, other in self._opened.items() if not other.users]
-        for state in idle[:-KEPT]:
+        for state in idle[:-MAX_IDLE]:
             self._close(state)
 
     def _close(self, state: State) -> None:
         self._opened.pop(state).scope.cancel()
 
     async def _open(self, state: State) -> None:
-        opened = Opened(FileSystem(self.session(state), self._chunks, cache_bytes=CACHE))
+        opened = OpenRestorePoint(FileSystem(self.session(state), self._chunks, cache_bytes=CACHE))
         await self._background.start(self._serve, opened, state)
         self._opened[state] = opened
 
     async def _serve(
-        self, opened: Opened, state: State, *, task_status: trio.TaskStatus[None]
+        self, opened: OpenRestorePoint, state: State, *, task_status: trio.TaskStatus[None]
     ) -> None:
         session = self._session
         info = VolumeInfo(session.params["name"], session.volume, CREATED, session.params)
-        by = named(".snapshots", self._clock.time_ns())
+        by = make_session_name(".snapshots", self._clock.time_ns())
         with opened.scope:
             async with reading(session.cluster, info, state, by=by):
                 await opened.fs.run(task_status=task_status)

@@ -9,9 +9,9 @@ not which of them wrote this file.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dfs.client.past.places import Found, Names, Places, look_ahead
+from dfs.client.past.places import FoundInode, Names, TreePaths, prefetch_path
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.users import began
+from dfs.client.session.users import session_start_time
 from dfs.client.states import State
 from dfs.errors import FsError, NotFound
 from dfs.volume import holes
@@ -23,7 +23,7 @@ CREATED, REMOVED, RENAMED, REPLACED = "created", "removed", "renamed", "replaced
 CHANGED, ATTRIBUTES, OLDEST = "changed", "attributes", "oldest"
 
 
-class Version(NamedTuple):
+class PathVersion(NamedTuple):
     """What a path became between two states."""
 
     state: State  # the first one that shows it
@@ -35,10 +35,10 @@ class Version(NamedTuple):
     writers: tuple[str, ...] = ()  # sessions that wrote in this time
 
 
-class History(NamedTuple):
+class PathHistory(NamedTuple):
     """The versions of a path, the newest first."""
 
-    versions: list[Version]
+    versions: list[PathVersion]
     lost: bool  # it had another name before, which was not searched for in a large directory
     unread: int = 0  # states that lack a part of their tree there, and were left out
 
@@ -58,7 +58,9 @@ def changes_of(old: Inode, new: Inode) -> tuple[str, ...]:
     return tuple(words)
 
 
-async def became(older: Places, was: Found, newer: Places, found: Found) -> str:
+async def compare_replacement(
+    older: TreePaths, was: FoundInode, newer: TreePaths, found: FoundInode
+) -> str:
     """How another inode differs that a path leads to now: CHANGED, ATTRIBUTES, or "".
 
     One that was restored does not, but for its number and ctime.
@@ -74,7 +76,7 @@ async def became(older: Places, was: Found, newer: Places, found: Found) -> str:
     return ATTRIBUTES if attributes_of(old) != attributes_of(new) else ""
 
 
-async def _same_data(older: Places, was: int, newer: Places, found: int) -> bool:
+async def _same_data(older: TreePaths, was: int, newer: TreePaths, found: int) -> bool:
     after = b""
     while True:
         old, new = await older.data(was, after), await newer.data(found, after)
@@ -92,20 +94,20 @@ def attributes_of(inode: Inode) -> tuple[int, ...]:
 
 async def history_of(
     session: FixedSession, path: Names, past: Sequence[State], *, most: int = SEARCH
-) -> History:
+) -> PathHistory:
     """The versions of a path in states that are given the oldest first; empty if it never was.
 
     Raises `FsError` if none of them can be read.
     """
     hints: dict[int, bytes] = {}
-    versions: list[Version] = []
-    await look_ahead(session, path, past)
-    newer: Places | None = None
-    found: Found | None = None
+    versions: list[PathVersion] = []
+    await prefetch_path(session, path, past)
+    newer: TreePaths | None = None
+    found: FoundInode | None = None
     last, unread = len(past), 0  # the state that `newer` is of; those between that were left out
     for i in range(len(past) - 1, -1, -1):
         state = past[i]
-        older = Places(session, state.root, hints)
+        older = TreePaths(session, state.root, hints)
         words: tuple[str, ...] = ()
         other: Names | None = None
         try:
@@ -120,25 +122,25 @@ async def history_of(
         if words:
             inode, ino = (found.inode, found.ino) if found else (None, 0)
             writers = _writers(past[last:])
-            versions.append(Version(past[last], words, path, inode, ino, other, writers))
+            versions.append(PathVersion(past[last], words, path, inode, ino, other, writers))
         if RENAMED in words:
             if other is None:
-                return History(versions, lost=True, unread=unread)
+                return PathHistory(versions, lost=True, unread=unread)
             path = other
         newer, found, last = older, was, i
     if found is not None:
-        versions.append(Version(past[last], (OLDEST,), path, found.inode, found.ino))
-    return History(versions, lost=False, unread=unread)
+        versions.append(PathVersion(past[last], (OLDEST,), path, found.inode, found.ino))
+    return PathHistory(versions, lost=False, unread=unread)
 
 
 async def _happened(
-    older: Places, newer: Places, was: Found | None, found: Found | None, most: int
-) -> tuple[tuple[str, ...], Names | None, Found | None]:
+    older: TreePaths, newer: TreePaths, was: FoundInode | None, found: FoundInode | None, most: int
+) -> tuple[tuple[str, ...], Names | None, FoundInode | None]:
     """What made `found` of what a path `was`; (words, the other place, what it was there)."""
     if was is not None and found is not None:
         if was.ino == found.ino:
             return changes_of(was.inode, found.inode), None, was
-        differs = await became(older, was, newer, found)
+        differs = await compare_replacement(older, was, newer, found)
         return (REPLACED,) if differs else (), None, was
     if was is not None:
         there = await newer.inode(was.ino)
@@ -154,10 +156,10 @@ async def _happened(
     if await _leads(newer, place, found):
         return (CREATED,), None, None
     changed = (CHANGED,) if CHANGED in changes_of(old, found.inode) else ()
-    return (RENAMED, *changed), place, Found(found.ino, old)
+    return (RENAMED, *changed), place, FoundInode(found.ino, old)
 
 
-async def _leads(places: Places, path: Names | None, to: Found) -> bool:
+async def _leads(places: TreePaths, path: Names | None, to: FoundInode) -> bool:
     """Whether a path leads to a file in this state, too: then another name of it came or went."""
     if path is None or to.inode.kind == DIR or to.inode.nlink < 2:
         return False
@@ -171,4 +173,4 @@ def _writers(later: Sequence[State]) -> tuple[str, ...]:
     That one names those who came in between, too: they are left out.
     """
     names = next((state.made_by for state in later if not state.name), ())
-    return tuple(name for name in names if began(name) <= later[0].time)
+    return tuple(name for name in names if session_start_time(name) <= later[0].time)

@@ -44,13 +44,13 @@ def is_minimal(entries: list[Entry]) -> bool:
     return len(entries) == 3
 
 
-def bits(entries: list[Entry]) -> int:
+def mode_bits(entries: list[Entry]) -> int:
     """The nine permission bits of a list: the group's are the mask, if there is one."""
     found = {tag: permissions for tag, permissions, _ in entries if tag not in (USER, GROUP)}
     return found[USER_OBJ] << 6 | found.get(MASK, found[GROUP_OBJ]) << 3 | found[OTHER]
 
 
-def of_bits(mode: int) -> list[Entry]:
+def from_mode(mode: int) -> list[Entry]:
     """The list that says what permission bits do."""
     return [(USER_OBJ, mode >> 6 & 7, 0), (GROUP_OBJ, mode >> 3 & 7, 0), (OTHER, mode & 7, 0)]
 
@@ -75,7 +75,7 @@ def grants(entries: list[Entry], owner: Owner, caller: Owner, wanted: int) -> bo
     return any(not wanted & ~(permissions & mask) for permissions in about)
 
 
-def limited(entries: list[Entry], mode: int, *, keep: bool) -> list[Entry]:
+def apply_mode(entries: list[Entry], mode: int, *, keep: bool) -> list[Entry]:
     """The list with the entries that permission bits stand for replaced by these.
 
     `keep`: what the list does not grant stays so (creation), else the bits decide (chmod).

@@ -196,7 +196,7 @@ def _limit_access_list(txn: Txn, ino: int, mode: int) -> None:
     value = txn.get(key)
     if value is not None:
         entries = acl.decode(items.decode_xattr(value))
-        txn.put(key, items.encode_xattr(acl.encode(acl.limited(entries, mode, keep=False))))
+        txn.put(key, items.encode_xattr(acl.encode(acl.apply_mode(entries, mode, keep=False))))
 
 
 def without_privileges(mode: int) -> int:
@@ -277,7 +277,7 @@ def set_xattr(
         raise fs_error(errno.EACCES, repr(name))
     if name == acl.ACCESS:
         kept = ~0o777 if groups is None or inode.gid in groups else ~(0o777 | S_ISGID)
-        changes.append((items.F_MODE, fx.SET, inode.mode & kept | acl.bits(entries)))
+        changes.append((items.F_MODE, fx.SET, inode.mode & kept | acl.mode_bits(entries)))
     if name == acl.ACCESS and acl.is_minimal(entries):
         txn.delete(key)
         patch_inode(txn, ino, *changes)

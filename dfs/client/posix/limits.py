@@ -1,4 +1,4 @@
-"""`Limits`: how much a volume may hold, in bytes and in inodes, and what is refused for it.
+"""`VolumeLimits`: how much a volume may hold, in bytes and in inodes, and what is refused for it.
 
 The limits are an item of the volume (QUOTA; without one, the parameters the volume was made with),
 so every client learns of a change from the journal.  They are compared with the USAGE item, which
@@ -22,13 +22,13 @@ Get = Callable[[bytes], bytes | None]
 NO_LIMIT = (0, 0)
 
 
-class Limits:
+class VolumeLimits:
     """See the module's docstring.  `limited` is all that a volume without limits ever looks at.
 
     It is true as well while nobody looked since the limits may have changed.
     """
 
-    __slots__ = ("_params", "space_coming", "full", "full_of_data", "reserved", "limited")
+    __slots__ = ("_params", "full", "full_of_data", "limited", "reserved", "space_coming")
 
     def __init__(self, params: dict[str, Any]) -> None:
         """Of a volume with these genesis parameters."""

@@ -35,7 +35,7 @@ from dfs.client.posix.attributes import (
     get_inode,
     patch_inode,
 )
-from dfs.client.posix.limits import Limits
+from dfs.client.posix.limits import VolumeLimits
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
 from dfs.volume import effects as fx
@@ -68,12 +68,12 @@ class Namespace:
         salt: bytes,
         *,
         bits: int = items.HASH_BITS,
-        quota: Limits | None = None,
+        quota: VolumeLimits | None = None,
     ) -> None:
         """Keep the volume's parameters."""
         self.salt = salt
         self.bits = bits
-        self.quota = quota or Limits({})
+        self.quota = quota or VolumeLimits({})
         self._cookies: dict[bytes, int] = {}  # of names that were asked for lately
 
     # ------------------------------------------------------------------ looking
@@ -584,14 +584,14 @@ def inherit_access_list(
     if default is None:
         return mode & ~umask, 0
     flags = 0
-    entries = acl.limited(acl.decode(items.decode_xattr(default)), mode, keep=True)
+    entries = acl.apply_mode(acl.decode(items.decode_xattr(default)), mode, keep=True)
     if not acl.is_minimal(entries):
         txn.put(items.xattr_key(ino, acl.ACCESS), items.encode_xattr(acl.encode(entries)))
         flags = FLAG_XATTRS
     if kind == DIR:
         txn.put(items.xattr_key(ino, acl.DEFAULT), default)
         flags = FLAG_XATTRS
-    return mode & ~0o777 | acl.bits(entries), flags
+    return mode & ~0o777 | acl.mode_bits(entries), flags
 
 
 def check_name(name: bytes) -> None:

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from dfs.client.session.homes import ATTEMPT, HomeSelector
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, Fenced, VolumeDeleted
 from dfs.volume import entries
-from dfs.volume.entries import Entry
+from dfs.volume.entries import JournalEntry
 
 
-async def read_backlog(session: Session) -> tuple[int, list[tuple[int, Entry]]]:
+async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEntry]]]:
     """(floor, all entries after it up to now, in order).
 
     A home keeps the journal back to the checkpoint before the newest one, at least.  Raises
@@ -23,7 +23,7 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, Entry]]]:
             floor = middle
         else:
             gone = middle
-    found: list[tuple[int, Entry]] = []
+    found: list[tuple[int, JournalEntry]] = []
     have = floor
     while True:
         seq, received, reset, *_ = await _watch(session, have)
@@ -39,12 +39,12 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, Entry]]]:
 
 async def _watch(session: Session, have: int) -> Any:
     """What a home says of the entries after `have`."""
-    homes, clock = HomeSelector(session.cluster, session.volume), session.cluster.clock
+    homes, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
     give_up, attempt = clock.monotonic() + session.deadline, 0
     while True:
         try:
             request = (session.volume, session.sid, have, 0.0)
-            return await homes.ask_any("vol.watch", request, timeout=2 * ATTEMPT)
+            return await homes.ask_any("vol.watch", request, timeout=2 * ATTEMPT_TIMEOUT)
         except (Fenced, VolumeDeleted):
             raise
         except DfsError as e:

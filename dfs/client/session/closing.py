@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.homes import ATTEMPT, HomeSelector
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 
 log = logging.getLogger(__name__)
@@ -18,33 +18,33 @@ log = logging.getLogger(__name__)
 BRIEF = 1.0  # seconds to wait after an open has failed; the home goes on without the client
 
 
-async def close(homes: HomeSelector, volume: bytes, sid: int) -> None:
+async def close(homes: VolumeRouter, volume: bytes, sid: int) -> None:
     """End an open session."""
     try:
-        await _ask(homes, "vol.close", (volume, sid), ATTEMPT + BRIEF)
+        await _ask(homes, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
     except DfsError as e:
         log.debug("session %x at volume %s may stay open: %s", sid, volume.hex(), e)
 
 
-async def withdraw(homes: HomeSelector, volume: bytes, mode: str, nonce: bytes) -> None:
+async def withdraw(homes: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
     """End the session that an open with this nonce has made, or may still make."""
     try:
         try:
             await _ask(homes, "vol.withdraw", (volume, nonce), BRIEF)
         except UnknownMethod:  # an older home: repeating the open is the way to learn the id
-            sid, *_ = await _ask(homes, "vol.open", (volume, mode, nonce, ""), ATTEMPT)
+            sid, *_ = await _ask(homes, "vol.open", (volume, mode, nonce, ""), ATTEMPT_TIMEOUT)
             await close(homes, volume, sid)
     except DfsError as e:
         log.debug("a session at volume %s may stay open: %s", volume.hex(), e)
 
 
-async def _ask(homes: HomeSelector, method: str, args: tuple[Any, ...], seconds: float) -> Any:
+async def _ask(homes: VolumeRouter, method: str, args: tuple[Any, ...], seconds: float) -> Any:
     """Ask one home after the other, for so many seconds; raises the last failure."""
     error: DfsError = DeadlineExceeded(f"no replica answered {method} in time")
     with trio.move_on_after(homes.stretch(seconds)):
         for _ in homes.numbers():
             try:
-                return await homes.ask_any(method, args, timeout=2 * ATTEMPT)
+                return await homes.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
             except (UnknownMethod, NotFound):
                 raise
             except DfsError as e:

@@ -2,10 +2,10 @@
 
 One request is in flight at most.  What it carries depends on who may write: transactions that the
 home judges (`Submission`), or, while the session holds the volume's delegation, batches of what was
-done here already (`Delegation`).  The switch from one to the other happens here, between two
+done here already (`WriteLease`).  The switch from one to the other happens here, between two
 requests, so a transaction is never judged by both rules.
 
-Who syncs has witnesses take what was done (`Intents`), and its batch lingers on.  Where they do
+Who syncs has witnesses take what was done (`IntentSender`), and its batch lingers on.  Where they do
 not, he waits for the batch (`settle`): that is sent at once if nothing is in flight, and its answer
 tells all who waited for it, so no task has to be woken for either (`_launch`).  What is not as
 simple as that, above all an answer that did not come, is left to the task, with the request as it
@@ -16,7 +16,7 @@ sent again, to any home.  A transaction that somebody waits for has a deadline: 
 over, because whether its last request took effect can no longer be learned, and a new one is opened
 in its place.  A batch has none; its operations were acknowledged, and only `Fenced` ends the hope.
 
-While the homes' disks are full (`Stall`) those are told who need no verdict: who waits for a batch,
+While the homes' disks are full (`StallMonitor`) those are told who need no verdict: who waits for a batch,
 which is kept and goes on being sent; whose transaction never left the queue; and who keeps what the
 transaction commits, and commits it again.
 """
@@ -29,16 +29,16 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.delegation import Batch
-from dfs.client.session.holder import Holder
-from dfs.client.session.homes import ATTEMPT
-from dfs.client.session.intents import Intents
-from dfs.client.session.stall import Stall
-from dfs.client.session.standing import Standing
-from dfs.client.session.submission import Submission, form
-from dfs.client.session.waiter import Called, Waiter
+from dfs.client.session.delegation import LeaseBatch
+from dfs.client.session.holder import LeaseHolder
+from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.client.session.intents import IntentSender
+from dfs.client.session.stall import StallMonitor
+from dfs.client.session.standing import SessionState
+from dfs.client.session.submission import Submission, select_for_request
+from dfs.client.session.waiter import ResultCallback, ResultWaiter
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
-from dfs.rounds import ROUNDS
+from dfs.rounds import CYCLE_BASE
 
 log = logging.getLogger(__name__)
 
@@ -51,15 +51,15 @@ BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
 class Committer:
     """The queue of transactions, the request in flight, and the task that sends."""
 
-    def __init__(self, standing: Standing, holder: Holder) -> None:
+    def __init__(self, standing: SessionState, holder: LeaseHolder) -> None:
         """Nothing to commit."""
         self.counts = dict.fromkeys(
             ("commits", "transactions", "conflicts", "local_conflicts", "resends"), 0
         )
         self.settled_at = float("-inf")  # when somebody last waited for stable storage
-        self.stall = Stall(standing.cluster, standing.volume, standing.router, self._refuse)
+        self.stall = StallMonitor(standing.cluster, standing.volume, standing.router, self._refuse)
         self.before_commit: BeforeCommit | None = None  # see `Session.before_commit`
-        self.intents = Intents(standing, self._settle_syncs)
+        self.intents = IntentSender(standing, self._settle_syncs)
         self._standing = standing
         self._delegation = standing.lease
         self._holder = holder
@@ -117,7 +117,7 @@ class Committer:
 
     async def sync(self) -> None:
         """Wait until all that was done here is durable; raises `FsError`."""
-        waiter = Waiter()
+        waiter = ResultWaiter()
         if not (self.sync_with_callback(waiter.resolve) and await waiter.wait()):
             await self._wait_settled()
 
@@ -141,7 +141,7 @@ class Committer:
             return True
         self.settled_at = self._clock.monotonic()
         waiters = held.batches[-1].waiters
-        waiters.append(Called(then))
+        waiters.append(ResultCallback(then))
         if self._launch():
             return True
         waiters.pop()
@@ -149,7 +149,7 @@ class Committer:
 
     async def commit_pending(self) -> None:
         """Wait until all that was done here is in the journal; raises `FsError`."""
-        waiter = Waiter()
+        waiter = ResultWaiter()
         if not (self.commit_pending_with_callback(waiter.resolve) and await waiter.wait()):
             await self._wait_settled()
 
@@ -157,7 +157,7 @@ class Committer:
         held = self._delegation
         if not held.batches:
             return
-        waiter = Waiter()
+        waiter = ResultWaiter()
         held.batches[-1].waiters.append(waiter)
         self._work.unpark_all()
         deadline = self._standing.deadline
@@ -212,13 +212,15 @@ class Committer:
                 self._landed(batch, asked_at, answer)
 
         try:
-            standing.router.ask_with_callback("vol.commit", request, timeout=ATTEMPT, then=answered)
+            standing.router.ask_with_callback(
+                "vol.commit", request, timeout=ATTEMPT_TIMEOUT, then=answered
+            )
         except DfsError:
             self._flight = None
             return False
         return True
 
-    def _landed(self, batch: Batch, asked_at: float, answer: Any) -> None:
+    def _landed(self, batch: LeaseBatch, asked_at: float, answer: Any) -> None:
         """What was sent without the task was answered; never called for a session that is over."""
         standing, held = self._standing, self._delegation
         if not isinstance(answer, DfsError):
@@ -294,7 +296,7 @@ class Committer:
         return bool(held.batches) and not (held.recalled or self._standing.over or self._flight)
 
     async def _send_transactions(self) -> None:
-        batch, self._queue, lost = form(self._queue, self._standing.view)
+        batch, self._queue, lost = select_for_request(self._queue, self._standing.view)
         for submission in lost:
             self.counts["local_conflicts"] += 1
             submission.resolve(False)
@@ -336,7 +338,7 @@ class Committer:
         for submission, verdict in zip(batch, verdicts, strict=True):
             submission.resolve(bool(verdict))
 
-    async def _send_batch(self, batch: Batch) -> None:
+    async def _send_batch(self, batch: LeaseBatch) -> None:
         standing, generation = self._standing, self._standing.generation
         # One that was sent already, and not answered, is to be sent as it was.
         request = batch.request if batch is self._delegation.sent else self._request_of(batch)
@@ -349,7 +351,7 @@ class Committer:
             why = "the leader found a conflict in changes made under the write lease"
             standing.lose(why, generation)
 
-    def _request_of(self, batch: Batch) -> tuple[Any, ...]:
+    def _request_of(self, batch: LeaseBatch) -> tuple[Any, ...]:
         """The next request, of what was done here; the batch counts as sent from now on.
 
         Nothing is judged, so it names no reads.
@@ -375,11 +377,11 @@ class Committer:
 
         Clocks of other machines may tell anything.
         """
-        if not oldest or oldest >= ROUNDS:
+        if not oldest or oldest >= CYCLE_BASE:
             return oldest
         return -max(1, self._clock.elapsed_ns() - oldest)
 
-    async def _renewed(self, batch: Batch) -> tuple[Any, ...]:
+    async def _renewed(self, batch: LeaseBatch) -> tuple[Any, ...]:
         """Renew the chunks of all that waits; the request of `batch` that says so.
 
         Raises `FsError` EIO if one is gone: then what was done here cannot be committed.
@@ -402,7 +404,9 @@ class Committer:
         batch.request = (*request[:6], self._told(batch.oldest), *request[7:])
         return batch.request
 
-    async def _send(self, request: tuple[Any, ...], batch: Batch | None = None) -> tuple[bool, ...]:
+    async def _send(
+        self, request: tuple[Any, ...], batch: LeaseBatch | None = None
+    ) -> tuple[bool, ...]:
         """Send one request until there is a verdict; raises `FsError` when there will be none."""
         standing, held = self._standing, self._delegation
         view, generation = standing.view, standing.generation
@@ -418,7 +422,7 @@ class Committer:
                 renew_at = self._clock.monotonic() + RENEW
             try:
                 _, seq, verdicts, received, owner, state = await standing.router.ask(
-                    "vol.commit", request, timeout=ATTEMPT
+                    "vol.commit", request, timeout=ATTEMPT_TIMEOUT
                 )
                 if generation != standing.generation:
                     continue

@@ -6,14 +6,14 @@ many at a time (write-back of at most `LINGER` seconds unless the home is slow).
 commit comes in between, because the home lets nobody else do or see anything before the holder
 has given the delegation back, or was silent for longer than its lease.
 
-The lease: the holder serves for `LEASE` seconds from when it *sent* its last confirmed request that
+The lease: the holder serves for `LEASE_SECONDS` seconds from when it *sent* its last confirmed request that
 named it as the holder.  The home waits longer than that, on its own clock, before it revokes.  A
 holder that was stopped, or cut off, finds its lease over and asks; if it was fenced meanwhile, what
 it had not sent is lost, as a suffix of what it did.
 
 Changes are kept in *batches* of final values.  A batch is closed when it is sent or has grown
 large, always between two operations: whatever of them is in the journal is a prefix.  Every batch
-fits into one commit (`dfs.volume.commitsize`): `Delegation.commit` refuses an operation that does
+fits into one commit (`dfs.volume.commitsize`): `WriteLease.commit` refuses an operation that does
 not fit by itself, and begins a new batch for a large one.
 
 Operations are numbered, and a batch's request bears the number of its last.  Who syncs waits until
@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dfs.client.session.unsaved import Unsaved
+from dfs.client.session.unsaved import ChangeRecorder
 from dfs.errors import DfsError
 from dfs.volume import commitsize
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
@@ -39,9 +39,9 @@ from dfs.volume.view import View
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from dfs.client.session.waiter import Called, Waiter
+    from dfs.client.session.waiter import ResultCallback, ResultWaiter
 
-LEASE = 12.0  # seconds; the home revokes after 15
+LEASE_SECONDS = 12.0  # seconds; the home revokes after 15
 LINGER = 0.05  # seconds that a batch waits for company when nobody waits for it
 BATCH_BYTES = 512 << 10  # of values, beyond which a batch is closed
 # Of a batch of which witnesses have something: seconds, and bytes or items after which it is sent.
@@ -59,7 +59,7 @@ def inodes_of(keys: "Iterable[bytes]") -> set[int]:
     return {int.from_bytes(key[:8], "big") for key in keys if key[8] != EXTENT}
 
 
-class Batch:
+class LeaseBatch:
     """Operations that go into one entry: the final values of what they change."""
 
     __slots__ = (
@@ -78,7 +78,7 @@ class Batch:
         self.size = 0
         self.witnessed = self.ripe = False
         self.oldest = 0  # the lowest stamp of the chunks that it relies on, 0 if there are none
-        self.waiters: list[Waiter | Called] = []
+        self.waiters: list[ResultWaiter | ResultCallback] = []
         self.request: tuple[Any, ...]  # `vol.commit` that carries it, once it was sent
 
     def close(self, view: View) -> None:
@@ -105,7 +105,7 @@ class Batch:
         }
 
 
-class Delegation:
+class WriteLease:
     """The state of holding a volume's delegation, or of not holding it (`epoch` 0)."""
 
     __slots__ = (
@@ -120,9 +120,11 @@ class Delegation:
         self.wanted = False  # by somebody else: it is about to be recalled
         self.recalled = False
         self.returning = False  # from now on others may change the volume
-        self.batches: deque[Batch] = deque()
+        self.batches: deque[LeaseBatch] = deque()
         self.pending = 0  # bytes in them
-        self.sent: Batch | None = None  # the first of them, when it may be in the journal already
+        self.sent: LeaseBatch | None = (
+            None  # the first of them, when it may be in the journal already
+        )
         self.saved = 0  # batches that are known to be
         self.no = 0  # of the session's last operation here, or last request that a home judges
         self.journaled = 0  # the last operation of this delegation that is known to be there
@@ -132,10 +134,10 @@ class Delegation:
         self.frail_bytes = 0
         self.frail_oldest = 0  # no stamp of a chunk that they rely on is lower; 0: there is none
         self._chunked = 0  # the last of them that relies on one
-        self._open: Batch | None = None  # the last one, if operations may still be added to it
+        self._open: LeaseBatch | None = None  # the last one, if operations may still be added to it
         self._number = 0  # of the newest batch
         self._changed = trio.lowlevel.ParkingLot()
-        self.unsaved = Unsaved()
+        self.unsaved = ChangeRecorder()
 
     @property
     def held(self) -> bool:
@@ -194,7 +196,7 @@ class Delegation:
         batch = self._open
         if batch is None:
             self._number += 1
-            batch = self._open = Batch(self._number, now)
+            batch = self._open = LeaseBatch(self._number, now)
             self.batches.append(batch)
         for start, end in ranges:
             for key in view.changed_between(start, end):
@@ -235,7 +237,7 @@ class Delegation:
             self._open.close(view)
             self._open = None
 
-    def first(self, view: View) -> Batch:
+    def first(self, view: View) -> LeaseBatch:
         """The oldest batch, closed; it remains pending until it is `confirmed`."""
         if self.batches[0] is self._open:
             self._close(view)

@@ -3,7 +3,7 @@
 import logging
 
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import ATTEMPT, HomeSelector, lives
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter, blocker_is_alive
 from dfs.client.session.session import open_session
 from dfs.errors import DfsError, InUse, InvalidArgument, UnknownMethod, VolumeNotFound
 
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 DEAD = 20.0  # seconds after which a home has closed the sessions of clients that died
 
 
-async def end_volume(
+async def mark_volume_deleted(
     cluster: Cluster, volume: bytes, *, by: str, force: bool, deadline: float
 ) -> None:
     """Return when nobody has the volume open, nor will ever have.
@@ -22,12 +22,12 @@ async def end_volume(
     since.  Raises `FsError` EIO when no majority of the homes answered until `deadline` seconds are
     over; with `force` that is only logged, since such a volume can be deleted in no other way.
     """
-    homes, clock = HomeSelector(cluster, volume), cluster.clock
+    homes, clock = VolumeRouter(cluster, volume), cluster.clock
     began, attempt = clock.monotonic(), 0
     seen: dict[int, float] = {}  # sessions in the way, when each was named first
     while True:
         try:
-            await homes.ask_any("vol.delete", (volume, force, by), timeout=2 * ATTEMPT)
+            await homes.ask_any("vol.delete", (volume, force, by), timeout=2 * ATTEMPT_TIMEOUT)
         except VolumeNotFound:
             return  # its creation did not come to a journal
         except UnknownMethod:
@@ -40,7 +40,7 @@ async def end_volume(
             late = now > began + deadline
             if isinstance(e, InUse):
                 first = seen.setdefault(e.details[0] if e.details else 0, now)
-                if now > began + max(deadline, DEAD) or lives(e, first, now):
+                if now > began + max(deadline, DEAD) or blocker_is_alive(e, first, now):
                     raise
             elif late and force:
                 log.warning(

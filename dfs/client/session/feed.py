@@ -18,15 +18,15 @@ LOOK_AHEAD = 256  # entries
 AT_ONCE = 16  # nodes that whoever misses some waits for; the others follow, and are on their way
 
 Entries = Iterable[tuple[int, bytes]]
-Note = Callable[[entries.Entry, list[bytes]], None]
-Known = Callable[[entries.Entry, int], bool]
+Note = Callable[[entries.JournalEntry, list[bytes]], None]
+Known = Callable[[entries.JournalEntry, int], bool]
 
 
 class Gone(FsError):
     """Tree nodes are on none of their homes: the collector has taken what the tree was made of."""
 
 
-class Feed:
+class JournalFeed:
     """The view of one session, and what keeps it up.
 
     Entries come from several tasks in any order; they wait in a dict until it is their turn.  No

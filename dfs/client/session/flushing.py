@@ -2,7 +2,7 @@
 
 An operator asks for it (`flush`), which is an entry of the journal: so every session hears of it,
 also the one that has the delegation.  Each one commits what it holds back and tells the home so
-(`Flusher`).  Programs that know of no such thing read the entry as the end of no session, and are
+(`FlushResponder`).  Programs that know of no such thing read the entry as the end of no session, and are
 named among those that did not answer.
 """
 
@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import ATTEMPT, HomeSelector
-from dfs.client.session.standing import Standing
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.standing import SessionState
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ WAITS = 0.5  # seconds that a home waits for sessions before it answers
 REPORTS = 5  # times that a session tries to tell
 
 
-async def flush(
+async def flush_sessions(
     cluster: Cluster, volume: bytes, *, deadline: float, patience: float = PATIENCE
 ) -> tuple[str, ...]:
     """Have everything committed that was written before the call; names of who did not answer.
@@ -31,13 +31,13 @@ async def flush(
     Raises `VolumeDeleted`, `UnknownMethod` from a home of an older version, and `FsError` EIO when
     no majority answered for `deadline` seconds.
     """
-    homes, clock = HomeSelector(cluster, volume), cluster.clock
+    homes, clock = VolumeRouter(cluster, volume), cluster.clock
     give_up, attempt, call, until = clock.monotonic() + deadline, 0, 0, 0.0
     waiting: dict[int, str] = {}
     while True:
         try:
             number, left, _ = await homes.ask_any(
-                "vol.flush", (volume, call), timeout=2 * ATTEMPT, waits=WAITS
+                "vol.flush", (volume, call), timeout=2 * ATTEMPT_TIMEOUT, waits=WAITS
             )
         except (InvalidArgument, UnknownMethod, VolumeDeleted):
             raise
@@ -56,10 +56,10 @@ async def flush(
             return tuple(waiting.values())
 
 
-class Flusher:
+class FlushResponder:
     """A session's answer: the task that commits when it is asked to."""
 
-    def __init__(self, standing: Standing, settle: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, standing: SessionState, settle: Callable[[], Awaitable[None]]) -> None:
         """`settle` waits until a majority has what was done here."""
         self.steps: list[Callable[[], Awaitable[None]]] = []  # what comes before that, in order
         self._standing = standing
@@ -94,7 +94,7 @@ class Flusher:
         for attempt in range(1, REPORTS + 1):
             try:
                 request = (standing.volume, standing.sid, call)
-                await standing.router.ask("vol.flushed", request, timeout=ATTEMPT)
+                await standing.router.ask("vol.flushed", request, timeout=ATTEMPT_TIMEOUT)
             except (Fenced, InvalidArgument, UnknownMethod):
                 raise
             except DfsError:

@@ -2,19 +2,19 @@
 
 import trio
 
-from dfs.client.session.waiter import Waiter
+from dfs.client.session.waiter import ResultWaiter
 from dfs.clock import Clock
 
-FRESH = 1.5  # seconds a confirmed answer keeps a view fresh
+FRESH_SECONDS = 1.5  # seconds a confirmed answer keeps a view fresh
 
 
 class Freshness:
-    """A view is fresh while the last confirmed answer was asked for `FRESH` seconds ago or less.
+    """A view is fresh while the last confirmed answer was asked for `FRESH_SECONDS` seconds ago or less.
 
     Counting from the question, not the answer, makes it a promise: nothing older than that is
     shown, however long the answer took.  For an operation that has to wait, the seconds count back
     from its start (`covers`): an answer to a question asked after that is new enough for it, even
-    if a busy cluster took longer than `FRESH` to give it.
+    if a busy cluster took longer than `FRESH_SECONDS` to give it.
     """
 
     __slots__ = (
@@ -24,12 +24,12 @@ class Freshness:
     def __init__(self, clock: Clock) -> None:
         """Not fresh.  `limit` may be raised for as long as nobody else can change anything."""
         self._clock = clock
-        self.limit = FRESH
+        self.limit = FRESH_SECONDS
         self.refused = ""  # why we may not ask any more, until we may again
         self._confirmed = float("-inf")
         self._over = False
         self._news = trio.lowlevel.ParkingLot()
-        self._looks: list[Waiter] = []
+        self._looks: list[ResultWaiter] = []
         self._wanted = trio.lowlevel.ParkingLot()
 
     @property
@@ -39,7 +39,7 @@ class Freshness:
 
     def covers(self, began: float) -> bool:
         """Whether the view may answer an operation that began at this monotonic time."""
-        return self._confirmed >= began - FRESH or self.now
+        return self._confirmed >= began - FRESH_SECONDS or self.now
 
     @property
     def age(self) -> float:
@@ -83,14 +83,14 @@ class Freshness:
                 await self._news.park()
         return self.covers(began)
 
-    def look(self) -> Waiter:
+    def look(self) -> ResultWaiter:
         """Have a home asked, from now on; resolved when the view has what was there by then."""
-        waiter = Waiter()
+        waiter = ResultWaiter()
         self._looks.append(waiter)
         self._wanted.unpark_all()
         return waiter
 
-    async def wait_looks(self) -> list[Waiter]:
+    async def wait_looks(self) -> list[ResultWaiter]:
         """Until somebody looks: all who wait for the next question to the home."""
         while not self._looks:
             await self._wanted.park()

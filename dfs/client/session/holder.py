@@ -1,6 +1,6 @@
 """Holder: asks for the volume's delegation, keeps it while it lasts, and gives it back.
 
-What is done under the delegation is in `Delegation`; here is what the homes are asked about it, and
+What is done under the delegation is in `WriteLease`; here is what the homes are asked about it, and
 what they say.  Every confirmed answer tells who has it and whether somebody else wants it, and
 renews the lease of its holder.  The task of `Committer` asks and gives back, between two of its
 requests.
@@ -11,11 +11,11 @@ from functools import partial
 
 import trio
 
-from dfs.client.session.delegation import LEASE
-from dfs.client.session.freshness import FRESH
-from dfs.client.session.homes import ATTEMPT
-from dfs.client.session.nearhome import NearHome
-from dfs.client.session.standing import Standing
+from dfs.client.session.delegation import LEASE_SECONDS
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.client.session.nearhome import LeaderLocality
+from dfs.client.session.standing import SessionState
 from dfs.errors import DfsError, Fenced
 
 log = logging.getLogger(__name__)
@@ -23,10 +23,10 @@ log = logging.getLogger(__name__)
 ASK_AGAIN = 1.0  # seconds after a recall
 ASK_AFTER = 3  # round trips after which the delegation is asked for
 
-NOBODY = (0, 0, False)  # holds the delegation: what an answer says that does not tell
+NO_LEASE = (0, 0, False)  # holds the delegation: what an answer says that does not tell
 
 
-class Holder:
+class LeaseHolder:
     """A client that holds its volume's delegation, or would like to.
 
     `round_trips` counts the transactions and looks since we asked last that had to wait for the
@@ -34,7 +34,7 @@ class Holder:
     an answer that never came, 0 if there is none.
     """
 
-    def __init__(self, standing: Standing, *, delegate: bool) -> None:
+    def __init__(self, standing: SessionState, *, delegate: bool) -> None:
         """`delegate`: whether to ask for the delegation at all."""
         self.round_trips = 0
         self.stray = 0
@@ -43,7 +43,7 @@ class Holder:
         self._delegation = standing.lease
         self._delegate = delegate
         self._ask_at = 0.0
-        self._near = NearHome(standing.cluster, standing.volume, standing.router)
+        self._near = LeaderLocality(standing.cluster, standing.volume, standing.router)
         standing.on_opened.append(self._opened)
 
     def _opened(self) -> None:
@@ -137,7 +137,7 @@ class Holder:
         generation, asked_at = standing.generation, standing.clock.monotonic()
         try:
             epoch, seq, wait, owner = await standing.router.ask(
-                "vol.delegate", (standing.volume, standing.sid), timeout=ATTEMPT
+                "vol.delegate", (standing.volume, standing.sid), timeout=ATTEMPT_TIMEOUT
             )
             if generation != standing.generation or standing.over:
                 return
@@ -152,7 +152,7 @@ class Holder:
         except DfsError as e:
             # Should it have been granted all the same, asking again says so, or the home revokes.
             log.debug("write lease of volume %s: %s", standing.volume.hex(), e)
-            self._ask_at = standing.clock.monotonic() + ATTEMPT
+            self._ask_at = standing.clock.monotonic() + ATTEMPT_TIMEOUT
             return
         if generation == standing.generation and not standing.over:
             self.stray = 0
@@ -163,7 +163,7 @@ class Holder:
     def _lease(self, asked_at: float, owner: int | None) -> None:
         """The lease begins with the question, as every renewal does."""
         self._standing.router.note_leader(owner)
-        self._standing.freshness.limit = LEASE
+        self._standing.freshness.limit = LEASE_SECONDS
         self._standing.freshness.confirm(asked_at)
         self._near.look()
 
@@ -171,12 +171,12 @@ class Holder:
         """Return the delegation of an epoch; repeated until a home has answered."""
         standing, generation = self._standing, self._standing.generation
         self._delegation.returning = self._delegation.held
-        standing.freshness.limit = FRESH
+        standing.freshness.limit = FRESH_SECONDS
         attempt = 0
         while generation == standing.generation and not standing.over:
             try:
                 await standing.router.ask(
-                    "vol.return", (standing.volume, standing.sid, epoch), timeout=ATTEMPT
+                    "vol.return", (standing.volume, standing.sid, epoch), timeout=ATTEMPT_TIMEOUT
                 )
             except Fenced as e:
                 standing.lose(str(e), generation)

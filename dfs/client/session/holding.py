@@ -2,12 +2,12 @@
 
 from typing import NamedTuple
 
-from dfs.client.session.homes import ATTEMPT
-from dfs.client.session.standing import Standing
+from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.client.session.standing import SessionState
 from dfs.errors import DfsError, UnknownMethod
 
 
-class Held(NamedTuple):
+class OpenOrphans(NamedTuple):
     """An answer of `vol.held`."""
 
     caught_up: bool  # whether all have read as far as was asked; else the rest says nothing
@@ -19,14 +19,14 @@ class Held(NamedTuple):
         return self.caught_up and ino not in self.inos and 0 not in self.inos
 
 
-async def ask_held(standing: Standing, seq: int) -> Held | None:
+async def query_open_orphans(standing: SessionState, seq: int) -> OpenOrphans | None:
     """See `Session.ask_held`."""
     homes, give_up = standing.router, standing.clock.monotonic() + standing.deadline
     attempt = 0
     while True:
         try:
             request = (standing.volume, standing.sid, seq)
-            read, told, inos, _ = await homes.ask("vol.held", request, timeout=ATTEMPT)
+            read, told, inos, _ = await homes.ask("vol.held", request, timeout=ATTEMPT_TIMEOUT)
         except UnknownMethod:
             return None
         except DfsError as e:
@@ -36,4 +36,4 @@ async def ask_held(standing: Standing, seq: int) -> Held | None:
             attempt += 1
             await homes.back_off(attempt)
         else:
-            return Held(read, told, frozenset(inos))
+            return OpenOrphans(read, told, frozenset(inos))

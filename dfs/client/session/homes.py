@@ -26,28 +26,28 @@ from dfs.errors import (
 from dfs.hashing import digest, partition_of
 from dfs.rpc.asking import HEAD_START
 from dfs.rpc.latency import MARGIN, latencies_of
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
-ATTEMPT = 3.0  # seconds one home is given to answer, unless it has been slow lately
+ATTEMPT_TIMEOUT = 3.0  # seconds one home is given to answer, unless it has been slow lately
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
 MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow"))
 PROBED = MEASURED | {"vol.open", "vol.succeed"}  # a timeout of these is followed by a ping
 PROBE = 5.0  # seconds between pings to a home that lets requests time out
 BUSY = 0.75  # seconds of latency; the estimate of a home that hangs is below that at the timeout
-ALIVE = 1.0  # seconds after we asked: a session heard of later than that has not just died
+ALIVE_MARGIN = 1.0  # seconds after we asked: a session heard of later than that has not just died
 
 
-def lives(e: InUse, began: float, now: float) -> bool:
+def blocker_is_alive(e: InUse, began: float, now: float) -> bool:
     """Whether the session that is in the way was heard of since we `began` to ask.
 
     Otherwise it may be dead: the home closes it for us when it was silent for longer than any
     delegation lasts.
     """
     silence = e.details[1] if len(e.details) > 1 else None
-    return silence is not None and now - silence > began + ALIVE
+    return silence is not None and now - silence > began + ALIVE_MARGIN
 
 
-class HomeSelector:
+class VolumeRouter:
     """Where a session's next request goes.
 
     Any home answers for its volume, by forwarding if need be; asking the owner saves that hop.
@@ -58,7 +58,7 @@ class HomeSelector:
         """Know no owner yet."""
         self._cluster = cluster
         self._volume = volume
-        self._silence = silence_of(cluster.rpc, cluster.clock)
+        self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
         self._latencies = latencies_of(cluster.rpc, cluster.clock)
         self._now = cluster.clock.monotonic
         self.leader: int | None = None

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dfs.client.session.delegation import Delegation
-from dfs.client.session.homes import ATTEMPT
-from dfs.client.session.standing import Standing
+from dfs.client.session.delegation import WriteLease
+from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.client.session.standing import SessionState
 from dfs.cluster.map import METADATA
 from dfs.codec import pack
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument
 from dfs.ids import SYSTEM_VOLUME
-from dfs.rounds import ROUNDS
+from dfs.rounds import CYCLE_BASE
 from dfs.volume.effects import Effect
 from dfs.volume.validation import validate
 
@@ -56,7 +56,7 @@ class _Flight:
     __slots__ = ("acks", "args", "generation", "hopes", "mark", "sent_at", "spare", "upto")
 
     def __init__(
-        self, generation: _Generation, held: Delegation, effects: bytes, now: float
+        self, generation: _Generation, held: WriteLease, effects: bytes, now: float
     ) -> None:
         self.generation = generation
         self.upto, self.mark = held.no, held.unsaved.position()
@@ -67,11 +67,11 @@ class _Flight:
         self.spare: list[int] = []  # of those, who was not asked
 
 
-class Intents:
+class IntentSender:
     """The witnesses of a session's delegation, and the intent that is under way."""
 
-    def __init__(self, standing: Standing, failed: Callable[[], None]) -> None:
-        """`failed`: whoever waits in `Delegation.syncs` has to wait for the journal."""
+    def __init__(self, standing: SessionState, failed: Callable[[], None]) -> None:
+        """`failed`: whoever waits in `WriteLease.syncs` has to wait for the journal."""
         self.count = 0  # that were durable
         self._standing = standing
         self._held = standing.lease
@@ -128,7 +128,7 @@ class Intents:
     def _is_young(self, stamp: int) -> bool:
         """Whether a home would take chunks of that stamp, in the round of the generation."""
         standing = self._standing
-        if stamp >= ROUNDS or standing.min_gc_epoch:
+        if stamp >= CYCLE_BASE or standing.min_gc_epoch:
             return stamp >= standing.min_gc_epoch
         return standing.clock.elapsed_ns() - stamp < YOUNG
 
@@ -199,7 +199,7 @@ class Intents:
                     address,
                     "intent.open",
                     (standing.volume, self._epoch),
-                    timeout=ATTEMPT,
+                    timeout=ATTEMPT_TIMEOUT,
                     on_reply=partial(self._opened, self._epoch, home, address),
                 )
 

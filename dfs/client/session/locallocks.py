@@ -2,23 +2,23 @@
 
 import errno
 
-from dfs.client.session.waiter import Waiter
-from dfs.volume.lockasks import DONE, QUEUED, Ask, Outcome, answer
-from dfs.volume.locks import Full, Lock, LockTable, Place
+from dfs.client.session.waiter import ResultWaiter
+from dfs.volume.lockasks import DONE, QUEUED, LockRequestTuple, LockResult, apply_request
+from dfs.volume.locks import LockTable, LockTarget, RangeLock, TooManyLocks
 
 
-class Wish(Waiter):
+class PendingLockRequest(ResultWaiter):
     """Something asked for, and what came of it."""
 
     __slots__ = ("asked", "outcome")
 
-    def __init__(self, asked: Ask) -> None:
+    def __init__(self, asked: LockRequestTuple) -> None:
         """Not answered yet."""
         super().__init__()
         self.asked = asked
-        self.outcome: Outcome = QUEUED
+        self.outcome: LockResult = QUEUED
 
-    def decide(self, outcome: Outcome) -> None:
+    def decide(self, outcome: LockResult) -> None:
         """Wake who waits."""
         self.outcome = outcome
         self.resolve(True)
@@ -30,27 +30,27 @@ class LocalLocks:
     def __init__(self) -> None:
         """Nothing is locked."""
         self.table = LockTable()
-        self._waits: dict[int, Wish] = {}
+        self._waits: dict[int, PendingLockRequest] = {}
 
-    def do(self, wish: Wish) -> None:
+    def do(self, wish: PendingLockRequest) -> None:
         """Answer, or have it wait."""
-        outcome = answer(self.table, 0, wish.asked)
+        outcome = apply_request(self.table, 0, wish.asked)
         if outcome == QUEUED:
             self._waits[wish.asked[1]] = wish
         else:
             wish.decide(outcome)
         self._wake()
 
-    def take(self, place: Place, lock: Lock) -> bool:
+    def take(self, place: LockTarget, lock: RangeLock) -> bool:
         """Lock if nothing speaks against it; otherwise `do` has to say what does."""
         try:
             taken = self.table.take(place, lock) is None
-        except Full:
+        except TooManyLocks:
             return False
         self._wake()
         return taken
 
-    def free(self, place: Place, lock: Lock) -> None:
+    def free(self, place: LockTarget, lock: RangeLock) -> None:
         """Unlock a range."""
         self.table.free(place, lock)
         self._wake()
@@ -63,12 +63,12 @@ class LocalLocks:
         for (_, ticket), granted in decided.items():
             self._waits.pop(ticket).decide(DONE if granted else errno.EDEADLK)
 
-    def withdraw(self, wish: Wish) -> bool:
+    def withdraw(self, wish: PendingLockRequest) -> bool:
         """Nobody waits for this any more; False if it did not wait here."""
         ticket = wish.asked[1]
         return self._waits.pop(ticket, None) is not None and self.table.withdraw((0, ticket))
 
-    def drain(self) -> list[Wish]:
+    def drain(self) -> list[PendingLockRequest]:
         """All that wait, in the order in which they came: somebody else will answer them."""
         waits, self._waits = self._waits, {}
         for ticket in waits:

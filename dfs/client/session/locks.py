@@ -26,12 +26,23 @@ from typing import Any
 import trio
 
 from dfs.client.session.feed import Entries
-from dfs.client.session.homes import ATTEMPT
-from dfs.client.session.locallocks import LocalLocks, Wish
-from dfs.client.session.standing import Standing
+from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.client.session.locallocks import LocalLocks, PendingLockRequest
+from dfs.client.session.standing import SessionState
 from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
-from dfs.volume.lockasks import DONE, FREE, HAVE, LEAVE, MANY, QUEUED, TEST, Outcome, ask, parts
-from dfs.volume.locks import Lock, LockTable, Place
+from dfs.volume.lockasks import (
+    DONE,
+    FREE,
+    HAVE,
+    LEAVE,
+    MAX_REQUESTS,
+    QUEUED,
+    TEST,
+    LockResult,
+    make_request,
+    parts,
+)
+from dfs.volume.locks import LockTable, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
 
@@ -39,18 +50,18 @@ POLL = 0.5  # seconds that the home may hold a question
 APART = 10.0  # seconds after which homes that knew no locks are asked again
 
 
-class Locks:
+class LockClient:
     """See the module's docstring."""
 
-    def __init__(self, standing: Standing) -> None:
+    def __init__(self, standing: SessionState) -> None:
         """Nothing is locked."""
         self.lost = LockTable()
         self._standing = standing
         self._clock = standing.clock
         self._here = LocalLocks()  # its table has what programs were granted, whoever did it
-        self._asks: deque[Wish] = deque()  # to be sent
-        self._sent: list[Wish] = []
-        self._waits: dict[int, Wish] = {}  # queued at the home
+        self._asks: deque[PendingLockRequest] = deque()  # to be sent
+        self._sent: list[PendingLockRequest] = []
+        self._waits: dict[int, PendingLockRequest] = {}  # queued at the home
         self._lent = 0  # epoch of the delegation under which the table is ours
         self._apart = float("-inf")  # until when there is no use in asking the homes
         self._known = True  # whether the home knows what we have
@@ -67,7 +78,7 @@ class Locks:
 
     # ------------------------------------------------------------------ for files
 
-    async def request(self, what: int, place: Place, lock: Lock) -> Outcome:
+    async def request(self, what: int, place: LockTarget, lock: RangeLock) -> LockResult:
         """TAKE, WAIT for or TEST a lock; outcomes are those of `dfs.volume.lockasks`.
 
         Whoever is cancelled has not got it.  Raises `FsError` EIO without an answer of a majority.
@@ -84,7 +95,7 @@ class Locks:
             raise
         return wish.outcome
 
-    def unlock(self, place: Place, lock: Lock) -> None:
+    def unlock(self, place: LockTarget, lock: RangeLock) -> None:
         """Unlock a range; the home hears of it in time."""
         if self.lost:
             self.lost.free(place, lock)
@@ -102,16 +113,20 @@ class Locks:
         """Whether anybody here has a lock or waits for one."""
         return bool(self._here.table or self._waits or self._asks or self._sent)
 
-    def holds(self, place: Place, owner: int) -> bool:
+    def holds(self, place: LockTarget, owner: int) -> bool:
         """Whether an owner has a lock."""
         return owner in [lock.owner[1] for lock in self._here.table.at(place)]
 
-    def locks_on(self, ino: int) -> list[tuple[Place, Lock]]:
+    def locks_on(self, ino: int) -> list[tuple[LockTarget, RangeLock]]:
         """What is locked of a file, by whomever here."""
         table = self._here.table
-        return [(p, lock) for p in (Place(ino, False), Place(ino, True)) for lock in table.at(p)]
+        return [
+            (p, lock)
+            for p in (LockTarget(ino, False), LockTarget(ino, True))
+            for lock in table.at(p)
+        ]
 
-    def adopt(self, held: Sequence[tuple[Place, Lock]]) -> None:
+    def adopt(self, held: Sequence[tuple[LockTarget, RangeLock]]) -> None:
         """The programs of the session before are ours, and this is what they have locked."""
         for place, lock in held:
             self._here.table.put(place, lock)
@@ -124,18 +139,18 @@ class Locks:
 
     # ------------------------------------------------------------------ asking
 
-    def _wish(self, what: int, place: Place, lock: Lock) -> Wish:
+    def _wish(self, what: int, place: LockTarget, lock: RangeLock) -> PendingLockRequest:
         self._tickets += 1
-        return Wish(ask(what, self._tickets, place, lock))
+        return PendingLockRequest(make_request(what, self._tickets, place, lock))
 
-    def _begin(self, wish: Wish) -> None:
+    def _begin(self, wish: PendingLockRequest) -> None:
         if self.answers_locally:
             self._here.do(wish)
         else:
             self._asks.append(wish)
             self._work.unpark_all()
 
-    def _again(self, wishes: Iterable[Wish]) -> None:
+    def _again(self, wishes: Iterable[PendingLockRequest]) -> None:
         """Ask for these first, but for those that nobody waits for any more."""
         left = [w for w in wishes if w.asked[0] == FREE or not w.abandoned]
         self._asks.extendleft(reversed(left))
@@ -156,7 +171,7 @@ class Locks:
     def _is_apart(self) -> bool:
         return self._clock.monotonic() < self._apart
 
-    def _withdraw(self, wish: Wish) -> None:
+    def _withdraw(self, wish: PendingLockRequest) -> None:
         """Who asked was cancelled."""
         if self._here.withdraw(wish):
             return
@@ -166,9 +181,9 @@ class Locks:
             self._leave(wish)
         # else it is under way, and its answer finds nobody
 
-    def _leave(self, wish: Wish) -> None:
+    def _leave(self, wish: PendingLockRequest) -> None:
         """Take a wish out of the home's queue."""
-        self._asks.append(Wish((LEAVE, *wish.asked[1:])))
+        self._asks.append(PendingLockRequest((LEAVE, *wish.asked[1:])))
         self._work.unpark_all()
 
     # ------------------------------------------------------------------ sessions
@@ -235,10 +250,10 @@ class Locks:
         if whole:
             self._told += 1
             self._wanted = False
-            asks = tuple(ask(HAVE, 0, *held) for held in self._here.table.held())
+            asks = tuple(make_request(HAVE, 0, *held) for held in self._here.table.held())
         else:
             self._wanted = False
-            self._sent = [self._asks.popleft() for _ in range(min(MANY, len(self._asks)))]
+            self._sent = [self._asks.popleft() for _ in range(min(MAX_REQUESTS, len(self._asks)))]
             asks = tuple(wish.asked for wish in self._sent)
             if not asks:
                 return
@@ -250,7 +265,7 @@ class Locks:
             request = (standing.volume, standing.sid, self._no, standing.view.seq, book, asks)
             try:
                 outcomes, epoch, seq, news, owner = await standing.router.ask(
-                    "vol.lock", request, timeout=ATTEMPT
+                    "vol.lock", request, timeout=ATTEMPT_TIMEOUT
                 )
                 standing.router.note_leader(owner)
                 if not await self._see(seq, news, generation):
@@ -283,7 +298,7 @@ class Locks:
             await standing.freshness.look().wait()
         return False
 
-    def _landed(self, outcomes: tuple[Outcome, ...] | None, epoch: int, *, whole: bool) -> None:
+    def _landed(self, outcomes: tuple[LockResult, ...] | None, epoch: int, *, whole: bool) -> None:
         sent, self._sent = self._sent, []
         if outcomes is None:
             self._known, self._wanted, self._book = False, True, epoch
@@ -301,7 +316,7 @@ class Locks:
         else:
             self._lent = epoch
 
-    def _answered(self, wish: Wish, outcome: Outcome) -> None:
+    def _answered(self, wish: PendingLockRequest, outcome: LockResult) -> None:
         what, ticket = wish.asked[:2]
         place, lock = parts(0, wish.asked)
         table = self._here.table
@@ -373,7 +388,7 @@ class Locks:
         question: tuple[Any, ...] = (standing.volume, standing.sid, standing.view.seq)
         question += (tuple(self._waits), POLL)
         found, seq, news, owner = await standing.router.ask(
-            "vol.granted", question, timeout=POLL + ATTEMPT
+            "vol.granted", question, timeout=POLL + ATTEMPT_TIMEOUT
         )
         standing.router.note_leader(owner)
         if found is None and told == self._told:

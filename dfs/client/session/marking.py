@@ -7,7 +7,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import ATTEMPT, HomeSelector
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.volume.entries import SAME
@@ -15,7 +15,7 @@ from dfs.volume.entries import SAME
 WAITS = 0.5  # seconds that a home waits for the fold before it answers
 
 
-class Marked(NamedTuple):
+class ForcedCheckpoint(NamedTuple):
     """A state that was folded into a tree of its own."""
 
     gc_cycle: int
@@ -25,14 +25,14 @@ class Marked(NamedTuple):
     writers: tuple[tuple[str, bool], ...]  # sessions open for writing, and whether they tell rounds
 
 
-async def mark(
+async def force_checkpoint(
     cluster: Cluster,
     volume: bytes,
     number: int = SAME,
     *,
     deadline: float = DEADLINE,
     patience: float = inf,
-) -> Marked:
+) -> ForcedCheckpoint:
     """The volume's state, everything in it that was committed before the call.
 
     `number`: a round, or what `dfs.volume.entries` has instead of one.
@@ -41,14 +41,14 @@ async def mark(
     `FsError` EIO when there was no majority, or no fold, for `deadline` seconds, or no answer for
     `patience` seconds: a fold may take long, and others are not to wait for who is away.
     """
-    homes, clock = HomeSelector(cluster, volume), cluster.clock
+    homes, clock = VolumeRouter(cluster, volume), cluster.clock
     began = heard = clock.monotonic()
     attempt, wanted = 0, -1
     last: DfsError | None = None
     while True:
         try:
             answer = await homes.ask_any(
-                "vol.mark", (volume, number), timeout=2 * ATTEMPT, waits=WAITS
+                "vol.mark", (volume, number), timeout=2 * ATTEMPT_TIMEOUT, waits=WAITS
             )
         except (InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound):
             raise
@@ -59,7 +59,7 @@ async def mark(
             begun, marked, covered, root, stamp, writers, _ = answer
             wanted = marked if wanted < 0 else wanted
             if covered >= wanted:
-                return Marked(begun, covered, root, stamp, writers)
+                return ForcedCheckpoint(begun, covered, root, stamp, writers)
             if number < 0:
                 number = begun  # it is in the journal: the rest is waiting
         now = clock.monotonic()
@@ -70,18 +70,20 @@ async def mark(
         await homes.back_off(attempt)
 
 
-async def wrote(
-    cluster: Cluster, volume: bytes, *, patience: float = 2 * ATTEMPT
+async def recent_writers(
+    cluster: Cluster, volume: bytes, *, patience: float = 2 * ATTEMPT_TIMEOUT
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Names of sessions that changed the volume: between the last two rounds, and since.
 
     They are for people: what is not known within `patience` seconds, or to a home of an older
     version, is left out.
     """
-    homes = HomeSelector(cluster, volume)
+    homes = VolumeRouter(cluster, volume)
     with trio.move_on_after(patience):
         for _ in cluster.get_map().volume_replicas(volume):  # one may be down
             with contextlib.suppress(DfsError):
-                before, since, _ = await homes.ask_any("vol.wrote", (volume,), timeout=ATTEMPT)
+                before, since, _ = await homes.ask_any(
+                    "vol.wrote", (volume,), timeout=ATTEMPT_TIMEOUT
+                )
                 return before, since
     return (), ()

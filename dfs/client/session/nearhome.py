@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from dfs.client.connect import Cluster
 from dfs.client.locality import nearness
-from dfs.client.session.homes import ATTEMPT, HomeSelector
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError, Forbidden, UnknownMethod
-from dfs.rpc.silence import silence_of
+from dfs.rpc.silence import unresponsive_nodes_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,10 +26,10 @@ log = logging.getLogger(__name__)
 PAUSE, PAUSE_MAX = 10.0, 600.0
 
 
-class NearHome:
+class LeaderLocality:
     """Which home of a volume is nearer than the one that has it, and asking for it."""
 
-    def __init__(self, cluster: Cluster, volume: bytes, homes: HomeSelector) -> None:
+    def __init__(self, cluster: Cluster, volume: bytes, homes: VolumeRouter) -> None:
         """Nothing is known yet."""
         self._cluster = cluster
         self._volume = volume
@@ -60,7 +60,7 @@ class NearHome:
 
     def _ask(self, current: ClusterMap, home: int) -> None:
         cluster, name = self._cluster, current.name_of(home)
-        if silence_of(cluster.rpc, cluster.clock).avoids(METADATA, home):
+        if unresponsive_nodes_of(cluster.rpc, cluster.clock).avoids(METADATA, home):
             return
         now = cluster.clock.monotonic()
         if now >= self._ask_at + PAUSE_MAX:
@@ -86,7 +86,7 @@ class NearHome:
                 current.address(METADATA, home),
                 "vol.lead",
                 (self._volume,),
-                timeout=ATTEMPT,
+                timeout=ATTEMPT_TIMEOUT,
                 on_reply=answered,
                 epoch=current.epoch,
             )

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from dfs.client.session.succession import Outcome
+from dfs.client.session.succession import LastCommit
 
 
-class Sent:
+class CommitTrace:
     """How a transaction went to the home last, and its verdict once there is one."""
 
-    __slots__ = ("_index", "_no", "_note", "nonce", "committed")
+    __slots__ = ("_index", "_no", "_note", "committed", "nonce")
 
     def __init__(self, note: Callable[[int, int], None] = lambda _no, _index: None) -> None:
         """Not sent yet; `note` is told in which request it goes, and where in that.
@@ -37,7 +37,7 @@ class Sent:
         if not verdict:
             self._note(0, 0)
 
-    def result_from(self, outcome: Outcome) -> bool | None:
+    def result_from(self, outcome: LastCommit) -> bool | None:
         """Whether it took effect, by the last request of its session, which is over.
 
         None: nobody knows.
@@ -48,7 +48,7 @@ class Sent:
         return no == self._no and bool(verdicts[self._index])
 
 
-def arrived(outcome: Outcome, no: int, index: int) -> bool:
+def was_committed(outcome: LastCommit, no: int, index: int) -> bool:
     """Whether part `index` of request `no` took effect, by the last request of its session.
 
     For who forgets what was refused before the next request leaves.

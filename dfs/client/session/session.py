@@ -3,10 +3,10 @@
 Concurrency contract.  Everything runs on one trio loop, so code between two awaits is atomic.  Six
 tasks serve a session: *commit* (`Committer`: the only one that changes the volume, one request in
 flight), *watch* (`Watcher`: long poll; also the session's beat, and the only one that opens and
-reopens), *sync* (`Watcher`: confirmed reads on demand), *stall* (`Stall`: why commits wait, when
-they do), *flush* (`Flusher`: commits what is held back when all sessions are asked to) and *lock*
-(`Locks`, which has another one for who waits his turn).  All but *stall* and *flush* hand journal
-entries to the `Feed`, which applies them in order.  An operation is a pure function on a `Txn` of
+reopens), *sync* (`Watcher`: confirmed reads on demand), *stall* (`StallMonitor`: why commits wait, when
+they do), *flush* (`FlushResponder`: commits what is held back when all sessions are asked to) and *lock*
+(`LockClient`, which has another one for who waits his turn).  All but *stall* and *flush* hand journal
+entries to the `JournalFeed`, which applies them in order.  An operation is a pure function on a `Txn` of
 the view and may be run any number of times.
 
 The view is *fresh* while the last confirmed answer was asked for less than 1.5 s ago, or 12 s while
@@ -31,17 +31,17 @@ from dfs import ids
 from dfs.client.connect import Cluster
 from dfs.client.session import closing
 from dfs.client.session.committer import BeforeCommit, Committer
-from dfs.client.session.delegation import LEASE
-from dfs.client.session.flushing import Flusher
-from dfs.client.session.holder import Holder
-from dfs.client.session.holding import Held, ask_held
-from dfs.client.session.locks import Locks
-from dfs.client.session.sent import Sent
-from dfs.client.session.stall import STALLED, no_space
-from dfs.client.session.standing import OnChange, OnClosed, OnFenced, Renew, Standing
+from dfs.client.session.delegation import LEASE_SECONDS
+from dfs.client.session.flushing import FlushResponder
+from dfs.client.session.holder import LeaseHolder
+from dfs.client.session.holding import OpenOrphans, query_open_orphans
+from dfs.client.session.locks import LockClient
+from dfs.client.session.sent import CommitTrace
+from dfs.client.session.stall import STALLED, no_space_error
+from dfs.client.session.standing import OnChange, OnClosed, OnFenced, Renew, SessionState
 from dfs.client.session.submission import Submission
-from dfs.client.session.succession import Succession
-from dfs.client.session.unsaved import Ranges, Unsaved
+from dfs.client.session.succession import SessionRecovery
+from dfs.client.session.unsaved import ChangeRecorder, Ranges
 from dfs.client.session.watcher import Watcher
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume.localtxn import LocalTxn
@@ -61,7 +61,7 @@ class Session:
 
     `view` is the volume as this session knows it, `params` the volume's genesis parameters, `sid`
     the session's id (it changes when the session is replaced after a loss).  `mode` is "rw" or
-    "ro".  All that changes is in its `Standing`, which the tasks share.
+    "ro".  All that changes is in its `SessionState`, which the tasks share.
 
     An *exclusive* session is the only one that writes, so whoever uses it may keep what it writes
     for longer than the session knows of.  Hence it is not replaced when it is lost: what is written
@@ -80,22 +80,22 @@ class Session:
         delegate: bool = False,
         force: bool = False,
         nodes: NodeCache | None = None,
-        succession: Succession | None = None,
+        succession: SessionRecovery | None = None,
     ) -> None:
         """Prepare; `run` opens it.  `delegate`: ask for the volume's delegation when it is busy.
 
         `mode`: "rw", "ro", or "rwx" for an exclusive session that reads and writes; with `force`
         the sessions end that keep it out.  `nodes`: see there.  `succession`: whose place it takes.
         """
-        self._standing = standing = Standing(cluster, volume, mode=mode, deadline=deadline)
+        self._standing = standing = SessionState(cluster, volume, mode=mode, deadline=deadline)
         standing.recovery = succession or standing.recovery
-        self.locks = Locks(standing)
+        self.locks = LockClient(standing)
         if standing.exclusive:
             self.locks.keep_local()
-        self._holder = Holder(standing, delegate=delegate)
+        self._holder = LeaseHolder(standing, delegate=delegate)
         self._committer = Committer(standing, self._holder)
         self._watcher = Watcher(standing, self._holder, name, force=force)
-        self._flusher = Flusher(standing, self._committer.commit_pending)
+        self._flusher = FlushResponder(standing, self._committer.commit_pending)
         self.cluster = cluster
         self.volume = volume
         self.name = name
@@ -143,7 +143,7 @@ class Session:
             await closing.close(standing.router, self.volume, self.sid)
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """COMPAT(0.1): give the session up; see `Standing.lose`."""
+        """COMPAT(0.1): give the session up; see `SessionState.lose`."""
         self._standing.lose(why, generation)
 
     async def wait_news(self) -> None:
@@ -193,7 +193,7 @@ class Session:
         """Await `fn(keys)` for a moment before items that witnesses hold go to the journal."""
         self._committer.before_commit = fn
 
-    def keep(self, unsaved: Unsaved) -> None:
+    def keep(self, unsaved: ChangeRecorder) -> None:
         """Tell what is done here and not committed yet."""
         self._delegation.unsaved = unsaved
 
@@ -293,7 +293,9 @@ class Session:
     @property
     def in_touch(self) -> bool:
         """Whether the homes answer: the view is fresh, or they are slow and answered lately."""
-        return self._freshness.now or (self._watcher.seldom and self._freshness.age <= LEASE)
+        return self._freshness.now or (
+            self._watcher.seldom and self._freshness.age <= LEASE_SECONDS
+        )
 
     @property
     def alone(self) -> bool:
@@ -315,7 +317,7 @@ class Session:
         standing, held = self._standing, self._delegation
         if standing.over or not (self.exclusive or (held.sole and not held.wanted)):
             return 0.0
-        return LEASE - self._freshness.age
+        return LEASE_SECONDS - self._freshness.age
 
     @property
     def last(self) -> bool:
@@ -335,12 +337,12 @@ class Session:
         """
         self._standing.holding = fn
 
-    async def ask_held(self, seq: int) -> Held | None:
+    async def ask_held(self, seq: int) -> OpenOrphans | None:
         """What others have open of files that lost their names up to entry `seq`.
 
         None if nobody can tell: the volume's home is of an older version.  Raises `FsError` EIO.
         """
-        return await ask_held(self._standing, seq)
+        return await query_open_orphans(self._standing, seq)
 
     @property
     def here(self) -> bool:
@@ -407,7 +409,7 @@ class Session:
         *,
         oldest: int = 0,
         kept: bool = False,
-        sent: Sent | None = None,
+        sent: CommitTrace | None = None,
         turn: Callable[[], Awaitable[None]] | None = None,
     ) -> T:
         """Run a mutating operation and commit it; returns once a majority holds it.
@@ -502,7 +504,7 @@ class Session:
                 self._committer.wake()
         return result
 
-    async def outcome(self, sent: Sent) -> bool | None:
+    async def outcome(self, sent: CommitTrace) -> bool | None:
         """Whether a transaction took effect whose answer never came; None if nobody knows.
 
         Raises `FsError` while that may still change: EIO, or ENOSPC when the homes' disks are full.
@@ -515,7 +517,7 @@ class Session:
             if self._clock.monotonic() >= give_up:
                 raise standing.router.no_quorum(self.deadline)
             if self.full:
-                raise no_space(self.full)
+                raise no_space_error(self.full)
             with trio.move_on_after(STALLED):
                 await self._freshness.wait_news()
         return sent.committed
@@ -558,7 +560,7 @@ class Session:
         with trio.move_on_at(give_up):
             while held.recalled or held.crowded:
                 if self.full:
-                    raise no_space(self.full)
+                    raise no_space_error(self.full)
                 await held.wait_change()
             return
         raise self._standing.router.no_quorum(self.deadline)

@@ -14,7 +14,7 @@ import trio
 
 from dfs.client.capacity import stalled_by_disks
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.errors import FsError
 
 log = logging.getLogger(__name__)
@@ -23,14 +23,14 @@ STALLED = 0.5  # seconds without a verdict after which, and between which, the r
 SELDOM = 5.0  # seconds between looks that have long found nothing
 
 
-class Stall:
+class StallMonitor:
     """Looks why the request in flight has no verdict yet; `full` says it, as far as it is known."""
 
     def __init__(
         self,
         cluster: Cluster,
         volume: bytes,
-        homes: HomeSelector,
+        homes: VolumeRouter,
         refuse: Callable[[FsError], None],
     ) -> None:
         """`refuse` is called with an ENOSPC, again and again while no home can accept anything."""
@@ -76,25 +76,25 @@ class Stall:
             log.warning("volume %s: commits are waiting: %s", self._volume.hex(), full)
         self.full = full
         if full:
-            self._refuse(no_space(full))
+            self._refuse(no_space_error(full))
 
 
-async def wait_full(cluster: Cluster, volume: bytes, homes: HomeSelector) -> FsError:
+async def wait_until_disks_full(cluster: Cluster, volume: bytes, homes: VolumeRouter) -> FsError:
     """Wait until no home can accept anything; the error that says so."""
     full, began = "", cluster.clock.monotonic()
     while not full:
         await _pause(homes, cluster.clock.monotonic() - began)
         full = await stalled_by_disks(cluster, volume)
-    return no_space(full)
+    return no_space_error(full)
 
 
-async def _pause(homes: HomeSelector, waited: float) -> None:
+async def _pause(homes: VolumeRouter, waited: float) -> None:
     """Wait for `STALLED`; longer if the homes are slow, or were asked in vain for `waited` s."""
     await trio.sleep(STALLED)
     if (more := homes.stretch(min(waited / 2, SELDOM)) - STALLED) > 0:
         await trio.sleep(more)
 
 
-def no_space(full: str) -> FsError:
+def no_space_error(full: str) -> FsError:
     """The error of who needs room on the homes' disks; `full`: what `stalled_by_disks` says."""
     return FsError(f"no space left: {full}", errno.ENOSPC)

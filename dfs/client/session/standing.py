@@ -1,7 +1,7 @@
 """Standing: which session a client has at its volume now, and what it knows of the volume by it.
 
 The parts of a `Session` share this state: who follows the volume (`Watcher`), who holds its
-delegation (`Holder`) and who commits (`Committer`).  It calls none of them; whoever must know when
+delegation (`LeaseHolder`) and who commits (`Committer`).  It calls none of them; whoever must know when
 a session begins or is lost, or what others changed, adds a function to one of the `on_*` lists.
 """
 
@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from dfs import ids
 from dfs.client.connect import Cluster
-from dfs.client.session.delegation import Delegation
-from dfs.client.session.feed import Entries, Feed, Gone
-from dfs.client.session.freshness import FRESH, Freshness
-from dfs.client.session.homes import ATTEMPT, HomeSelector
-from dfs.client.session.succession import Outcome, Succession
-from dfs.client.session.writers import Writers
+from dfs.client.session.delegation import WriteLease
+from dfs.client.session.feed import Entries, Gone, JournalFeed
+from dfs.client.session.freshness import FRESH_SECONDS, Freshness
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.succession import LastCommit, SessionRecovery
+from dfs.client.session.writers import OpenSessions
 from dfs.errors import FsError, UnknownMethod, VolumeDeleted
-from dfs.rounds import stamp_of
+from dfs.rounds import gc_epoch_of
 from dfs.volume import entries
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ OnClosed = Callable[[Sequence[int]], None]
 Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]  # chunks and their lengths -> their stamp
 
 
-class Standing:
+class SessionState:
     """One client's standing at one volume, through all the sessions that it has there.
 
     `sid` is the present session, and `generation` counts them: what an answer says of a session is
@@ -55,18 +55,18 @@ class Standing:
         self.over = True
         self.closing = False
         self.renew: Renew | None = None
-        self.recovery = Succession()
+        self.recovery = SessionRecovery()
         self.nonce = b""  # of the present session
         self.doubtful = b""  # of the last one that sent what must not be repeated blindly
-        self.fates: dict[bytes, Outcome] = {}  # of last requests, by the session's nonce
+        self.fates: dict[bytes, LastCommit] = {}  # of last requests, by the session's nonce
         self._round = 0  # of the collector, by the newest MARK seen here
         self.ended = ""  # why no other session takes the place of this one, if none does
         self._deleted: VolumeDeleted | None = None  # if that is why
-        self.router = HomeSelector(cluster, volume)
+        self.router = VolumeRouter(cluster, volume)
         self.freshness = Freshness(cluster.clock)
-        self.lease = Delegation()
-        self.writers = Writers()
-        self.feed = Feed(cluster.blobs, volume, self._known, self._note, deadline)
+        self.lease = WriteLease()
+        self.writers = OpenSessions()
+        self.feed = JournalFeed(cluster.blobs, volume, self._known, self._note, deadline)
         self.view: View  # since the first open
         self.holding: Callable[[], tuple[int, ...]] = tuple  # see `Session.holds`
         self.parting: Callable[[Callable[[], None]], None] | None = None  # see `Session.on_parting`
@@ -109,7 +109,7 @@ class Standing:
     @property
     def min_gc_epoch(self) -> int:
         """See `Session.least_stamp`."""
-        return stamp_of(self._round - 1) if self._round > 1 else 0
+        return gc_epoch_of(self._round - 1) if self._round > 1 else 0
 
     def lose(self, why: str, generation: int = 0) -> None:
         """The session is over; the next one will be opened, unless it was exclusive.
@@ -124,7 +124,7 @@ class Standing:
         self.freshness.lose()
         if self.exclusive:
             self._end("the exclusive session has ended: mount again")
-        self.freshness.limit = FRESH
+        self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
         held = self.lease.held
         error = FsError(
@@ -200,7 +200,7 @@ class Standing:
             return  # somebody else has been here, or the next session will begin with the newest
         try:
             _, _, covered, newest, *_ = await self.router.ask_any(
-                "vol.mark", (self.volume, entries.SAME), timeout=ATTEMPT
+                "vol.mark", (self.volume, entries.SAME), timeout=ATTEMPT_TIMEOUT
             )
         except UnknownMethod:  # homes of that version delete nothing
             raise error from None
@@ -220,7 +220,7 @@ class Standing:
         for fn in self.on_change:
             fn(None)
 
-    def _known(self, entry: entries.Entry, seq: int) -> bool:
+    def _known(self, entry: entries.JournalEntry, seq: int) -> bool:
         """Whether the view's next entry holds what was done here; then the view has it."""
         held = self.lease
         if entry.kind != entries.DATA or not held.batches:
@@ -232,7 +232,7 @@ class Standing:
         held.confirm(self.view, no, seq)
         return True
 
-    def _note(self, entry: entries.Entry, changed: list[bytes]) -> None:
+    def _note(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
         if entries.rolls_back(entry, self.view.seq):
             for fn in self.on_change:
                 fn(None)

@@ -3,8 +3,8 @@
 from collections import deque
 from collections.abc import Iterable
 
-from dfs.client.session.sent import Sent
-from dfs.client.session.waiter import Waiter
+from dfs.client.session.sent import CommitTrace
+from dfs.client.session.waiter import ResultWaiter
 from dfs.volume import commitsize
 from dfs.volume import effects as fx
 from dfs.volume.view import Txn, View
@@ -14,13 +14,13 @@ MAX_BATCH_BYTES = 1 << 20  # effects and reads a request, roughly
 PER_READ = 20  # bytes of a key that was read, roughly
 
 
-class Submission(Waiter):
+class Submission(ResultWaiter):
     """A transaction that waits for its verdict: True = committed, False = conflict."""
 
     __slots__ = ("groups", "kept", "keys", "oldest", "sent", "size", "txn")
 
     def __init__(
-        self, txn: Txn, oldest: int, *, kept: bool = False, sent: Sent | None = None
+        self, txn: Txn, oldest: int, *, kept: bool = False, sent: CommitTrace | None = None
     ) -> None:
         """`oldest`: as of `Session.transact`.
 
@@ -37,7 +37,7 @@ class Submission(Waiter):
         self.size = commitsize.check(txn.effects, reads) + PER_READ * reads
 
 
-def form(
+def select_for_request(
     queue: Iterable[Submission], view: View
 ) -> tuple[list[Submission], deque[Submission], list[Submission]]:
     """(what goes into one request, what stays queued, what lost to an entry the view knows).

@@ -8,10 +8,12 @@ nonces, and they end at once (`metadata/home/README.md`).
 from collections.abc import Sequence
 from typing import Any
 
-Outcome = tuple[Any, ...]  # of the last commit in the journal: (no, seq, verdicts); (): not known
+LastCommit = tuple[
+    Any, ...
+]  # of the last commit in the journal: (no, seq, verdicts); (): not known
 
 
-class Succession:
+class SessionRecovery:
     """Takes the place of nobody, and leaves no trace; see `dfs.fuse.lineage` for one that does.
 
     `before` are the nonces of sessions that are over once the next one is opened, `last_commits` what
@@ -19,12 +21,12 @@ class Succession:
     """
 
     predecessors: tuple[bytes, ...] = ()
-    last_commits: Sequence[Outcome] = ()
+    last_commits: Sequence[LastCommit] = ()
     recovered = True  # False while this client may have open whatever those had, and cannot tell
 
     def before_open(self, nonce: bytes) -> None:
         """A session is about to be opened under this nonce."""
 
-    def after_open(self, outcomes: Sequence[Outcome]) -> None:
+    def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """It is open."""
         self.predecessors, self.last_commits = (), outcomes

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dfs.client.session.sent import Sent
+    from dfs.client.session.sent import CommitTrace
 
 Ranges = Iterable[tuple[bytes, bytes]]
 
 
-class Unsaved:
+class ChangeRecorder:
     """Each method is called in the step in which it becomes so."""
 
     @property
@@ -24,7 +24,7 @@ class Unsaved:
     def inode_allocated(self, ino: int) -> None:
         """A new inode will have this number."""
 
-    def trace_next_commit(self) -> "Sent | None":
+    def trace_next_commit(self) -> "CommitTrace | None":
         """Told of the operation that this task commits next; None: nobody wants to know."""
         return None
 

@@ -13,7 +13,7 @@ LISTED = 3  # of many sessions
 MOST = 120  # characters of what it is; a session's name has at most 256 in all
 
 
-def named(what: str, now: int) -> str:
+def make_session_name(what: str, now: int) -> str:
     """A session's name: what has the volume open, where, as which process and since when.
 
     `what`: a command, or a mount and its place; `now`: wall clock, ns.
@@ -24,7 +24,7 @@ def named(what: str, now: int) -> str:
     return f"{what} on {machine_name()[:64]} (process {os.getpid()}, since {since})"
 
 
-def began(name: str) -> int:
+def session_start_time(name: str) -> int:
     """When a session was opened, in ns, as its name tells to the second; 0 if it does not."""
     match = _PROCESS.search(name)
     try:
@@ -34,7 +34,7 @@ def began(name: str) -> int:
     return int(since.timestamp()) * 10**9
 
 
-def brief(names: Sequence[str]) -> str:
+def summarize_sessions(names: Sequence[str]) -> str:
     """Sessions in a line for people, the last first: `dfs put on a, mount /m on b and 2 more`."""
     kinds = list(dict.fromkeys(_PROCESS.sub("", name) for name in reversed(names)))
     more = len(kinds) - LISTED

@@ -8,7 +8,7 @@ import trio
 from dfs.errors import DfsError
 
 
-class Waiter:
+class ResultWaiter:
     """Somebody who waits for one answer; cheaper than an event, for exactly one task."""
 
     __slots__ = ("_done", "_task", "_value")
@@ -47,7 +47,7 @@ class Waiter:
         return self._task is None
 
 
-class Called:
+class ResultCallback:
     """A function that is called with the answer, in the very step in which it is given."""
 
     __slots__ = ("resolve",)

@@ -17,17 +17,17 @@ import trio
 
 from dfs.errors import DfsError
 from dfs.volume import tree
-from dfs.volume.node import Missing, Node
+from dfs.volume.node import Missing, TreeNode
 from dfs.volume.view import View
 
 log = logging.getLogger(__name__)
 
 BATCH = 64  # nodes fetched at once, about half a MiB: others wait 2 ms for the loop meanwhile
-SHARE = 2  # the part of the cache that one warm-up may fill
+CACHE_DIVISOR = 2  # the part of the cache that one warm-up may fill
 SLICE = 1000  # keys that are looked up without giving others a turn
 LULL = 0.5  # seconds without an entry
-UNSEEN = 300.0  # seconds after which nodes that nobody has looked at are dropped
-PATIENCE = 10.0  # seconds that the view stays with its old tree for the sake of the new one
+DROP_UNUSED_AFTER = 300.0  # seconds after which nodes that nobody has looked at are dropped
+WARMUP_TIMEOUT = 10.0  # seconds that the view stays with its old tree for the sake of the new one
 
 
 class Warmup:
@@ -96,18 +96,18 @@ class Warmup:
                 await self._move_over(view, self._next)
             elif view is not None and self._cold:
                 self._cold, kept = False, True
-                with trio.move_on_after(PATIENCE):
+                with trio.move_on_after(WARMUP_TIMEOUT):
                     await self._quietly(self._fetch_tree(view, view.root))
                 self._warm.set()
             else:
-                with trio.move_on_after(UNSEEN if kept else math.inf) as unused:
+                with trio.move_on_after(DROP_UNUSED_AFTER if kept else math.inf) as unused:
                     await self._work.park()
                 if unused.cancelled_caught and view is not None:
                     view.nodes.drop_unseen()
                     kept = False
 
     async def _move_over(self, view: View, target: tuple[bytes, int]) -> None:
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(WARMUP_TIMEOUT):
             seq = -1
             while seq != view.seq and self._next is target:
                 seq = view.seq
@@ -116,7 +116,7 @@ class Warmup:
         if self._next is target:  # no later checkpoint, no other session
             self._next = None
             view.rebase(*target)
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(WARMUP_TIMEOUT):
             await self._quietly(self._leave_former(view))
 
     async def _quietly(self, fetching: Awaitable[None]) -> None:
@@ -127,7 +127,7 @@ class Warmup:
 
     async def _fetch_tree(self, view: View, root: bytes) -> None:
         """Everything from the root down, inner nodes first, as far as there is room."""
-        self._room = view.nodes.budget // SHARE
+        self._room = view.nodes.budget // CACHE_DIVISOR
         names, level = [root] if root else [], -1  # not known
         while names:
             for start in range(0, len(names), BATCH):
@@ -149,7 +149,7 @@ class Warmup:
     async def _fetch_changed(self, view: View, target: tuple[bytes, int]) -> None:
         """The nodes of another tree that hold what the view has in memory and would drop."""
         root, covered = target
-        self._room = view.nodes.budget // SHARE
+        self._room = view.nodes.budget // CACHE_DIVISOR
         keys = view.changed_until(covered)
         for start in range(0, len(keys), SLICE):
             part = keys[start : start + SLICE]
@@ -163,7 +163,7 @@ class Warmup:
 
     async def _leave_former(self, view: View) -> None:
         """Drop what only trees of before have, which takes the inner nodes of this one to know."""
-        self._room = view.nodes.budget // SHARE
+        self._room = view.nodes.budget // CACHE_DIVISOR
         while True:
             try:
                 view.evict_old_trees()
@@ -185,8 +185,8 @@ class Warmup:
         return self._room > 0
 
 
-def _held(view: View, names: Sequence[bytes]) -> list[Node]:
-    found: list[Node] = []
+def _held(view: View, names: Sequence[bytes]) -> list[TreeNode]:
+    found: list[TreeNode] = []
     for name in names:
         try:
             found.append(view.nodes.get(name))

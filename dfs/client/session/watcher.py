@@ -16,10 +16,10 @@ import trio
 
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
-from dfs.client.session.holder import NOBODY, Holder
-from dfs.client.session.homes import ATTEMPT, lives
-from dfs.client.session.stall import wait_full
-from dfs.client.session.standing import Standing
+from dfs.client.session.holder import NO_LEASE, LeaseHolder
+from dfs.client.session.homes import ATTEMPT_TIMEOUT, blocker_is_alive
+from dfs.client.session.stall import wait_until_disks_full
+from dfs.client.session.standing import SessionState
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -52,7 +52,7 @@ class Watcher:
     """The tasks that keep a standing up; nobody else opens a session."""
 
     def __init__(
-        self, standing: Standing, holder: Holder, name: str, *, force: bool = False
+        self, standing: SessionState, holder: LeaseHolder, name: str, *, force: bool = False
     ) -> None:
         """`name`: who uses the volume, as the homes tell others.  `force`: as of `Session`."""
         self.seldom = False  # whether the watches are too far apart to keep the view fresh
@@ -83,7 +83,7 @@ class Watcher:
 
         async def look(scope: trio.CancelScope) -> None:
             nonlocal answer
-            answer = await wait_full(standing.cluster, standing.volume, standing.router)
+            answer = await wait_until_disks_full(standing.cluster, standing.volume, standing.router)
             scope.cancel()
 
         async with trio.open_nursery() as nursery:
@@ -106,7 +106,7 @@ class Watcher:
                 changed(None)
         await standing.absorb(tail)
         if standing.view.seq >= seq:
-            self._holder.heard(asked_at, owner, NOBODY)
+            self._holder.heard(asked_at, owner, NO_LEASE)
         else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
             standing.router.note_leader(owner)
 
@@ -123,7 +123,7 @@ class Watcher:
         """(when the question was asked that was answered, the answer)."""
         standing, homes = self._standing, self._standing.router
         if not self._nonce:  # else the last open may have made a session: this one will find it
-            prefix = entries.TELLS_LOCKS
+            prefix = entries.REPORTS_LOCKS
             self._nonce = prefix + standing.cluster.random.randbytes(16 - len(prefix))
             standing.recovery.before_open(self._nonce)
         nonce, mode = self._nonce, self._mode
@@ -140,7 +140,7 @@ class Watcher:
         while True:
             asked_at = self._clock.monotonic()
             try:
-                return asked_at, await homes.ask_any(method, args, timeout=2 * ATTEMPT)
+                return asked_at, await homes.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
             except (NotFound, InvalidArgument, Fenced):
                 raise
             except DfsError as e:
@@ -152,7 +152,9 @@ class Watcher:
                 if isinstance(e, Forbidden) and homes.access_denied:
                     raise
                 late = self._clock.monotonic() > give_up
-                if isinstance(e, InUse) and (late or lives(e, began, self._clock.monotonic())):
+                if isinstance(e, InUse) and (
+                    late or blocker_is_alive(e, began, self._clock.monotonic())
+                ):
                     raise
                 if late:
                     raise homes.no_quorum(standing.deadline, e) from e
@@ -199,7 +201,7 @@ class Watcher:
         latency = standing.router.latency
         self.seldom = latency > SLOW / 2  # it takes two short watches to be fresh again
         if long or latency > SLOW:
-            answer = await self._ask(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT)
+            answer = await self._ask(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
         else:
             answer = await self._ask(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
         if answer is None:
@@ -247,7 +249,7 @@ class Watcher:
                 if standing.over or standing.freshness.refused:
                     await standing.wait_fresh(give_up)
                 generation = standing.generation
-                answer = await self._ask(0.0, timeout=ATTEMPT)
+                answer = await self._ask(0.0, timeout=ATTEMPT_TIMEOUT)
                 if answer is not None and standing.view.seq >= answer.seq:
                     return None
             except FsError as e:

@@ -7,7 +7,7 @@ from dfs.ids import SessionId
 from dfs.volume import entries
 
 
-class Writers:
+class OpenSessions:
     """Sessions open for writing and for reading, followed through control entries.
 
     Known only once the journal was seen from a place where one can tell: its beginning, or a
@@ -28,7 +28,7 @@ class Writers:
         self._holders.clear()
         self._known = False
 
-    def note(self, entry: entries.Entry) -> None:
+    def note(self, entry: entries.JournalEntry) -> None:
         """Follow one entry."""
         kind, _, body = entry
         if kind == entries.SESSION:
@@ -48,7 +48,7 @@ class Writers:
         sid, mode, nonce, *_ = session
         if mode != "ro":
             self._sids.add(sid)
-        if nonce.startswith(entries.TELLS_HELD):
+        if nonce.startswith(entries.REPORTS_ORPHANS):
             self._holders.add(sid)
 
     def only(self, sid: SessionId) -> bool:

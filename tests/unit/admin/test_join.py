@@ -15,7 +15,7 @@ from dfs.admin import machine as here
 from dfs.admin.founding import members
 from dfs.admin.invitations import Invitation
 from dfs.admin.papers import issue
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.cli.commands import cli
 from dfs.cluster.map import METADATA
 from dfs.datadir import read_map
@@ -132,7 +132,7 @@ def invited(cluster, monkeypatch):
     async def accept(invitation):
         used.append(invitation)
         await trio.lowlevel.checkpoint()
-        return issue(Authority.create(cluster.map.cluster_id), far)
+        return issue(CertificateAuthority.create(cluster.map.cluster_id), far)
 
     monkeypatch.setattr(join, "accept", accept)
     parts = (cluster.map.cluster_id, b"a" * 16, b"t" * 16)
@@ -207,8 +207,8 @@ def test_a_new_place_or_an_empty_disk_is_given_to_the_daemons_and_no_other(machi
     monkeypatch.setattr("shutil.chown", lambda path, *_: owners.append(path.name))
     for name, content in (("new", "lost+found"), ("used", "metadata")):
         (machine.lib / name / content).mkdir(parents=True)
-        here.give_place(name)
-    here.give_place("none")
+        here.chown_node_directory(name)
+    here.chown_node_directory("none")
     assert owners == ["new", "none"]
 
 

@@ -14,19 +14,19 @@ from dfs import linux, mountinfo
 from dfs.admin import local
 from dfs.admin.local import (
     ClusterDir,
-    Process,
+    ManagedProcess,
     environment,
     format_data,
     format_node,
     spawn,
     stop,
 )
-from dfs.admin.processes import after_loss
+from dfs.admin.processes import replacement_advice
 from dfs.admin.spec import local_nodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.datadir import MARKER, Marker, read_marker
+from dfs.datadir import MARKER, DirectoryMarker, read_marker
 from dfs.errors import ConfigError
-from dfs.mountinfo import Mount
+from dfs.mountinfo import MountEntry
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def test_create_lays_out_everything(tmp_path, cluster):
     for node in cluster.nodes:
         for name, role in (("metadata", METADATA), ("chunks", CHUNK)):
             marker = read_marker(tmp_path / "c" / node.name / name, role)
-            assert marker == Marker.of(cluster.cluster_id, node, role)
+            assert marker == DirectoryMarker.of(cluster.cluster_id, node, role)
     assert {p.name for n in cluster.nodes for p in again.processes(n)} >= {
         "node1-metadata",
         "node3-chunkserver",
@@ -100,7 +100,7 @@ def test_a_mount_in_a_cluster_directory_is_not_looked_into(tmp_path, cluster, mo
     (point / "map").write_bytes(newer.encode())
     (directory.path / "link").symlink_to(point)
     assert directory.load_map() == newer  # any other directory may be that of a node
-    ours = Mount("0:45", str(point), "fuse.dfs", "dfs:demo")
+    ours = MountEntry("0:45", str(point), "fuse.dfs", "dfs:demo")
     monkeypatch.setattr(local, "mounts", lambda: [ours])
     monkeypatch.setattr(mountinfo, "mounts", lambda: [ours])
     assert directory.load_map() == cluster
@@ -133,10 +133,10 @@ def test_maps_that_cannot_be_read_are_no_reason_to_make_a_new_cluster(tmp_path, 
 )
 def test_a_daemon_whose_data_is_lost_is_to_be_replaced(said, what, cluster):
     node = cluster.nodes[0]
-    assert bool(after_loss(said, node, METADATA)) == what
-    assert after_loss(said, node, CHUNK) == ""
+    assert bool(replacement_advice(said, node, METADATA)) == what
+    assert replacement_advice(said, node, CHUNK) == ""
     if what:
-        assert "`dfs cluster node replace node1 NEW`" in after_loss(said, node, METADATA)
+        assert "`dfs cluster node replace node1 NEW`" in replacement_advice(said, node, METADATA)
 
 
 def test_create_overwrites_nothing(tmp_path, cluster):
@@ -203,7 +203,7 @@ def plain_python(monkeypatch):
 
 def sleeper(tmp_path, name, code="import time; time.sleep(100)", *arguments):
     """A process that is recognised by its command, as a daemon is."""
-    return Process(
+    return ManagedProcess(
         name, tmp_path / f"{name}.pid", ("-c", code, *arguments), tmp_path / f"{name}.log"
     )
 

@@ -10,7 +10,7 @@ import pytest
 
 from dfs.admin import mounts, unmount
 from dfs.errors import ConfigError, DfsError
-from dfs.mountinfo import Mount as Mounted
+from dfs.mountinfo import MountEntry as Mounted
 
 
 class Mount:
@@ -72,7 +72,7 @@ def test_a_good_end_is_none_of_an_earlier_mount(mount, said):
 
 
 def test_who_holds_files_is_not_waited_for_when_it_is_detached(mount, monkeypatch, capsys):
-    monkeypatch.setattr(unmount, "LAZY_PATIENCE", 0.1)
+    monkeypatch.setattr(unmount, "LAZY_TIMEOUT", 0.1)
     m = mount("", ends=False)
     began = time.monotonic()
     unmount.unmount(m.path, lazy=True)
@@ -91,7 +91,7 @@ def test_a_stopped_process_is_not_waited_for(mount):
 
 
 def test_what_takes_longer_is_told(mount, monkeypatch, capsys):
-    monkeypatch.setattr(unmount, "TELL", 0.0)
+    monkeypatch.setattr(unmount, "REPORT_AFTER", 0.0)
     monkeypatch.setattr(unmount, "TIMEOUT", 0.3)
     m = mount("", ends=False)
     with pytest.raises(DfsError, match="does not exit"):

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from dfs.admin.spec import local_nodes, read_spec
-from dfs.cluster.map import Params
+from dfs.cluster.map import ReplicationParams
 from dfs.errors import ConfigError
 
 ADDRESS = "chunk_addr: 'h:1'"
@@ -22,7 +22,7 @@ def test_spec_in_yaml_and_json(tmp_path):
     )
     nodes, params = read_spec(yaml)
     a, b = nodes
-    assert params == Params(2, 2, 1, 1)
+    assert params == ReplicationParams(2, 2, 1, 1)
     assert (a.number, a.zone, a.host, a.rack) == (1, "z1", "10.0.0.1", "")
     assert (a.metadata_addr, a.chunk_addr, a.chunk_weight) == ("tcp://10.0.0.1:1", "unix:///s", 4.0)
     assert (b.number, b.zone, b.host, b.metadata_addr) == (7, "b", "h", "")
@@ -81,7 +81,7 @@ def test_text_is_what_is_written(tmp_path):
 def test_what_is_empty_is_left_out(tmp_path):
     text = f"replication: {{n: }}\nnodes:\n - name: a\n   zone:\n   rack: ~\n   {ADDRESS}\n"
     ((node,), params) = read(tmp_path, text)
-    assert (node.zone, node.rack, params) == ("a", "", Params())
+    assert (node.zone, node.rack, params) == ("a", "", ReplicationParams())
 
 
 def test_merge_keys_share_fields(tmp_path):
@@ -111,7 +111,7 @@ SAMPLE = f"replication: {{n: '1', w: 1.0, r: 1, pw: 1}}\r\nnodes:\r\n - {{name: 
 def test_every_encoding_that_a_file_shows_is_read(tmp_path, data):
     (node,), params = read(tmp_path, data)
     assert node.zone == "Köln"
-    assert params == Params(1, 1, 1, 1)
+    assert params == ReplicationParams(1, 1, 1, 1)
     value = {"nodes": [{"name": "a", "zone": "Köln", "chunk_addr": "h:1", "chunk_weight": "2.5"}]}
     text = json.dumps(value, ensure_ascii=False)
     ((node,), _) = read(tmp_path, text.encode("utf-16"), "c.JSON")

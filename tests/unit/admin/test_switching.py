@@ -4,7 +4,7 @@ import pytest
 from fakecluster import FakeCluster
 
 from dfs.admin import switching
-from dfs.authority import FILE, Authority, new_key
+from dfs.authority import FILE, CertificateAuthority, new_key
 from dfs.errors import AlreadyExists, ConfigError, DfsError, Unreachable
 
 
@@ -22,7 +22,7 @@ class Cluster(FakeCluster):
 
     def do_auth_authority(self, address, _args):
         pem = self.kept.get(address)
-        return (Authority(pem).certificate if pem else b"",)
+        return (CertificateAuthority(pem).certificate if pem else b"",)
 
     def do_auth_key(self, address, _args):
         if address in self.given:

@@ -108,7 +108,7 @@ def test_a_decompression_bomb_is_refused_before_it_is_inflated():
 def test_range_reads_verify_and_return_views():
     data = RNG.randbytes(300_000)
     chunk_id, encoded = whole(data, compress=False)
-    header = chunks.Header.parse(encoded)
+    header = chunks.ChunkHeader.parse(encoded)
     body = memoryview(encoded)[header.size :]
     answer = encoded[: header.size] + bytes(body[65536 : 3 * 65536])
     got = chunks.decode_range(answer, chunk_id, 70_000, 120_000)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.chunks import format as chunks
-from dfs.chunks.format import BLOCK, OVERHEAD, Header, decode, decode_range, encode, verify
+from dfs.chunks.format import BLOCK, OVERHEAD, ChunkHeader, decode, decode_range, encode, verify
 from dfs.chunks.sealing import Sealer
 from dfs.errors import Corrupt, Forbidden
 
@@ -32,7 +32,7 @@ def test_any_range_comes_back(size, compress, text, seed):
     at = rnd.randrange(size)
     length = rnd.randrange(size - at + 1)
     first = at // BLOCK
-    header = Header.parse(encoded)
+    header = ChunkHeader.parse(encoded)
     start, end = header.offsets[first], header.offsets[chunks.block_count(at + length)]
     answer = encoded[: header.size] + encoded[header.size + start : header.size + max(start, end)]
     assert decode_range(answer, chunk_id, at, length, KEY) == data[at : at + length]
@@ -55,7 +55,7 @@ def test_equal_data_is_one_chunk_within_a_volume_only_and_blocks_do_not_repeat()
     assert sealed(data) == sealed(bytearray(data))
     assert sealed(data)[0] != sealed(data, Sealer(b"x" * 32))[0]
     _, encoded = sealed(data, compress=False)
-    header = Header.parse(encoded)
+    header = ChunkHeader.parse(encoded)
     blocks = [encoded[header.size + at :][: BLOCK + OVERHEAD] for at in header.offsets[:-1]]
     assert len(set(blocks)) == len({block[:16] for block in blocks}) == 3
 
@@ -73,7 +73,7 @@ def test_who_has_no_key_finds_every_flipped_bit():
         except Corrupt:
             continue
         # Whether a block is compressed is not in the id: who reads it finds that.
-        assert chunks.FIXED_SIZE <= at < Header.parse(encoded).size
+        assert chunks.FIXED_SIZE <= at < ChunkHeader.parse(encoded).size
         with pytest.raises(Corrupt):
             decode(bad, chunk_id, KEY)
 

@@ -3,7 +3,13 @@
 import pytest
 
 from dfs.chunkserver import accounts
-from dfs.chunkserver.accounts import ALWAYS, GONE, LEAST, TRUST, Accounts
+from dfs.chunkserver.accounts import (
+    CHARGE_LIFETIME,
+    ENFORCE_FOR,
+    MIN_CHARGE,
+    MIN_LIMIT,
+    UserAccounts,
+)
 from dfs.errors import DiskFull
 from dfs.grants import Grants
 
@@ -14,9 +20,9 @@ MIB = 1 << 20
 class Server:
     """A disk of chunks with accounts, on which the collector has just looked."""
 
-    def __init__(self, room=4 * ALWAYS):
+    def __init__(self, room=4 * MIN_LIMIT):
         self.now, self.room, self.held, self.hurried = 0.0, room, set(), 0
-        self.accounts = Accounts(
+        self.accounts = UserAccounts(
             lambda: self.now, lambda: self.room, self.held.__contains__, self.hurry
         )
         self.accounts.page_for_gc(0, 10)
@@ -36,7 +42,7 @@ class Server:
         before = self.room
         with pytest.raises(DiskFull, match=f"user {user.user} has") as caught:
             self._put_many(user)
-        assert caught.value.details == (accounts.AGAIN,)
+        assert caught.value.details == (accounts.RETRY_AFTER,)
         return before - self.room
 
     def _put_many(self, user):
@@ -45,12 +51,12 @@ class Server:
 
 
 def test_a_user_takes_no_more_than_she_leaves_to_others():
-    server = Server(16 * ALWAYS)
-    assert server.fill(ALICE) == 8 * ALWAYS
-    assert server.fill(BOB) == 4 * ALWAYS
+    server = Server(16 * MIN_LIMIT)
+    assert server.fill(ALICE) == 8 * MIN_LIMIT
+    assert server.fill(BOB) == 4 * MIN_LIMIT
     assert server.hurried
     server.room = 0
-    server.put(Grants(b"c1"), b"c", ALWAYS)  # the disk itself refuses where nothing is left
+    server.put(Grants(b"c1"), b"c", MIN_LIMIT)  # the disk itself refuses where nothing is left
 
 
 def test_what_is_named_or_deleted_is_taken_off():
@@ -58,10 +64,10 @@ def test_what_is_named_or_deleted_is_taken_off():
     server.fill(ALICE)
     _, found = server.accounts.page_for_gc(0, 100)
     names = [name for name, _ in found]
-    assert len(names) == 2 * ALWAYS // (64 * MIB)
+    assert len(names) == 2 * MIN_LIMIT // (64 * MIB)
     assert all(hurry for _, hurry in found)
     server.accounts.release([*names[1:], b"unknown"])
-    server.room = 4 * ALWAYS
+    server.room = 4 * MIN_LIMIT
     assert server.accounts.page_for_gc(0, 100) == (1, [(names[0], False)])
     server.put(ALICE, b"more")
 
@@ -84,7 +90,7 @@ def test_who_is_over_the_limit_renews_nothing():
     server.put(ALICE, b"early")
     server.put(BOB, b"bobs")
     server.fill(ALICE)
-    server.room = ALWAYS // 2
+    server.room = MIN_LIMIT // 2
     for user in (ALICE, BOB):  # whoever asks
         with pytest.raises(DiskFull):
             server.put(user, b"early")
@@ -106,7 +112,7 @@ def test_garbage_that_somebody_keeps_alive_is_on_his_account():
 
 
 def test_small_chunks_count_for_the_memory_that_they_take(monkeypatch):
-    monkeypatch.setattr(accounts, "ALWAYS", 10 * LEAST)
+    monkeypatch.setattr(accounts, "MIN_LIMIT", 10 * MIN_CHARGE)
     server = Server(0)
     for n in range(10):
         server.put(ALICE, b"%d" % n, 1)
@@ -120,14 +126,14 @@ def test_what_was_handed_over_counts_for_a_day():
     server.put(ALICE, b"here")
     server.held.remove(b"moved")
     assert len(server.accounts.page_for_gc(0, 10)[1]) == 2
-    server.now += GONE + 1
+    server.now += CHARGE_LIFETIME + 1
     assert server.accounts.page_for_gc(0, 10)[1] == [(b"here", False)]
 
 
 def test_nobody_is_refused_while_nobody_collects():
     server = Server()
     server.fill(ALICE)
-    server.now += TRUST
+    server.now += ENFORCE_FOR
     server.put(ALICE, b"more")
     server.accounts.page_for_gc(0, 1)
     with pytest.raises(DiskFull):

@@ -6,7 +6,7 @@ import random
 import pytest
 import trio
 
-from dfs.chunkserver.boot import ChunkBoot, Usurped
+from dfs.chunkserver.boot import ChunkBoot, ChunkserverSuperseded
 from dfs.clock import SystemClock
 from dfs.env import Env
 from dfs.rpc.gossip import next_boot
@@ -49,7 +49,9 @@ async def test_the_older_of_two_processes_stops():
         other = copy.deepcopy(disk)
         second = await started(cluster, other, seed=3)
         assert second.boot > first.boot
-        with pytest.raises(Usurped, match="another process was started as the same chunkserver"):
+        with pytest.raises(
+            ChunkserverSuperseded, match="another process was started as the same chunkserver"
+        ):
             await first.tell()
         assert not await second.tell()
 
@@ -69,7 +71,7 @@ async def test_a_restored_directory_takes_a_new_number_and_ends_the_other(kind, 
         assert (restored.boot == running.boot + 1) == noticed
         if noticed:
             assert next_boot(old) == restored.boot + 1
-            with pytest.raises(Usurped):
+            with pytest.raises(ChunkserverSuperseded):
                 await running.tell()
         else:
             assert not await running.tell()

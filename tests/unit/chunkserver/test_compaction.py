@@ -7,15 +7,15 @@ import pytest
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records, recovery
-from dfs.chunkserver.compaction import DEAD, FEW, PART, Compaction, emptiest, parts
-from dfs.chunkserver.ledger import Ledger
-from dfs.chunkserver.records import PUT, TOMBSTONE, Hole, Record
-from dfs.chunkserver.segments import Segments, Space, StoreOptions
+from dfs.chunkserver.compaction import FEW, MAX_DEAD_SHARE, PART, Compaction, emptiest, parts
+from dfs.chunkserver.ledger import SegmentLedger
+from dfs.chunkserver.records import PUT, TOMBSTONE, Hole, SegmentRecord
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentSpace, SegmentStore
 from dfs.env import Env
 from dfs.testing.chunkcluster import SALT, SimClock
 from dfs.testing.disk import SimDisk
 
-SMALL = StoreOptions(segment_size=100_000, reserve=0, least_dead=10_000)
+SMALL = ChunkStoreOptions(segment_size=100_000, reserve=0, least_dead=10_000)
 
 
 class Kit:
@@ -29,7 +29,7 @@ class Kit:
         self.bad = []
 
     async def open(self):
-        self.store = await Segments.open(self.env, self.options)
+        self.store = await SegmentStore.open(self.env, self.options)
         self.worker = Compaction(self.env, self.store, self.found_bad)
         return self.store
 
@@ -58,7 +58,7 @@ class Kit:
 @pytest.mark.parametrize("size", [1000, 5000, 20_000, 64 << 10, 300_000])
 async def test_space_on_the_disk_follows_what_lives(size):
     """Whatever is deleted, in whatever order, and with no new writes."""
-    kit = Kit(StoreOptions(segment_size=2 << 20, reserve=0, least_dead=100_000))
+    kit = Kit(ChunkStoreOptions(segment_size=2 << 20, reserve=0, least_dead=100_000))
     store = await kit.open()
     ids = [await kit.put(size, stamp=n) for n in range(max(60, (6 << 20) // size))]
     kit.rng.shuffle(ids)
@@ -124,7 +124,7 @@ async def test_a_segment_goes_with_stamps_and_tombstones_written_again():
 async def test_a_dead_copy_is_answered_when_the_newer_one_dies(mutant, monkeypatch):
     """A tombstone need not be kept for a chunk that is held again, until that dies as well."""
     if mutant:
-        monkeypatch.setattr(Ledger, "note_dead_put", lambda *_: None)
+        monkeypatch.setattr(SegmentLedger, "note_dead_put", lambda *_: None)
     kit = Kit()
     store = await kit.open()
     chunk_id, *kept = [await kit.put() for _ in range(3)]  # segment 1
@@ -224,16 +224,18 @@ async def test_a_chunk_that_moves_is_held_all_the_time():
 
 
 def test_the_emptiest_segment_is_next():
-    full, half, new = Space(1, 100, 95), Space(2, 100, 50), Space(3, 9, 0)
-    assert emptiest([full, half, new], DEAD, 1) == half
-    assert emptiest([full, half, new], DEAD, 100) is None  # not worth it
-    assert emptiest([full, half, *[full] * 4, new], DEAD, 1) is None  # too little of all
-    assert emptiest([full, Space(3, 90, 0)], DEAD, 1).number == 3  # but the newest is last
-    assert emptiest([], DEAD, 0) is None
+    full, half, new = SegmentSpace(1, 100, 95), SegmentSpace(2, 100, 50), SegmentSpace(3, 9, 0)
+    assert emptiest([full, half, new], MAX_DEAD_SHARE, 1) == half
+    assert emptiest([full, half, new], MAX_DEAD_SHARE, 100) is None  # not worth it
+    assert emptiest([full, half, *[full] * 4, new], MAX_DEAD_SHARE, 1) is None  # too little of all
+    assert (
+        emptiest([full, SegmentSpace(3, 90, 0)], MAX_DEAD_SHARE, 1).number == 3
+    )  # but the newest is last
+    assert emptiest([], MAX_DEAD_SHARE, 0) is None
 
 
 async def test_segments_with_little_in_them_do_not_add_up():
-    kit = Kit(StoreOptions(segment_size=100_000, reserve=0))
+    kit = Kit(ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     kept = []
     for _ in range(60):
@@ -248,7 +250,7 @@ async def test_segments_with_little_in_them_do_not_add_up():
 
 def test_holes_are_whole_pages_between_what_is_needed():
     def record(kind, at, end):
-        return Record(kind, at, bytes(32), end - at - records.RECORD_HEADER, 0, 0)
+        return SegmentRecord(kind, at, bytes(32), end - at - records.RECORD_HEADER, 0, 0)
 
     ends = [36, 3000, 9000, 9060, 20_000, 28_000, 40_000]
     written = [record(PUT, a, b) for a, b in itertools.pairwise(ends)]
@@ -264,7 +266,7 @@ def test_holes_are_whole_pages_between_what_is_needed():
 
 
 def test_parts_are_small_and_everything():
-    written = [Record(TOMBSTONE, n, bytes(32), n % 5 << 20, n, n) for n in range(2500)]
+    written = [SegmentRecord(TOMBSTONE, n, bytes(32), n % 5 << 20, n, n) for n in range(2500)]
     found = list(parts(b"".join(records.entry(*r) for r in written), PART))
     assert [r for part in found for r in part] == written
     assert max(map(len, found)) <= 1000

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dfs.client.chunks.renewal import renewed
+from dfs.client.chunks.renewal import renew_chunks
 from dfs.cluster import givenup
-from dfs.cluster.chunkhomes import homes_of
+from dfs.cluster.chunkhomes import replicas_of
 from dfs.cluster.map import CHUNK
 from dfs.hashing import partition_of
 from dfs.ids import copies_of
@@ -41,7 +41,7 @@ def misplaced(cluster, ids):
         i
         for i in ids
         if {n for n, node in cluster.nodes.items() if node.store.has(i)}
-        != set(homes_of(cluster.map, i))
+        != set(replicas_of(cluster.map, i))
     ]
 
 
@@ -88,7 +88,7 @@ def late(pull, slow):
 @pytest.mark.parametrize("leaving", [[], [1]], ids=["drained", "removed"])
 async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
     async with some_of_each((1, 2)) as (cluster, client, ids):
-        only = [i for i in ids if homes_of(cluster.map, i) == (1,)]
+        only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         assert len(only) > 3
         for node in cluster.nodes.values():
             node.catch_up._pull_from = late(node.catch_up._pull_from, 1)
@@ -112,10 +112,10 @@ async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_n
         writer = cluster.client("later", copies=2)
         await nursery.start(writer.run)
         chunk_id = next(iter(ids))
-        homes = homes_of(cluster.map, chunk_id)
+        homes = replicas_of(cluster.map, chunk_id)
         for number in homes[1:]:
             await cluster.nodes[number].store.drop([chunk_id])
-        await renewed(writer, cluster.clock, {chunk_id: 2000})
+        await renew_chunks(writer, cluster.clock, {chunk_id: 2000})
         assert all(cluster.nodes[number].store.has(chunk_id) for number in homes)
         nursery.cancel_scope.cancel()
 
@@ -141,7 +141,7 @@ async def test_single_copies_that_no_change_would_save_are_told():
 async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
     """The new home may never come back, and while homes move nobody can take its place."""
     async with some_of_each((1, 2)) as (cluster, client, ids):
-        only = [i for i in ids if homes_of(cluster.map, i) == (1,)]
+        only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=leaving), {})
         for node in cluster.nodes.values():
@@ -168,7 +168,7 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
 @pytest.mark.full
 async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies():
     async with some_of_each((1, 2)) as (cluster, client, ids):
-        only = [i for i in ids if homes_of(cluster.map, i) == (1,)]
+        only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         seen = {}
         for node in cluster.nodes.values():
             node.catch_up.peer_status = lambda number: seen.get(number, "alive")
@@ -193,7 +193,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
 @pytest.mark.full
 @pytest.mark.parametrize("copies", [1, 2])
 async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, monkeypatch):
-    monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
+    monkeypatch.setattr(givenup, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():
             node.catch_up.peer_status = lambda number: (
@@ -206,5 +206,5 @@ async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, mo
         cluster.crash(1)
         await trio.sleep(100)
         assert bool(cluster.lacking()) == (copies == 1)
-        await trio.sleep(givenup.GONE_AFTER)
+        await trio.sleep(givenup.LOST_AFTER)
         assert not cluster.lacking()

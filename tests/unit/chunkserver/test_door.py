@@ -3,16 +3,18 @@
 import random
 from types import SimpleNamespace
 
-from dfs.chunkserver.door import Door
+from dfs.chunkserver.door import ShortCircuitServer
 from dfs.disk import RealDisk
-from dfs.env import Context, Env
+from dfs.env import Env, RequestContext
 from dfs.grants import Grants
 
 
 def test_only_unrestricted_clients_learn_the_socket_and_its_token(tmp_path):
     disk = RealDisk(tmp_path)
-    door = Door(Env(None, disk, None, None, random.Random(1)), SimpleNamespace(), lambda: 7)
+    door = ShortCircuitServer(
+        Env(None, disk, None, None, random.Random(1)), SimpleNamespace(), lambda: 7
+    )
     ask = door.handlers()["chunk.door"]
-    assert ask(Context("operator", 0, 0.0, 0), (), b"")[0][3] == door.server.token
-    assert ask(Context("alice", 0, 0.0, 0, Grants(b"k1")), (), b"")[0] == (7, b"", "", b"")
+    assert ask(RequestContext("operator", 0, 0.0, 0), (), b"")[0][3] == door.server.token
+    assert ask(RequestContext("alice", 0, 0.0, 0, Grants(b"k1")), (), b"")[0] == (7, b"", "", b"")
     disk.close()

@@ -12,7 +12,7 @@ from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster import absence, givenup
-from dfs.cluster.joint import ChunkProgress, has, lacking
+from dfs.cluster.joint import ChunkProgress, blockers_of, has
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import Corrupt
 from dfs.hashing import partition_of
@@ -73,7 +73,7 @@ class KeptCluster(ChunkCluster):
         reports = {
             i: ChunkProgress.from_fields(node.catch_up.complete()) for i, node in self.nodes.items()
         }
-        return list(lacking(self.map, CHUNK, reports, away=away).reasons)
+        return list(blockers_of(self.map, CHUNK, reports, away=away).reasons)
 
     def misplaced(self, ids):
         """Chunks that are not exactly at their homes."""
@@ -523,7 +523,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
 
 @pytest.mark.full
 async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever(monkeypatch):
-    monkeypatch.setattr(givenup, "GONE_AFTER", 200.0)  # an hour of retries takes half a minute
+    monkeypatch.setattr(givenup, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         there = cluster.map
@@ -534,7 +534,7 @@ async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for
         )
         staying = (replace(n, chunk_weight=1.0) for n in there.nodes if n.number != 2)
         cluster.publish(there.begin(staying, leaving=[2]))
-        await trio.sleep(givenup.GONE_AFTER + 200)
+        await trio.sleep(givenup.LOST_AFTER + 200)
         assert not cluster.lacking()
 
 

@@ -8,7 +8,7 @@ import trio
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver import quarantine
-from dfs.chunkserver.segments import StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks import client as chunkio
 from dfs.cluster.map import CHUNK
@@ -24,7 +24,7 @@ from dfs.errors import (
     StoreFailed,
 )
 from dfs.hashing import partition_of
-from dfs.rounds import stamp_of
+from dfs.rounds import gc_epoch_of
 from dfs.testing.chunkcluster import SALT, ChunkCluster, SimClock
 from dfs.testing.disk import SimDisk
 from dfs.testing.network import SimNetwork
@@ -437,7 +437,7 @@ async def test_many_kept_buffers_start_a_barrier(monkeypatch):
 
 
 async def test_full_servers_are_told_as_such():
-    options = StoreOptions(reserve=0)
+    options = ChunkStoreOptions(reserve=0)
     async with chunk_cluster(3, options=options, capacity=200_000) as cluster:
         client = await connected(cluster)
 
@@ -500,7 +500,7 @@ async def test_servers_of_a_version_without_rounds_count_as_young(monkeypatch):
     monkeypatch.setattr(ChunkNode, "_touch", without_round(ChunkNode._touch))
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
-        for least in (0, stamp_of(5)):
+        for least in (0, gc_epoch_of(5)):
             prepared = await client.prepare(b"some bytes %d" % least)
             assert await client.put_prepared(prepared, durable=True, least=least) == least
             await trio.sleep(0.1)
@@ -515,12 +515,12 @@ async def test_copies_of_earlier_rounds_do_not_count():
         await cluster.nodes[4].rounds.hear(3)
         for i in range(20):
             prepared = await client.prepare(b"some bytes %d" % i)
-            stamp = await client.put_prepared(prepared, durable=True, least=stamp_of(5))
-            assert stamp == stamp_of(5)
+            stamp = await client.put_prepared(prepared, durable=True, least=gc_epoch_of(5))
+            assert stamp == gc_epoch_of(5)
         for number in (1, 2):
             cluster.crash(number)
         with pytest.raises(NoQuorum, match="is at GC cycle 3, not 5"):
-            await client.put_prepared(await client.prepare(b"more"), least=stamp_of(5))
+            await client.put_prepared(await client.prepare(b"more"), least=gc_epoch_of(5))
 
 
 async def test_reads_outside_a_chunk_are_refused():

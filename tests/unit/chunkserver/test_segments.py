@@ -9,19 +9,19 @@ import trio
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
-from dfs.chunkserver.ledger import Ledger, Usage
-from dfs.chunkserver.records import TOMBSTONE, Record
-from dfs.chunkserver.segments import Segments, StoreOptions, room_for
+from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
+from dfs.chunkserver.records import TOMBSTONE, SegmentRecord
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
 from dfs.hashing import crc32
-from dfs.rounds import stamp_of
+from dfs.rounds import gc_epoch_of
 from dfs.testing.chunkcluster import SALT, SimClock
 from dfs.testing.disk import SimDisk
 
 DATA = Path(__file__).parents[2] / "data"
-SMALL = StoreOptions(segment_size=100_000, reserve=0, hint_every=50_000, inline=4096)
+SMALL = ChunkStoreOptions(segment_size=100_000, reserve=0, hint_every=50_000, inline=4096)
 FIRST = "segments/00000001.seg"
 
 
@@ -41,7 +41,7 @@ class Kit:
         self.rng = random.Random(5)
 
     async def open(self):
-        self.store = await Segments.open(self.env, self.options)
+        self.store = await SegmentStore.open(self.env, self.options)
         return self.store
 
     async def put(self, size=5000, stamp=10):
@@ -50,7 +50,7 @@ class Kit:
         stored = sum(map(len, buffers))
         pages = None
         if self.pages:
-            pages, chunk = room_for(stored)
+            pages, chunk = allocate_record(stored)
             chunk[:] = b"".join(buffers)
             buffers = []
         assert await self.store.put(chunk_id, buffers, stored, len(data), stamp, pages=pages)
@@ -264,7 +264,7 @@ async def test_deletion_gives_space_back_and_stays():
 
 
 async def test_segments_are_unlinked_when_nothing_needs_them():
-    kit = Kit(environment(), StoreOptions(segment_size=100_000, reserve=0))
+    kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     ids = [await kit.put(30_000) for _ in range(9)]
     assert len(store._segments) == 3
@@ -276,7 +276,7 @@ async def test_segments_are_unlinked_when_nothing_needs_them():
 
 
 async def test_a_tombstone_outlives_what_it_kills():
-    kit = Kit(environment(), StoreOptions(segment_size=100_000, reserve=0))
+    kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     old = [await kit.put(30_000) for _ in range(3)]  # segment 1
     middle = [await kit.put(30_000) for _ in range(2)]  # segment 2
@@ -294,19 +294,19 @@ async def test_a_tombstone_outlives_what_it_kills():
 
 async def test_segments_go_whatever_the_stamps_of_their_tombstones():
     """Stamps may be rounds, which are above every time of day; see `dfs.rounds`."""
-    kit = Kit(environment(), StoreOptions(segment_size=100_000, reserve=0))
+    kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
-    ids = [await kit.put(30_000, stamp=stamp_of(1)) for _ in range(6)]
-    assert await store.delete(ids[:3], stamp_of(3), unwanted=True) == []
-    ids += [await kit.put(30_000, stamp=stamp_of(4)) for _ in range(3)]
-    assert await store.delete(ids[3:], stamp_of(3), unwanted=True) == ids[6:]
+    ids = [await kit.put(30_000, stamp=gc_epoch_of(1)) for _ in range(6)]
+    assert await store.delete(ids[:3], gc_epoch_of(3), unwanted=True) == []
+    ids += [await kit.put(30_000, stamp=gc_epoch_of(4)) for _ in range(3)]
+    assert await store.delete(ids[3:], gc_epoch_of(3), unwanted=True) == ids[6:]
     assert kit.env.disk.listdir("segments") == ["00000003.seg"]
     store = await kit.crash()
     assert list(store.index) == sorted(ids[6:])
 
 
 async def test_only_the_newest_verdicts_are_known():
-    kit = Kit(environment(), StoreOptions(reserve=0, remember=10))
+    kit = Kit(environment(), ChunkStoreOptions(reserve=0, remember=10))
     store = await kit.open()
     ids = [kit.rng.randbytes(32) for _ in range(25)]
     for chunk_id in [*ids, ids[15]]:
@@ -322,17 +322,17 @@ async def test_only_the_newest_verdicts_are_known():
 
 
 def test_verdicts_are_forgotten_some_at_a_time():
-    ledger = Ledger(320)
-    ledger.segments[1] = Usage()
+    ledger = SegmentLedger(320)
+    ledger.segments[1] = SegmentUsage()
     ids = [b"%032d" % n for n in range(2000)]
     for n, chunk_id in enumerate(ids, 1):
-        ledger.apply(1, Record(TOMBSTONE, 0, chunk_id, 0, 0, 100))
+        ledger.apply(1, SegmentRecord(TOMBSTONE, 0, chunk_id, 0, 0, 100))
         assert all(ledger.condemned(i, 100) for i in ids[max(0, n - 320) : n])
         assert len(ledger.dead) <= 340
 
 
 async def test_a_segment_with_the_newest_stamp_stays():
-    kit = Kit(environment(), StoreOptions(segment_size=100_000, reserve=0))
+    kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     old = [await kit.put(30_000) for _ in range(3)]
     middle = [await kit.put(30_000) for _ in range(2)]
@@ -365,7 +365,8 @@ async def test_a_full_disk_refuses_puts_and_allows_deletes():
 
 async def test_the_reserve_is_kept_free():
     kit = Kit(
-        environment(SimDisk(random.Random(1), capacity=1_000_000)), StoreOptions(reserve=900_000)
+        environment(SimDisk(random.Random(1), capacity=1_000_000)),
+        ChunkStoreOptions(reserve=900_000),
     )
     await kit.open()
     with pytest.raises(DiskFull):
@@ -472,7 +473,7 @@ async def test_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path)
     kit = Kit(
         environment(disk),
-        StoreOptions(segment_size=3 << 20, reserve=0, near=100, backfill=100, full=100),
+        ChunkStoreOptions(segment_size=3 << 20, reserve=0, near=100, backfill=100, full=100),
     )
     store = await kit.open()
     ids = [await kit.put(500_000) for _ in range(12)] + [await kit.put(100) for _ in range(5)]
@@ -490,7 +491,7 @@ async def test_on_a_real_disk(tmp_path):
 
 async def test_pages_and_bytes_in_one_segment(kit):
     """Padding is neither a record nor damage, at a start with a hint, without, and after a crash."""
-    options = StoreOptions(segment_size=1 << 20, reserve=0, hint_every=1 << 30, inline=4096)
+    options = ChunkStoreOptions(segment_size=1 << 20, reserve=0, hint_every=1 << 30, inline=4096)
     kit.options = options
     store = await kit.open()
     ids = []
@@ -534,7 +535,7 @@ async def test_pages_and_bytes_in_one_segment(kit):
 
 async def test_a_full_disk_leaves_the_segment_as_it_was(kit):
     env = environment(SimDisk(random.Random(1), capacity=200_000))
-    kit.env, kit.options = env, StoreOptions(segment_size=1 << 30, reserve=0, full=100.0)
+    kit.env, kit.options = env, ChunkStoreOptions(segment_size=1 << 30, reserve=0, full=100.0)
     store = await kit.open()
     ids = [await kit.put(90_001)]
     env.disk.full = True

@@ -8,8 +8,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from dfs.chunks import format as chunks
 from dfs.chunkserver.records import DROP, PUT
-from dfs.chunkserver.segments import Segments, StoreOptions
-from dfs.chunkserver.writes import Write
+from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.writes import PendingRecord
 from dfs.env import Env
 from dfs.errors import DiskFull
 from dfs.testing.chunkcluster import SALT, SimClock
@@ -23,9 +23,9 @@ class Busy:
         self.rng = random.Random(1)
         self.answers = {}
 
-    async def open(self, store_class=Segments):
+    async def open(self, store_class=SegmentStore):
         self.env = Env(SimClock(), SimDisk(self.rng), None, None, self.rng)
-        self.store = await store_class.open(self.env, StoreOptions(reserve=0))
+        self.store = await store_class.open(self.env, ChunkStoreOptions(reserve=0))
         return self.store
 
     def chunk(self):
@@ -69,7 +69,7 @@ async def test_a_delete_of_the_unwanted_spares_what_was_touched_while_it_waited(
     assert len(chunks.decode(b"".join(buffers), wanted[0])) == 5000
 
 
-class JudgesEarly(Segments):
+class JudgesEarly(SegmentStore):
     """A mutant that looks at the stamps before it waits for its turn."""
 
     async def _kill(self, kind, chunk_ids, stamp, goes):
@@ -77,7 +77,7 @@ class JudgesEarly(Segments):
         return await super()._kill(kind, chunk_ids, stamp, lambda i, _: i in gone)
 
 
-@pytest.mark.parametrize("store_class", [Segments, JudgesEarly])
+@pytest.mark.parametrize("store_class", [SegmentStore, JudgesEarly])
 async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, store_class):
     """However it came to the stamp, and whoever got the turn first."""
     store = await busy.open(store_class)
@@ -121,7 +121,7 @@ async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
         await store.put(*bad, 10)
         await store.touch([bad[0]], 1000)
         await store.quarantine_chunk(bad[0], "rotten")
-    store = await Segments.open(busy.env)
+    store = await SegmentStore.open(busy.env)
     assert await store.delete([chunk[0]], 499, unwanted=True) == [chunk[0]]
     assert await store.put(*chunk, 20, copy=True)
     assert store.index.get(chunk[0]).stamp == 1000
@@ -163,9 +163,9 @@ async def test_a_bad_copy_that_is_replaced_meanwhile_is_not_dropped_for_the_old_
     async with trio.open_nursery() as nursery, store._turn:
         nursery.start_soon(store.quarantine_chunk, chunk[0], "rotten")
         await trio.sleep(1)  # it has listed the copy
-        await store._write([Write(DROP, chunk[0], 0, 0)])
+        await store._write([PendingRecord(DROP, chunk[0], 0, 0)])
         chunk_id, buffers, size, plain = chunk
-        await store._write([Write(PUT, chunk_id, plain, 20, buffers, size)])
+        await store._write([PendingRecord(PUT, chunk_id, plain, 20, buffers, size)])
     assert store.has(chunk[0])
 
 

@@ -22,12 +22,12 @@ from dfs.cli.status import _print_versions as print_versions
 from dfs.cli.status import _redundancy as redundancy_lines
 from dfs.client import opening
 from dfs.cluster.absence import with_out
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Params
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance
 from dfs.cluster.tables import candidates
 from dfs.errors import ConfigError, NoQuorum, Unreachable
 from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.home.delegation import SILENCE
+from dfs.metadata.home.delegation import SESSION_TIMEOUT
 from dfs.volume import entries
 from dfs.words import human_size
 
@@ -213,11 +213,11 @@ def test_root_is_told_that_another_user_cannot_read_what_it_made(tmp_path):
 def test_plan_says_what_is_shared():
     good = local_nodes(3, 3, 7400)
     found = candidates(good, CHUNK)
-    lines = words(good, balance(found, Placer(found).table(3)), Params())
+    lines = words(good, balance(found, Placer(found).table(3)), ReplicationParams())
     assert not any("WARNING" in line for line in lines)
     bad = local_nodes(4, 2, 7400)
     found = candidates(bad, CHUNK)
-    lines = words(bad, balance(found, Placer(found).table(3)), Params())
+    lines = words(bad, balance(found, Placer(found).table(3)), ReplicationParams())
     assert "4096 of 4096 partitions have two copies in one zone (2 zones)" in lines[0]
     report = json.loads(run("cluster", "plan", "--nodes", 5, "--json").stdout)
     assert sum(n["partitions"] for n in report["chunk"]["nodes"]) == 3 * 4096
@@ -381,7 +381,7 @@ def test_human_size():
 
 def test_commands_outlast_a_client_that_was_killed():
     """It holds a volume until it was silent for so long."""
-    assert min(context.PATIENCE, opening.TIMEOUT) > SILENCE + 3
+    assert min(context.DEFAULT_TIMEOUT, opening.TIMEOUT) > SESSION_TIMEOUT + 3
 
 
 def test_status_follows_a_rolling_upgrade(capsys):

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from dfs.cli import completion
-from dfs.cli.bashcompletion import LineComplete
+from dfs.cli.bashcompletion import BashLineComplete
 from dfs.cli.commands import cli
 
 VOLUMES = ["photos", "plans"]
@@ -21,7 +21,7 @@ def complete(monkeypatch, tmp_path):
     def run(line):
         monkeypatch.setenv("COMP_LINE", line)
         monkeypatch.setenv("COMP_WORDBREAKS", " \t\n\"'><=;|&(:")
-        return LineComplete(cli, {}, "dfs", "_DFS_COMPLETE").complete().splitlines()
+        return BashLineComplete(cli, {}, "dfs", "_DFS_COMPLETE").complete().splitlines()
 
     return run
 
@@ -85,7 +85,7 @@ def test_without_a_cluster_nothing_is_said(complete, monkeypatch, capfd, line):
 
 
 def test_bash_takes_the_script():
-    script = LineComplete(cli, {}, "dfs", "_DFS_COMPLETE").source()
+    script = BashLineComplete(cli, {}, "dfs", "_DFS_COMPLETE").source()
     test = f"""{script}
     dfs() {{ printf 'plain,/a\\\\ b/\\n'; }}
     compopt() {{ echo "$*"; }}

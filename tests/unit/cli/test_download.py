@@ -5,9 +5,9 @@ import os
 import pytest
 import trio
 
-from dfs.cli.download import Download
-from dfs.cli.place import Place
-from dfs.cli.problems import Problems
+from dfs.cli.download import GetTransfer
+from dfs.cli.place import VolumeLocation
+from dfs.cli.problems import ErrorReporter
 from dfs.client.paths import make_directories, resolve, write_path
 from dfs.client.session.homes import VolumeSilent
 from dfs.client.treeremoval import remove_tree
@@ -18,9 +18,9 @@ from tests.unit.client.support import filesystem, new_home
 
 async def download(fs, source, to, *, recursive=True, preserve=False, force=False):
     """Returns (files copied, what was told)."""
-    problems = Problems()
-    done = Download(fs, problems, recursive=recursive, force=force, preserve=preserve)
-    await done.run([Place("v", source, directory=False)], os.fsencode(to))
+    problems = ErrorReporter()
+    done = GetTransfer(fs, problems, recursive=recursive, force=force, preserve=preserve)
+    await done.run([VolumeLocation("v", source, directory=False)], os.fsencode(to))
     return done.files, problems.count
 
 

@@ -23,9 +23,9 @@ async def test_what_is_told_meanwhile_has_a_line_of_its_own(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr("sys.stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")
-    with progress.Meter("get") as meter:
+    with progress.ProgressMeter("get") as meter:
         meter.expect(100)
-        await trio.sleep(progress.PATIENCE)
+        await trio.sleep(progress.BAR_DELAY)
         meter.done(50)
         warn("v:/a: gone")
     assert "dfs: v:/a: gone\n" in terminal.getvalue()

@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.cli.commands import cli
-from dfs.cli.streams import Input, destination, part_path, stored
-from dfs.client.backup.format import Cut, End, Writer
-from dfs.client.backup.source import Token
+from dfs.cli.streams import BackupInput, destination, part_path, stored
+from dfs.client.backup.format import Cut, PartEnd, StreamWriter
+from dfs.client.backup.source import ResumeToken
 from dfs.errors import Corrupt, InvalidArgument
 from tests.unit.client.backup.test_format import CHUNK_ID, ENCODED, FIRST, GOLDEN, HEAD, SECOND
 
@@ -30,7 +30,7 @@ async def write(name, part_size, *, until=3):
 
 
 async def write_into(where, until):
-    one, two = Writer(), Writer()
+    one, two = StreamWriter(), StreamWriter()
     first = where.continued(HEAD)
     with where.opened() as sink:
         if first.part == 1:
@@ -49,9 +49,9 @@ async def write_into(where, until):
 
 
 async def kinds(path):
-    with Input(path) as stream:
+    with BackupInput(path) as stream:
         reader, found = stream.reader(), []
-        while not (found and isinstance(found[-1], End) and found[-1].last):
+        while not (found and isinstance(found[-1], PartEnd) and found[-1].last):
             found.append(await reader.next())
     return [type(frame).__name__ for frame in found]
 
@@ -89,7 +89,7 @@ async def test_a_directory_is_continued_after_its_last_complete_part(tmp_path):
         with pytest.raises(Cut):
             await kinds(tmp_path / "parts")
     async with destination(name, 1) as where:
-        assert Token.parse(where.token) == (HEAD.root, FIRST[-1][0])
+        assert ResumeToken.parse(where.token) == (HEAD.root, FIRST[-1][0])
         assert where.lasting
         with pytest.raises(InvalidArgument, match="another stream"):
             where.continued(replace(HEAD, root=b"x" * 32))

@@ -5,21 +5,21 @@ import threading
 
 import pytest
 
-from dfs.cli.place import Place
-from dfs.cli.preserve import kept_of
-from dfs.cli.problems import Problems
-from dfs.cli.upload import Upload
+from dfs.cli.place import VolumeLocation
+from dfs.cli.preserve import copy_attributes
+from dfs.cli.problems import ErrorReporter
+from dfs.cli.upload import PutTransfer
 from dfs.client.paths import read_path, resolve
 from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, names, new_home, read_file
 
-ROOT = Place("v", b"/", directory=True)
+ROOT = VolumeLocation("v", b"/", directory=True)
 
 
 async def upload(fs, *sources, to=ROOT, recursive=False, force=False, preserve=False):
     """Returns (files copied, what was told)."""
-    problems = Problems()
-    done = Upload(
+    problems = ErrorReporter()
+    done = PutTransfer(
         fs, fs.files._chunks, problems, recursive=recursive, force=force, preserve=preserve
     )
     await done.run([os.fsencode(source) for source in sources], to)
@@ -128,7 +128,7 @@ async def test_a_link_is_followed_when_named_and_copied_when_found(tmp_path):
         # the target, too, is what the link leads to
         await fs.symlink(ROOT_INO, b"current", b"tree/f")
         (tmp_path / "new").write_text("new")
-        target = Place("v", b"/current", directory=False)
+        target = VolumeLocation("v", b"/current", directory=False)
         assert await upload(fs, tmp_path / "new", to=target, force=True) == (1, 0)
         assert (await resolve(fs, b"/current", follow=False)).is_symlink
         assert await read_path(fs, b"/tree/f") == b"new"
@@ -164,5 +164,5 @@ def test_only_root_gives_files_away(tmp_path, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     monkeypatch.setattr("os.getegid", lambda: 1001)
     monkeypatch.setattr("os.getgroups", lambda: [5])
-    kept = kept_of(os.stat(tmp_path / "f"), preserve=True)
+    kept = copy_attributes(os.stat(tmp_path / "f"), preserve=True)
     assert (kept.owner, kept.mode) == ((1000, 5), 0o755)

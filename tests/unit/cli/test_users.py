@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 from fakecluster import FakeCluster
 
-from dfs.admin.users import Users
-from dfs.authority import Authority
+from dfs.admin.users import UserAdmin
+from dfs.authority import CertificateAuthority
 from dfs.cli.commands import cli
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound
 from dfs.grants import Grants
@@ -20,7 +20,7 @@ ALICE = (CLUSTER_SPACE, b"user/alice")
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster()
-    authority = Authority.create(made.map.cluster_id)
+    authority = CertificateAuthority.create(made.map.cluster_id)
     made.answers["auth.certify"] = lambda _, args: (authority.certify(args[1], "dfs:user:x"),)
     made.patch(monkeypatch, "dfs.admin.users")
     (tmp_path / "cluster.json").write_text("{}")
@@ -29,7 +29,7 @@ def cluster(monkeypatch, tmp_path):
     async def volumes(_self, wanted):
         return {name.encode() * 4: (name, writes) for name, writes in wanted.items()}
 
-    monkeypatch.setattr(Users, "_volumes", volumes)
+    monkeypatch.setattr(UserAdmin, "_volumes", volumes)
     return made
 
 

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.cli.client import naming
+from dfs.cli.client import prefix_errors
 from dfs.cli.volume_cmd import _owner
 from dfs.cli.volumelist import table, usage_as_dict
 from dfs.client.capacity import ENOUGH, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
-from dfs.client.usage import Usage
+from dfs.client.usage import VolumeUsage
 from dfs.errors import DiskFull, FsError
 from tests.unit.client.test_capacity import Map, Nodes, cluster_of
 
@@ -23,8 +23,8 @@ def entry(name, state="created"):
 def test_the_list_shows_what_is_used_and_what_may_be():
     lines = table(
         [
-            (entry("limited"), Usage(1536, 12, 10 << 30, 1000)),
-            (entry("free"), Usage(0, 1, 0, 0)),
+            (entry("limited"), VolumeUsage(1536, 12, 10 << 30, 1000)),
+            (entry("free"), VolumeUsage(0, 1, 0, 0)),
             (entry("silent-one"), None),
             (entry("gone", "deleting"), None),
         ]
@@ -39,11 +39,11 @@ def test_the_list_shows_what_is_used_and_what_may_be():
 
 
 def test_what_programs_get():
-    assert usage_as_dict(Usage(5, 2, 10, 0)) == {
+    assert usage_as_dict(VolumeUsage(5, 2, 10, 0)) == {
         "bytes": 5, "inodes": 2, "quota_bytes": 10, "quota_files": None
     }  # fmt: skip
     assert set(usage_as_dict(None).values()) == {None}
-    assert usage_as_dict(None).keys() == usage_as_dict(Usage(0, 0, 0, 0)).keys()
+    assert usage_as_dict(None).keys() == usage_as_dict(VolumeUsage(0, 0, 0, 0)).keys()
 
 
 class Refusing:
@@ -114,7 +114,7 @@ def write_back_error():
     ],
 )
 def test_no_space_is_told_once_with_its_cause(error, told):
-    with pytest.raises(FsError) as raised, naming("v:/x"):
+    with pytest.raises(FsError) as raised, prefix_errors("v:/x"):
         raise error
     assert str(raised.value).startswith(told)
     assert str(raised.value).count("pace left") == 1

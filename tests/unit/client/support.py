@@ -7,14 +7,14 @@ import trio
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
-from dfs.testing.fakehome import FakeHome
+from dfs.testing.fakehome import FakeLeader
 
 VOLUME = b"v" * 16
 PARAMS = {"salt": b"s" * 16, "n": 3, "w": 2, "class": "strict", "name": "test"}
 
 
 def new_home(**params):
-    home = FakeHome()
+    home = FakeLeader()
     home.create(VOLUME, {**PARAMS, **params})
     return home
 

@@ -6,7 +6,7 @@ import pytest
 
 from dfs.client import opening
 from dfs.client.diagnosis import reason
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.errors import FsError, NoQuorum, VolumeNotFound, WrongCluster
 from dfs.ids import SYSTEM_VOLUME
 from tests.unit.client.past.support import past
@@ -14,7 +14,7 @@ from tests.unit.client.past.support import past
 
 def reworded_silence(cluster, volume_id):
     """What a write-back raises without a quorum, with none of the usual words."""
-    cause = HomeSelector(cluster, volume_id).no_quorum(1)
+    cause = VolumeRouter(cluster, volume_id).no_quorum(1)
     cause.args = ("reworded",)
     error = FsError("reworded", errno.EIO)
     error.__cause__ = cause

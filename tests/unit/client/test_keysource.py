@@ -12,7 +12,7 @@ from dfs.client.opening import open_volume
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
 from dfs.errors import ConfigError, Forbidden
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 
 KEY = bytes(range(32))
@@ -121,7 +121,7 @@ async def test_a_volume_without_its_key_item_is_not_written_in_plain_text(monkey
             return False
 
     monkeypatch.setenv("DFS_KEY_COMMAND", "echo phrase")
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         cluster = world.connect("client")
         async with open_registry(cluster) as volumes:
             await volumes.create("plain")

@@ -3,14 +3,14 @@
 import os
 
 from dfs.client.locality import FAR, MACHINE, ZONE, is_here, nearness
-from dfs.cluster.map import ClusterMap, Node
+from dfs.cluster.map import ClusterMap, ClusterNode
 
 
 def node(number, *, zone="z", host="elsewhere", metadata=None, chunk=None):
     """A node at addresses that nobody has."""
     metadata = f"tcp://192.0.2.{number}:7400" if metadata is None else metadata
     chunk = f"tcp://192.0.2.{number}:7401" if chunk is None else chunk
-    return Node(number, bytes([number]) * 16, f"n{number}", zone, "", host, metadata, chunk)
+    return ClusterNode(number, bytes([number]) * 16, f"n{number}", zone, "", host, metadata, chunk)
 
 
 def test_a_node_is_here_by_its_machine_or_its_address(monkeypatch):

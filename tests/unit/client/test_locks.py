@@ -5,12 +5,12 @@ import errno
 import pytest
 import trio
 
-from dfs.client.data.filelocks import Claim
-from dfs.client.session.locallocks import LocalLocks, Wish
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.session.locallocks import LocalLocks, PendingLockRequest
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
-from dfs.volume.lockasks import DONE, FREE, QUEUED, TAKE, WAIT, ask
-from dfs.volume.locks import EXCLUSIVE, Lock, Place
+from dfs.volume.lockasks import DONE, FREE, QUEUED, TAKE, WAIT, make_request
+from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
 
 
@@ -29,8 +29,8 @@ async def test_an_exclusive_client_asks_nobody():
     home = new_home()
     async with filesystem(home, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, Claim(1))
-        await refused(errno.EAGAIN, fs.lock(two, Claim(2), wait=False))
+        await fs.lock(one, LockClaim(1))
+        await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
         assert "vol.lock" not in home.calls
         await fs.release(one)
         await fs.release(two)
@@ -40,36 +40,36 @@ async def test_homes_that_know_no_locks_leave_them_to_the_client():
     """So it was before there were any."""
     async with filesystem(new_home()) as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, Claim(1, start=0, end=9))
-        await refused(errno.EAGAIN, fs.lock(two, Claim(2), wait=False))
-        found = await fs.find_lock(two, Claim(2), shared=True)
+        await fs.lock(one, LockClaim(1, start=0, end=9))
+        await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
+        found = await fs.find_lock(two, LockClaim(2), shared=True)
         assert (found.start, found.end, found.owner[1]) == (0, 9, 1)
-        await fs.lock(two, Claim(2, flock=True))  # the other family
+        await fs.lock(two, LockClaim(2, flock=True))  # the other family
         with trio.move_on_after(5) as patience:
-            await fs.lock(two, Claim(2))
+            await fs.lock(two, LockClaim(2))
         assert patience.cancelled_caught
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, two, Claim(2))
+            nursery.start_soon(fs.lock, two, LockClaim(2))
             await trio.sleep(1)
-            await fs.unlock(one, Claim(1))
-        await refused(errno.EAGAIN, fs.lock(one, Claim(1), wait=False))
+            await fs.unlock(one, LockClaim(1))
+        await refused(errno.EAGAIN, fs.lock(one, LockClaim(1), wait=False))
         await fs.release(two)  # ends what was locked through it
-        await fs.lock(one, Claim(1), wait=False)
+        await fs.lock(one, LockClaim(1), wait=False)
         await fs.flush(one, owner=1)  # as does a process that closes the file
-        assert await fs.find_lock(one, Claim(2)) is None
-        await refused(errno.EINVAL, fs.lock(one, Claim(1, start=5, end=4)))
+        assert await fs.find_lock(one, LockClaim(2)) is None
+        await refused(errno.EINVAL, fs.lock(one, LockClaim(1, start=5, end=4)))
         await fs.release(one)
 
 
 async def test_who_waits_here_is_served_by_an_unlock_that_was_noted_before():
     """As while the lease of a holder of the delegation is over."""
-    here, place = LocalLocks(), Place(1, False)
-    first, second = (Lock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
-    here.do(Wish(ask(TAKE, 1, place, first)))
-    waiting = Wish(ask(WAIT, 2, place, second))
+    here, place = LocalLocks(), LockTarget(1, False)
+    first, second = (RangeLock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
+    here.do(PendingLockRequest(make_request(TAKE, 1, place, first)))
+    waiting = PendingLockRequest(make_request(WAIT, 2, place, second))
     here.do(waiting)
     here.table.drop(place, first)
-    here.do(Wish(ask(FREE, 3, place, first)))
+    here.do(PendingLockRequest(make_request(FREE, 3, place, first)))
     assert waiting.outcome == DONE
 
 
@@ -95,14 +95,14 @@ async def test_a_turn_that_comes_while_all_is_told_does_not_count():
 
         homes.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, handle, Claim(1))
+            nursery.start_soon(fs.lock, handle, LockClaim(1))
             await trio.sleep(1)
             locks._asked()  # as by a watch
             await trio.sleep(2)
             assert telling.is_set()
-            assert not locks.holds(Place(fs.handles.file(handle).file.ino, False), 1)
+            assert not locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
             heard.set()
-        assert locks.holds(Place(fs.handles.file(handle).file.ino, False), 1)
+        assert locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
         homes.ask = asked
 
 
@@ -124,9 +124,9 @@ async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
 
         homes.ask = ask
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(fs.lock, one, Claim(1))
+            nursery.start_soon(fs.lock, one, LockClaim(1))
             await trio.sleep(1)
-            await fs.lock(two, Claim(2))
+            await fs.lock(two, LockClaim(2))
             assert locks._lent == 0
             nursery.cancel_scope.cancel()
         homes.ask = asked
@@ -137,11 +137,11 @@ async def test_what_was_written_is_committed_before_the_lock_is_given_up():
         handle = await opened(fs)
         file = fs.handles.file(handle).file
         for give_up in (
-            lambda: fs.unlock(handle, Claim(1)),
-            lambda: fs.lock(handle, Claim(1), shared=True),
+            lambda: fs.unlock(handle, LockClaim(1)),
+            lambda: fs.lock(handle, LockClaim(1), shared=True),
             lambda: fs.release(handle),
         ):
-            await fs.lock(handle, Claim(1))
+            await fs.lock(handle, LockClaim(1))
             await fs.write(handle, 0, b"x")
             assert file.buffer
             await give_up()
@@ -152,13 +152,13 @@ async def test_what_cannot_be_committed_does_not_come_later():
     home = new_home()
     async with filesystem(home) as fs:
         handle, other = await opened(fs), await opened(fs)
-        await fs.lock(handle, Claim(1, start=0, end=9))
-        await fs.lock(other, Claim(2, start=10, end=19))
+        await fs.lock(handle, LockClaim(1, start=0, end=9))
+        await fs.lock(other, LockClaim(2, start=10, end=19))
         await fs.write(handle, 0, b"x" * 10_000)
         home.chunks.full = True
-        await refused(errno.ENOSPC, fs.unlock(handle, Claim(1)))
+        await refused(errno.ENOSPC, fs.unlock(handle, LockClaim(1)))
         home.chunks.full = False
-        await refused(errno.ENOSPC, fs.unlock(other, Claim(2)))  # it may have written, too
+        await refused(errno.ENOSPC, fs.unlock(other, LockClaim(2)))  # it may have written, too
         await fs.fsync(handle)
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
         await fs.release(handle)
@@ -169,7 +169,7 @@ async def test_files_that_were_locked_when_the_session_was_lost_are_refused_unti
     home = new_home()
     async with filesystem(home) as fs:
         handle, other = await opened(fs), await opened(fs, b"other")
-        await fs.lock(handle, Claim(1))
+        await fs.lock(handle, LockClaim(1))
         await fs.write(handle, 0, b"old bytes")
         await fs.write(other, 0, b"kept")
         home.volumes[VOLUME].close(fs.session.sid)
@@ -189,10 +189,10 @@ async def test_files_that_were_locked_when_the_session_was_lost_are_refused_unti
         await refused(errno.EIO, fs.read(handle, 0, 9))
         await refused(errno.EIO, fs.write(handle, 0, b"x"))
         await refused(errno.EIO, fs.fsync(handle))
-        await refused(errno.EIO, fs.lock(handle, Claim(1), shared=True))
-        await refused(errno.EIO, fs.unlock(handle, Claim(1)))
+        await refused(errno.EIO, fs.lock(handle, LockClaim(1), shared=True))
+        await refused(errno.EIO, fs.unlock(handle, LockClaim(1)))
         assert bytes(await fs.read(handle, 0, 9)) == b""
-        await fs.lock(handle, Claim(1))
+        await fs.lock(handle, LockClaim(1))
         await fs.write(handle, 0, b"new")
         await fs.release(handle)
         await refused(errno.EIO, fs.fsync(other))
@@ -204,17 +204,17 @@ async def test_what_a_truncation_has_cut_does_not_come_back_when_the_lock_is_los
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         handle = await opened(fs)
-        await fs.lock(handle, Claim(1))
+        await fs.lock(handle, LockClaim(1))
         await fs.write(handle, 0, b"old bytes")
         home.volumes[VOLUME].close(fs.session.sid)
         ino = fs.handles.file(handle).file.ino
         await refused(errno.EIO, fs.setattr(ino, size=0, through=handle))
         theirs = await opened(other)
-        await other.lock(theirs, Claim(1))
+        await other.lock(theirs, LockClaim(1))
         await other.write(theirs, 0, b"new")
         await other.release(theirs)
-        await refused(errno.EIO, fs.unlock(handle, Claim(1)))
-        await fs.lock(handle, Claim(1))
+        await refused(errno.EIO, fs.unlock(handle, LockClaim(1)))
+        await fs.lock(handle, LockClaim(1))
         assert bytes(await fs.read(handle, 0, 99)) == b"new"
         await fs.release(handle)
         assert await read_file(other, ino) == b"new"
@@ -223,11 +223,11 @@ async def test_what_a_truncation_has_cut_does_not_come_back_when_the_lock_is_los
 async def test_a_lock_that_is_weakened_here_lets_in_who_waits_and_too_many_are_refused(monkeypatch):
     async with filesystem(new_home(), mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
-        await fs.lock(one, Claim(1))
+        await fs.lock(one, LockClaim(1))
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: fs.lock(two, Claim(2), shared=True))
+                nursery.start_soon(lambda: fs.lock(two, LockClaim(2), shared=True))
                 await trio.sleep(1)
-                await fs.lock(one, Claim(1), shared=True)
-        monkeypatch.setattr("dfs.volume.locks.MOST", 2)
-        await refused(errno.ENOLCK, fs.lock(two, Claim(3), shared=True))
+                await fs.lock(one, LockClaim(1), shared=True)
+        monkeypatch.setattr("dfs.volume.locks.MAX_LOCKS", 2)
+        await refused(errno.ENOLCK, fs.lock(two, LockClaim(3), shared=True))

@@ -9,13 +9,13 @@ import pytest
 
 from dfs.client import losses, opening
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.copies import missing
+from dfs.client.chunks.copies import find_missing
 from dfs.client.losses import lost_files
 from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.cluster.map import CHUNK
 from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 
 MIB = 1 << 20
@@ -44,7 +44,7 @@ async def delete(cluster, chunk_id, *numbers):
 
 @contextlib.asynccontextmanager
 async def filled():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         cluster = world.connect("test")
         await create_volume(cluster, "v")
         chunks = partial(ChunkClient, offload=inline, machine=b"")
@@ -78,7 +78,7 @@ async def test_who_does_not_answer_may_have_it():
         chunks = await chunks_of(cluster, "v")
         await delete(cluster, chunks[0], 1, 3)
         world.network.endpoint("c2").close()
-        assert await missing(cluster, chunks.values()) == {chunks[0]: (2,)}
+        assert await find_missing(cluster, chunks.values()) == {chunks[0]: (2,)}
         (lost,) = await lost_files(cluster, "v")
         assert (lost.ranges, lost.silent) == (((0, 4 * MIB),), ("n2",))
         assert str(lost).endswith("bring back n2")

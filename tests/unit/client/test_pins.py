@@ -11,8 +11,8 @@ from dfs.client.registry import delete_volume, list_volumes, open_registry
 from dfs.client.snapshots import list_snapshots
 from dfs.client.states import until
 from dfs.errors import FsError, InUse
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
 from tests.unit.client.past.support import past
 
 
@@ -44,18 +44,18 @@ async def fail_while_reading(p, pin):
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_a_state_that_is_read_for_long_stays_though_history_gives_it_up(pinned, monkeypatch):
     if not pinned:
-        monkeypatch.setattr(pins, "SOON", 1e9)
+        monkeypatch.setattr(pins, "PIN_AFTER", 1e9)
     async with past() as p:
         async with p.open() as v:
             await v.write_bytes("file", bytes(range(256)) * 1000)
             state = await p.keep()
             await v.remove("file")
-        counts = Counts(":memory:")
+        counts = RefCounts(":memory:")
         async with p.open(at=reference(state)) as then, p.open(at=reference(state)) as other:
             await trio.sleep(20)
             assert len(await snapshots(p)) == 2 * pinned
             for _ in range(6):  # the policy asks for no history at all
-                await Round(p.cluster, counts, urgent=True).run()
+                await GcCycle(p.cluster, counts, urgent=True).run()
                 await trio.sleep(1)
             if not pinned:
                 with pytest.raises(FsError, match="is gone"):
@@ -100,7 +100,7 @@ async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
 
 @pytest.mark.full
 async def test_who_reads_for_days_renews_his_pin(monkeypatch):
-    monkeypatch.setattr(pins, "LIFE", 400 * 10**9)  # a day would take a minute here
+    monkeypatch.setattr(pins, "LIFETIME", 400 * 10**9)  # a day would take a minute here
     monkeypatch.setattr(pins, "RENEW", 100 * 10**9)
     async with past() as p:
         async with p.open() as v:
@@ -112,5 +112,5 @@ async def test_who_reads_for_days_renews_his_pin(monkeypatch):
             for _ in range(5):
                 await trio.sleep(101)
                 (last,) = await snapshots(p)
-            assert until(last) >= until(first) + pins.LIFE
+            assert until(last) >= until(first) + pins.LIFETIME
         assert await snapshots(p) == []

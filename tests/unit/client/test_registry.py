@@ -8,12 +8,12 @@ import pytest
 import trio
 from fakecluster import FakeCluster
 
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.client.connect import ClusterRef, load_map
 from dfs.client.filesystem import FileSystem
 from dfs.client.opening import list_volumes, registry
 from dfs.client.registry import open_registry
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.client.session.session import open_session
 from dfs.cluster.map import ClusterMap
 from dfs.errors import (
@@ -29,12 +29,12 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.fakehome import FakeHome
-from dfs.testing.wholecluster import make_world
+from dfs.testing.fakehome import FakeLeader
+from dfs.testing.wholecluster import make_whole_cluster
 
 
 def new_home():
-    home = FakeHome()
+    home = FakeLeader()
     home.create(SYSTEM_VOLUME, {"salt": bytes(16), "name": "system"})
     return home
 
@@ -189,7 +189,7 @@ async def test_homes_that_are_gone_keep_a_volume_from_all_but_force(force):
 
 async def test_a_cluster_that_was_not_prepared_says_how_that_is_done():
     with pytest.raises(VolumeNotFound, match="`dfs cluster bootstrap`"):
-        async with registry(FakeHome().client(), timeout=5):
+        async with registry(FakeLeader().client(), timeout=5):
             pass
 
 
@@ -236,7 +236,7 @@ def test_cluster_files(tmp_path):
 def test_a_users_file_that_was_cut_off_or_changed(tmp_path):
     path = tmp_path / "alice.dfs"
     line = json.dumps({"format": 1, "cluster_id": "ab" * 16, "seeds": ["tcp://h:1"]}).encode()
-    pem = Authority.create(b"\xab" * 16).credential("dfs:user:alice%2F01")
+    pem = CertificateAuthority.create(b"\xab" * 16).credential("dfs:user:alice%2F01")
     path.write_bytes(line + b"\n" + pem)
     assert ClusterRef.load(path).credential is not None
     for content, why in (
@@ -286,9 +286,9 @@ async def test_a_volume_without_a_quorum_is_named_as_people_know_it():
     async def ask(cluster):
         async with registry(cluster, timeout=5) as volumes:
             found = await volumes.find("v")
-            raise HomeSelector(cluster, found.volume_id).no_quorum(5)
+            raise VolumeRouter(cluster, found.volume_id).no_quorum(5)
 
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         with pytest.raises(NoQuorum, match="volume v: no quorum within 5 s"):
             await ask(world.connect("c"))

@@ -11,12 +11,12 @@ from dfs.client import rollback
 from dfs.client.data.quota import read_limits, set_limits
 from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import Fenced, FsError, InUse, NotFound
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.test_snapshots import read, write
 
@@ -27,7 +27,7 @@ async def put(fs, name, data):
 
 @pytest.mark.full
 async def test_a_volume_is_as_it_was_and_can_be_had_back():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             async with world.filesystem(world.connect("a"), "v") as fs:
@@ -56,7 +56,7 @@ async def test_who_is_overtaken_by_force_learns_what_to_look_at(monkeypatch):
         raise Fenced("session 1 is over")
 
     monkeypatch.setattr(rollback, "replace_tree", overtaken)
-    async with make_world(Random(5)) as world:
+    async with make_whole_cluster(Random(5)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             await create_snapshot(volumes, "v", "s")
@@ -65,7 +65,7 @@ async def test_who_is_overtaken_by_force_learns_what_to_look_at(monkeypatch):
 
 
 async def test_quotas_stay_as_they_were_set():
-    async with make_world(Random(4)) as world:
+    async with make_whole_cluster(Random(4)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             volume = (await volumes.find("v")).volume_id
@@ -79,7 +79,7 @@ async def test_quotas_stay_as_they_were_set():
 
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 async def test_who_has_the_volume_open_is_named_and_nothing_changes(mode):
-    async with make_world(Random(2)) as world:
+    async with make_whole_cluster(Random(2)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             made = await create_snapshot(volumes, "v", "s")
@@ -101,7 +101,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
     """
     if blind:
         monkeypatch.setattr("dfs.client.session.standing._timeline", lambda _: 0)
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         await world.create_volume("v")
         async with (
             open_registry(world.connect("c")) as volumes,
@@ -154,7 +154,7 @@ async def test_the_target_is_kept_whoever_deletes_it_and_however_long_it_takes(m
 
     real, pins = rollback.replace_tree, []
     monkeypatch.setattr(rollback, "replace_tree", slow)
-    async with make_world(Random(4)) as world:
+    async with make_whole_cluster(Random(4)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             target = await create_snapshot(volumes, "v", "s")
@@ -164,7 +164,7 @@ async def test_the_target_is_kept_whoever_deletes_it_and_however_long_it_takes(m
             assert [p.name for p in pins] == ["rollback-to-s"]
             assert await list_snapshots(volumes, "v") == [before]
             info = await volumes.find("v")
-            assert (await mark(world.connect("d"), info.volume_id)).root == target.root
+            assert (await force_checkpoint(world.connect("d"), info.volume_id)).root == target.root
             with pytest.raises(NotFound):
                 await roll_back(volumes, "v", "s")
 
@@ -173,7 +173,7 @@ async def test_after_an_unknown_outcome_the_target_stays_listed(monkeypatch):
     async def silent(*_, **__):
         raise FsError("nobody answers", errno.EIO)
 
-    async with make_world(Random(5)) as world:
+    async with make_whole_cluster(Random(5)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             target = await create_snapshot(volumes, "v", "s")

@@ -9,11 +9,11 @@ import pytest
 
 from dfs.client import encryption, rollback, settings
 from dfs.client.backup import increment, source
-from dfs.client.backup.following import OFFER
-from dfs.client.backup.format import Writer
+from dfs.client.backup.following import SETTINGS_KEY
+from dfs.client.backup.format import StreamWriter
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
-from dfs.client.settings import Settings, read_settings
+from dfs.client.settings import VolumeSettings, read_settings
 from dfs.client.snapshots import (
     clone_volume,
     create_snapshot,
@@ -23,7 +23,7 @@ from dfs.client.snapshots import (
 )
 from dfs.errors import Forbidden, FsError, InUse, InvalidArgument
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 from tests.unit.client.backup.streams import reading, registry, send, take
 from tests.unit.client.support import names
@@ -34,8 +34,8 @@ def key(name):
     return items.encode_secret(name, 1, name)
 
 
-OLD = Settings(1 << 20, 0, 0, key(b"old"))
-NEW = Settings(50 << 20, 100, 2, key(b"new"))
+OLD = VolumeSettings(1 << 20, 0, 0, key(b"old"))
+NEW = VolumeSettings(50 << 20, 100, 2, key(b"new"))
 
 
 class Site:
@@ -79,7 +79,7 @@ class Site:
 
 @contextlib.asynccontextmanager
 async def new_site():
-    async with make_world(Random(1)) as world, registry(world) as volumes:
+    async with make_whole_cluster(Random(1)) as world, registry(world) as volumes:
         await volumes.create("v", OLD.in_params({}))
         made = Site(world, volumes)
         await made.day("d1")
@@ -107,7 +107,7 @@ async def test_a_clone_of_a_snapshot_gets_the_present_settings():
         await site.set("v", NEW)
         state = await find_snapshot(site.volumes, "v", "d1")
         info = await clone_volume(site.volumes, "v", "clone", state)
-        assert await site.settings("clone") == Settings().changed(info.params) == NEW
+        assert await site.settings("clone") == VolumeSettings().changed(info.params) == NEW
         await clone_volume(site.volumes, "v", "small", state, params={"quota_bytes": 5})
         assert await site.settings("small") == NEW._replace(quota_bytes=5)
 
@@ -143,9 +143,9 @@ async def test_without_the_present_only_unencrypted_snapshots_can_be_used(monkey
 
         await site.volumes.create("plain", {"quota_bytes": 7})
         state = await create_snapshot(site.volumes, "plain", "s")
-        monkeypatch.setattr(settings, "mark", no_quorum)
+        monkeypatch.setattr(settings, "force_checkpoint", no_quorum)
         await clone_volume(site.volumes, "plain", "rescued", state)
-        assert await site.settings("rescued") == Settings(7)
+        assert await site.settings("rescued") == VolumeSettings(7)
         with pytest.raises(FsError):
             await site.stream("d1")
 
@@ -158,7 +158,7 @@ async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
         assert await site.settings("copy") == NEW
         for number in (2, 3):
             await site.day(f"d{number}")
-            wanted = Settings(number << 30, 0, 0, key(b"%d" % number))
+            wanted = VolumeSettings(number << 30, 0, 0, key(b"%d" % number))
             await site.set("v", wanted)
             await site.copy(f"d{number}", f"d{number - 1}")
             assert await site.settings("copy") == wanted
@@ -191,7 +191,7 @@ async def test_a_stream_written_before_a_rekey_does_not_undo_it():
 async def test_streams_without_settings_bring_those_of_their_trees(monkeypatch):
     """As 7bc1a43 writes them."""
     async with new_site() as site:
-        monkeypatch.setattr(source, "offered", lambda *_: {})
+        monkeypatch.setattr(source, "settings_params", lambda *_: {})
         await site.set("v", NEW)
         await site.day("d2")
         await site.copy("d1")
@@ -203,9 +203,11 @@ async def test_streams_without_settings_bring_those_of_their_trees(monkeypatch):
 async def test_invalid_settings_in_a_stream_are_refused():
     async with new_site() as site:
         head = await reading(await site.stream("d1")).head()
-        good = head.params[OFFER]
+        good = head.params[SETTINGS_KEY]
         for wrong in (7, {}, good | {"copies": 99}, good | {"secret": b"x"}, good | {"seq": "1"}):
-            bad = b"".join(Writer().head(replace(head, params={**head.params, OFFER: wrong})))
+            bad = b"".join(
+                StreamWriter().head(replace(head, params={**head.params, SETTINGS_KEY: wrong}))
+            )
             with pytest.raises(InvalidArgument, match="invalid settings"):
                 await take(site.world, "copy", bad)
 
@@ -271,6 +273,6 @@ async def test_a_copy_still_follows_after_its_receiver_was_killed(monkeypatch):
             with pytest.raises(ConnectionError):
                 await site.copy("d2", "d1")
         await site.day("d3")
-        await site.set("v", newest := Settings(1 << 40, 5000, 1, key(b"newest")))
+        await site.set("v", newest := VolumeSettings(1 << 40, 5000, 1, key(b"newest")))
         await site.copy("d3", "d2")
         assert await site.settings("copy") == newest

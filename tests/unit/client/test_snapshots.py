@@ -8,7 +8,7 @@ import trio
 
 from dfs.client import snapshots, states
 from dfs.client.registry import open_registry
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import (
     MAX_SNAPSHOTS,
@@ -21,7 +21,7 @@ from dfs.client.snapshots import (
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, FsError, InUse, InvalidArgument, NotFound, VolumeNotFound
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.entries import NEXT
 from dfs.volume.view import Missing, NodeCache, View
@@ -55,7 +55,7 @@ async def names_in(cluster, root, salt):
 
 
 async def test_a_snapshot_has_what_was_committed_by_all_and_nothing_later():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         cluster = world.connect("c")
         async with open_registry(cluster) as volumes:
@@ -100,11 +100,11 @@ async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monk
     The home of the system volume finds that out; one that does not would let the old tree in.
     """
     if blind:
-        monkeypatch.setattr("dfs.volume.window.Window.mark", lambda *_: None)
+        monkeypatch.setattr("dfs.volume.window.ConflictWindow.mark", lambda *_: None)
     marks = []
 
     async def sleepy(cluster, volume, **options):
-        found = await mark(cluster, volume, **options)
+        found = await force_checkpoint(cluster, volume, **options)
         marks.append(found)
         if len(marks) == 1:
             async with open_session(cluster, volume) as session:
@@ -112,13 +112,13 @@ async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monk
                     lambda txn: txn.put(items.QUOTA_KEY, items.encode_quota(9, 9))
                 )
             for _ in range(3):
-                assert await mark(cluster, volume) != found
-                await mark(world.connect("collector"), SYSTEM_VOLUME, NEXT)
+                assert await force_checkpoint(cluster, volume) != found
+                await force_checkpoint(world.connect("collector"), SYSTEM_VOLUME, NEXT)
             await trio.sleep(60)
         return found
 
-    monkeypatch.setattr(snapshots, "mark", sleepy)
-    async with make_world(Random(2)) as world:
+    monkeypatch.setattr(snapshots, "force_checkpoint", sleepy)
+    async with make_whole_cluster(Random(2)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             made = await create_snapshot(volumes, "v", "s")
@@ -128,11 +128,11 @@ async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monk
 
 async def test_a_round_that_begins_while_the_row_is_on_its_way_is_a_conflict():
     async with (
-        make_world(Random(3)) as world,
+        make_whole_cluster(Random(3)) as world,
         open_session(world.connect("c"), SYSTEM_VOLUME) as session,
     ):
         before = session.view.seq
-        await mark(world.connect("collector"), SYSTEM_VOLUME, NEXT)
+        await force_checkpoint(world.connect("collector"), SYSTEM_VOLUME, NEXT)
         bases = []
 
         def op(txn):
@@ -147,7 +147,7 @@ async def test_a_round_that_begins_while_the_row_is_on_its_way_is_a_conflict():
 
 
 async def test_a_volume_with_snapshots_is_deleted_by_force_and_leaves_no_rows():
-    async with make_world(Random(4)) as world:
+    async with make_whole_cluster(Random(4)) as world:
         for name in ("v", "other"):
             await world.create_volume(name)
         async with open_registry(world.connect("c")) as volumes:
@@ -170,7 +170,7 @@ async def test_a_volume_with_snapshots_is_deleted_by_force_and_leaves_no_rows():
 
 @pytest.mark.full
 async def test_ten_thousand_snapshots_are_the_limit():
-    async with make_world(Random(5)) as world:
+    async with make_whole_cluster(Random(5)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             first = await create_snapshot(volumes, "v")
@@ -194,7 +194,7 @@ async def test_ten_thousand_snapshots_are_the_limit():
 
 @pytest.mark.parametrize("of_snapshot", [True, False])
 async def test_a_clone_has_everything_and_goes_its_own_way(of_snapshot):
-    async with make_world(Random(6)) as world:
+    async with make_whole_cluster(Random(6)) as world:
         await world.create_volume("v")
         cluster = world.connect("c")
         async with open_registry(cluster) as volumes:
@@ -223,7 +223,7 @@ async def test_a_clone_has_everything_and_goes_its_own_way(of_snapshot):
 
 
 async def test_an_interrupted_clone_is_taken_up_again_and_keeps_its_tree(monkeypatch):
-    async with make_world(Random(7)) as world:
+    async with make_whole_cluster(Random(7)) as world:
         for name in ("v", "other"):
             await world.create_volume(name)
         async with open_registry(world.connect("c")) as volumes:
@@ -256,7 +256,7 @@ async def test_an_interrupted_clone_is_taken_up_again_and_keeps_its_tree(monkeyp
 
 
 async def test_a_state_that_history_keeps_gets_a_name():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             info = await volumes.find("v")

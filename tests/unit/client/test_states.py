@@ -7,18 +7,18 @@ import trio
 
 from dfs.client import states
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.states import State
 from dfs.errors import InvalidArgument, VolumeNotFound
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items, validation
 from dfs.volume.entries import NEXT
 
 
 async def test_states_and_snapshots_are_listed_each_in_its_order():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         cluster = world.connect("c")
         one, other = b"1" * 16, b"2" * 16
         old = State(70, 5, b"r" * 32, made_by=("dfs put",))
@@ -50,19 +50,19 @@ async def test_states_and_snapshots_are_listed_each_in_its_order():
 
 
 async def test_a_mark_has_all_that_was_committed_and_nothing_later():
-    async with make_world(Random(2)) as world:
+    async with make_whole_cluster(Random(2)) as world:
         await world.create_volume("v")
         cluster = world.connect("c")
         info = await open_volume_by_name(cluster, "v")
         async with world.filesystem(cluster, "v") as fs:
             await fs.mkdir(ROOT_INO, b"before", 0o755)
             await fs.session.commit_pending()
-            first = await mark(cluster, info.volume_id)
-            again = await mark(cluster, info.volume_id)
+            first = await force_checkpoint(cluster, info.volume_id)
+            again = await force_checkpoint(cluster, info.volume_id)
             assert (again.seq, again.root) == (first.seq, first.root)
             await fs.mkdir(ROOT_INO, b"after", 0o755)
             await fs.session.commit_pending()
-            second = await mark(cluster, info.volume_id, NEXT)
+            second = await force_checkpoint(cluster, info.volume_id, NEXT)
         assert first.root != second.root
         assert (first.gc_cycle, second.gc_cycle) == (0, 1)
         assert first.seq < second.seq
@@ -71,9 +71,9 @@ async def test_a_mark_has_all_that_was_committed_and_nothing_later():
 
 @pytest.mark.full
 async def test_a_volume_that_has_only_begun_has_no_state():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         with trio.fail_after(1), pytest.raises(VolumeNotFound):
-            await mark(world.connect("c"), b"no journal of it", deadline=600)
+            await force_checkpoint(world.connect("c"), b"no journal of it", deadline=600)
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.cluster.absence import OUT_AFTER, Past, Sight, decide, with_out
+from dfs.cluster.absence import OUT_AFTER, Observation, OutageHistory, decide, with_out
 from dfs.cluster.change import Drain, Remove, SetWeight, Undrain, apply_edits, plan
-from dfs.cluster.edits import NewNode, let_in
+from dfs.cluster.edits import NewNode, admit_node
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError
 from dfs.metadata.maps.steps import check_step
@@ -95,18 +95,18 @@ def test_an_operator_takes_a_node_in_again():
 
 def test_who_is_let_in_is_out_until_it_was_up_for_a_while():
     new = NewNode(b"x" * 16, "new", "z9", "", "h9", "", "tcp://10.0.0.9:1")
-    joined = let_in(FIVE, new)
+    joined = admit_node(FIVE, new)
     check_step(FIVE, joined)
     assert joined.transition is None
     assert (joined.tables, joined.voters) == (FIVE.tables, FIVE.voters)
     assert [joined.out(role) for role in ROLES] == [(), (6,)]
-    up = [{(6, CHUNK): Sight("alive", 60.0)}] * 5
-    assert decide(joined, up, OUT_AFTER, Past(), 0.0).out == NOBODY
+    up = [{(6, CHUNK): Observation("alive", 60.0)}] * 5
+    assert decide(joined, up, OUT_AFTER, OutageHistory(), 0.0).out == NOBODY
     share = [sum(6 in row for row in table) for table in without(joined).tables]
     assert share[0] == 0
     assert share[1] == pytest.approx(3 / 6 * 4096, rel=0.1)
     with pytest.raises(ConfigError, match="there is a node new already"):
-        let_in(joined, new)
+        admit_node(joined, new)
 
 
 def test_a_plan_blames_nobody_for_who_is_out():
@@ -120,9 +120,9 @@ def test_a_plan_blames_nobody_for_who_is_out():
 def seen(m, away, *, voters=None, up=OUT_AFTER):
     """Views of all voters that are up, where `away` is number -> seconds."""
     view = {
-        (node.number, role): Sight("dead", away[node.number])
+        (node.number, role): Observation("dead", away[node.number])
         if node.number in away
-        else Sight("alive", up)
+        else Observation("alive", up)
         for node in m.nodes
         for role in ROLES
     }
@@ -130,7 +130,7 @@ def seen(m, away, *, voters=None, up=OUT_AFTER):
 
 
 def judged(m, views, after=OUT_AFTER, past=None):
-    return decide(m, views, after, past or Past(), 1000.0)
+    return decide(m, views, after, past or OutageHistory(), 1000.0)
 
 
 def test_a_dead_machine_with_many_disks_is_not_taken_for_a_lost_zone():
@@ -149,7 +149,9 @@ def test_others_take_over_after_the_time_if_most_voters_agree():
 
 
 def test_a_machine_goes_with_both_roles_though_one_was_missed_later():
-    views = [{**view, (2, CHUNK): Sight("left", 800.0)} for view in seen(FIVE, {2: OUT_AFTER})]
+    views = [
+        {**view, (2, CHUNK): Observation("left", 800.0)} for view in seen(FIVE, {2: OUT_AFTER})
+    ]
     assert judged(FIVE, views).out == (frozenset({2}),) * 2
 
 
@@ -193,18 +195,18 @@ def test_a_zone_that_copies_share_anyway_is_no_reason():
 
 
 def test_when_a_larger_failure_ends_the_last_ones_are_waited_for():
-    past = Past()
+    past = OutageHistory()
     past.see(FIVE, seen(FIVE, {2: 1e4, 3: 1e4})[0], 200.0)
     found = judged(FIVE, seen(FIVE, {2: 1e4}), past=past)
     assert found.out == NOBODY
     assert "many nodes were down until recently" in found.waits[0]
-    past = Past()
+    past = OutageHistory()
     past.see(FIVE, seen(FIVE, {2: 1e4, 3: 1e4})[0], 100.0)
     assert judged(FIVE, seen(FIVE, {2: 1e4}), past=past).out == (frozenset({2}),) * 2
 
 
 def test_who_flaps_waits_longer_each_time_and_is_forgiven_after_a_day():
-    past, out = Past(), without(FIVE, 2)
+    past, out = OutageHistory(), without(FIVE, 2)
     waits = []
     for hour in range(5):
         past.follow(FIVE, out, hour * 3600.0)

@@ -14,9 +14,9 @@ def test_fewer_are_the_first_homes_and_more_have_all_of_them():
     m = cluster_map(7)
     for p in range(0, PARTITIONS, 17):
         row = m.replicas(CHUNK, p)
-        assert chunkhomes.homes(m, p) == row
+        assert chunkhomes.partition_replicas(m, p) == row
         for copies in range(1, 8):
-            found = chunkhomes.homes(m, p, copies)
+            found = chunkhomes.partition_replicas(m, p, copies)
             assert len(set(found)) == len(found) == copies
             assert found[:3] == row[:copies]
 
@@ -24,7 +24,9 @@ def test_fewer_are_the_first_homes_and_more_have_all_of_them():
 def test_each_number_of_copies_is_spread_evenly():
     m = cluster_map(7)
     for copies in (1, 2, 5):
-        held = Counter(x for p in range(PARTITIONS) for x in chunkhomes.homes(m, p, copies))
+        held = Counter(
+            x for p in range(PARTITIONS) for x in chunkhomes.partition_replicas(m, p, copies)
+        )
         ideal = PARTITIONS * copies / 7
         assert all(0.9 * ideal < n < 1.1 * ideal for n in held.values()), held
 
@@ -34,14 +36,17 @@ def test_there_are_no_more_homes_than_servers_that_take_chunks():
     nodes = (replace(n, chunk_weight=0.0) if n.number == 2 else n for n in m.nodes)
     drained = m.begin(nodes)
     for p in range(0, PARTITIONS, 101):
-        assert sorted(chunkhomes.homes(drained, p, 9)) == [1, 3, 4, 5]
+        assert sorted(chunkhomes.partition_replicas(drained, p, 9)) == [1, 3, 4, 5]
 
 
 def test_a_new_server_takes_its_share_and_little_else_moves():
     few, more = cluster_map(6), cluster_map(7)
     for copies in (1, 2, 5):
         moved = sum(
-            len(set(chunkhomes.homes(more, p, copies)) - set(chunkhomes.homes(few, p, copies)))
+            len(
+                set(chunkhomes.partition_replicas(more, p, copies))
+                - set(chunkhomes.partition_replicas(few, p, copies))
+            )
             for p in range(PARTITIONS)
         )
         assert moved < 1.6 * PARTITIONS * copies / 7
@@ -66,6 +71,8 @@ def test_further_copies_go_to_hosts_that_have_none():
     m = cluster_map(10, per_host=2)
     for p in range(0, PARTITIONS, 17):
         for copies in range(1, 11):
-            on_host = Counter(m.node(x).host for x in set(chunkhomes.homes(m, p, copies)))
+            on_host = Counter(
+                m.node(x).host for x in set(chunkhomes.partition_replicas(m, p, copies))
+            )
             assert on_host.total() == copies
             assert len(on_host) == min(copies, 5)

@@ -7,15 +7,15 @@ from dfs.cluster.absence import with_out
 from dfs.cluster.joint import (
     BITMAP_SIZE,
     ChunkProgress,
-    Progress,
+    MetadataProgress,
     bitmap,
+    blockers_of,
     chunks_missing,
     has,
-    lacking,
     missing_for_phase_2,
     missing_for_stable,
 )
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Params
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.errors import ConfigError, RemoteProtocolError
 from dfs.hashing import PARTITIONS, digest, partition_of
 from dfs.testing.chunkcluster import cluster_map
@@ -29,7 +29,7 @@ NONE = bytes(BITMAP_SIZE)
 
 
 def pushed(*to, bits=ALL):
-    return Progress(2, dict.fromkeys(to, bits))
+    return MetadataProgress(2, dict.fromkeys(to, bits))
 
 
 def journal(members, version, held=True, volume=VOLUME):
@@ -53,7 +53,7 @@ def test_phase_1_is_left_when_two_of_three_have_pushed_to_two():
 
 
 def test_a_report_from_before_the_fence_counts_for_nothing():
-    early = Progress(1, {4: ALL, 5: ALL, 6: ALL})
+    early = MetadataProgress(1, {4: ALL, 5: ALL, 6: ALL})
     found = missing_for_phase_2(ONE, {1: pushed(4, 5), 2: early})
     assert found == [
         f"node node2 is still at epoch 1: {PARTITIONS} partitions waiting",
@@ -70,11 +70,11 @@ def test_reasons_name_nodes_and_count_partitions():
         "node node2 has more to push to node6: 1 partition waiting",
         "node node3 has not reported: 1 partition waiting",
     ]
-    found = lacking(ONE, METADATA, reports)
+    found = blockers_of(ONE, METADATA, reports)
     assert found
     assert found.partitions == (0,)
     assert found.journals == ()
-    assert not lacking(ONE, METADATA, {1: pushed(4, 5), 2: pushed(4, 5)})
+    assert not blockers_of(ONE, METADATA, {1: pushed(4, 5), 2: pushed(4, 5)})
 
 
 def test_a_member_of_both_sets_counts_itself():
@@ -87,17 +87,19 @@ def test_a_member_of_both_sets_counts_itself():
 
 
 def test_thresholds_follow_the_quorums():
-    all_writes = ClusterMap.create(bytes(16), map(member, (1, 2, 3)), params=Params(3, 3, 1, 3))
+    all_writes = ClusterMap.create(
+        bytes(16), map(member, (1, 2, 3)), params=ReplicationParams(3, 3, 1, 3)
+    )
     m = all_writes.begin(map(member, (4, 5, 6)), leaving=[1, 2, 3])
     # one copy has every write, but two lists are needed to know every journal
-    assert missing_for_phase_2(m, {1: pushed(4, 5, 6), 2: Progress(2)}) == []
-    assert missing_for_phase_2(m, {1: pushed(4, 5), 2: Progress(2)})
+    assert missing_for_phase_2(m, {1: pushed(4, 5, 6), 2: MetadataProgress(2)}) == []
+    assert missing_for_phase_2(m, {1: pushed(4, 5), 2: MetadataProgress(2)})
     assert missing_for_phase_2(m, {1: pushed(4, 5, 6)})
-    assert missing_for_phase_2(m, {1: pushed(4, 5, 6), 2: Progress(2, complete=False)})
+    assert missing_for_phase_2(m, {1: pushed(4, 5, 6), 2: MetadataProgress(2, complete=False)})
     # and one reader suffices, so all must refuse it
     two = m.advance()
-    assert missing_for_stable(two, {1: Progress(3), 2: Progress(3)})
-    assert missing_for_stable(two, {x: Progress(3) for x in (1, 2, 3)}) == []
+    assert missing_for_stable(two, {1: MetadataProgress(3), 2: MetadataProgress(3)})
+    assert missing_for_stable(two, {x: MetadataProgress(3) for x in (1, 2, 3)}) == []
 
 
 def test_journals_must_have_moved():
@@ -106,7 +108,7 @@ def test_journals_must_have_moved():
 
     def found(**more):
         reports = dict(ready)
-        reports[1] = Progress(2, ready[1].pushed, journal((1, 2, 3), 1))
+        reports[1] = MetadataProgress(2, ready[1].pushed, journal((1, 2, 3), 1))
         reports.update({int(k[1:]): v for k, v in more.items()})
         return missing_for_phase_2(ONE, reports)
 
@@ -114,19 +116,19 @@ def test_journals_must_have_moved():
         f"the journal of volume {VOLUME.hex()} (partition {PARTITION}) is on 0 of 2 new replicas: "
         f"waiting for {', '.join(f'node{x}' for x in new)}"
     ]
-    moved = Progress(2, {}, journal((4, 5, 6), 2))
+    moved = MetadataProgress(2, {}, journal((4, 5, 6), 2))
     assert "1 of 2" in found(n4=moved)[0]
     assert found(n4=moved, n6=moved) == []
-    chosen = Progress(2, {}, journal((4, 5, 6), 2, held=False))
+    chosen = MetadataProgress(2, {}, journal((4, 5, 6), 2, held=False))
     assert found(n4=moved, n6=chosen)  # chosen is not held
-    assert found(n4=moved, n6=Progress(2, {}, journal((4, 5), 2)))  # other members
-    old = Progress(2, {}, journal((4, 5, 6), 1))
+    assert found(n4=moved, n6=MetadataProgress(2, {}, journal((4, 5), 2)))  # other members
+    old = MetadataProgress(2, {}, journal((4, 5, 6), 1))
     assert found(n4=moved, n6=old)  # left over from an earlier config
-    assert lacking(ONE, METADATA, ready | {3: pushed(), 4: chosen}).journals == (VOLUME,)
+    assert blockers_of(ONE, METADATA, ready | {3: pushed(), 4: chosen}).journals == (VOLUME,)
 
 
 def test_a_list_of_journals_that_is_not_complete_counts_for_nothing():
-    half = Progress(2, {4: ALL, 5: ALL}, (), complete=False)
+    half = MetadataProgress(2, {4: ALL, 5: ALL}, (), complete=False)
     found = missing_for_phase_2(ONE, {1: pushed(4, 5), 2: half})
     assert f"node node2 has not listed all its journals: {PARTITIONS} partitions waiting" in found
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 2: half, 3: pushed()}) == []
@@ -136,8 +138,8 @@ def test_journals_of_partitions_that_stay_are_of_no_concern():
     m = ClusterMap.create(bytes(16), map(member, range(1, 9)))
     one = m.begin(map(member, range(1, 10)))
     at = next(i for i in range(100) if not one.old_replicas(METADATA, _partition(i)))
-    reports = {x: Progress(2, dict.fromkeys(range(1, 10), ALL)) for x in range(1, 9)}
-    reports[1] = Progress(
+    reports = {x: MetadataProgress(2, dict.fromkeys(range(1, 10), ALL)) for x in range(1, 9)}
+    reports[1] = MetadataProgress(
         2, reports[1].pushed, journal((1, 2, 3), 1, volume=at.to_bytes(16, "big"))
     )
     assert missing_for_phase_2(one, reports) == []
@@ -148,19 +150,19 @@ def _partition(i):
 
 
 def test_phase_2_is_left_when_no_reader_of_a_can_have_a_quorum():
-    assert missing_for_stable(TWO, {1: Progress(3), 2: Progress(3)}) == []
-    assert missing_for_stable(TWO, {1: Progress(3), 2: Progress(2)}) == [
+    assert missing_for_stable(TWO, {1: MetadataProgress(3), 2: MetadataProgress(3)}) == []
+    assert missing_for_stable(TWO, {1: MetadataProgress(3), 2: MetadataProgress(2)}) == [
         f"node node2 is still at epoch 2: {PARTITIONS} partitions waiting",
         f"node node3 has not reported: {PARTITIONS} partitions waiting",
     ]
-    late = Progress(3, {}, journal((1, 2, 3), 1))
-    assert "journal" in missing_for_stable(TWO, {1: late, 2: Progress(3)})[0]
+    late = MetadataProgress(3, {}, journal((1, 2, 3), 1))
+    assert "journal" in missing_for_stable(TWO, {1: late, 2: MetadataProgress(3)})[0]
 
 
 def test_an_epoch_of_the_chunk_side_asks_nobody_again():
     m = TWO.finish_chunks()
     assert m.epoch == 4
-    assert missing_for_stable(m, {1: Progress(3), 2: Progress(3)}) == []
+    assert missing_for_stable(m, {1: MetadataProgress(3), 2: MetadataProgress(3)}) == []
 
 
 def test_chunks_are_done_when_every_new_home_has_everything():
@@ -171,7 +173,7 @@ def test_chunks_are_done_when_every_new_home_has_everything():
         f"node node6 is still at epoch 1: {PARTITIONS} partitions waiting",
         "node node5 has not received all chunks: 5 partitions waiting",
     ]
-    found = lacking(ONE, CHUNK, {4: full, 5: part, 6: full})
+    found = blockers_of(ONE, CHUNK, {4: full, 5: part, 6: full})
     assert found.partitions == (0, 1, 2, 3, 4)
     # a node that was a home before needs nothing
     m = MAP.begin(map(member, (2, 3, 4)), leaving=[1])
@@ -181,22 +183,22 @@ def test_chunks_are_done_when_every_new_home_has_everything():
 def test_a_chunk_home_that_is_away_holds_up_only_who_is_emptied():
     five = cluster_map(5)
     out = ClusterMap.decode(with_out(five.encode(), (), (2,)))
-    assert lacking(out, CHUNK, {})
-    assert not lacking(out, CHUNK, {}, away={2})
+    assert blockers_of(out, CHUNK, {})
+    assert not blockers_of(out, CHUNK, {}, away={2})
     drained = five.begin(
         replace(node, chunk_weight=0.0) if node.number == 2 else node for node in five.nodes
     )
-    assert len(lacking(drained, CHUNK, {}, away={2}).partitions) == len(drained.changed(CHUNK))
+    assert len(blockers_of(drained, CHUNK, {}, away={2}).partitions) == len(drained.changed(CHUNK))
 
 
 def test_what_is_emptied_goes_to_a_home_that_stays_if_the_new_one_is_away():
     m = MAP.begin(map(member, (2, 3, 4)), leaving=[1])
-    assert lacking(m, CHUNK, {}, away={4})
+    assert blockers_of(m, CHUNK, {}, away={4})
     early, part = ChunkProgress(1, ALL), ChunkProgress(2, bitmap(range(5, PARTITIONS)))
-    assert len(lacking(m, CHUNK, {2: early}, away={4}).partitions) == PARTITIONS
-    assert lacking(m, CHUNK, {2: part}, away={4}).partitions == (0, 1, 2, 3, 4)
-    assert not lacking(m, CHUNK, {2: part, 3: ChunkProgress(2, ALL)}, away={4})
-    assert lacking(m, CHUNK, {2: ChunkProgress(2, ALL)})  # it is there and is waited for
+    assert len(blockers_of(m, CHUNK, {2: early}, away={4}).partitions) == PARTITIONS
+    assert blockers_of(m, CHUNK, {2: part}, away={4}).partitions == (0, 1, 2, 3, 4)
+    assert not blockers_of(m, CHUNK, {2: part, 3: ChunkProgress(2, ALL)}, away={4})
+    assert blockers_of(m, CHUNK, {2: ChunkProgress(2, ALL)})  # it is there and is waited for
 
 
 def test_the_return_of_a_node_keeps_nobody_from_taking_over_from_another():
@@ -207,8 +209,8 @@ def test_the_return_of_a_node_keeps_nobody_from_taking_over_from_another():
             break
         m = m.finish_chunks()
     assert m.out(CHUNK) == (5,)
-    assert lacking(m, CHUNK, {}, away={5})  # it is out already: nothing is urgent
-    assert not lacking(m, CHUNK, {}, away={5, 3})
+    assert blockers_of(m, CHUNK, {}, away={5})  # it is out already: nothing is urgent
+    assert not blockers_of(m, CHUNK, {}, away={5, 3})
 
 
 def test_the_wrong_phase_is_refused():
@@ -224,8 +226,8 @@ def test_the_wrong_phase_is_refused():
 
 
 def test_reports_cross_the_wire():
-    report = Progress(7, {4: ALL, 2: NONE}, journal((1, 2, 3), 9), complete=False)
-    assert Progress.from_fields(codec.unpack(codec.pack(report.fields()))) == report
+    report = MetadataProgress(7, {4: ALL, 2: NONE}, journal((1, 2, 3), 9), complete=False)
+    assert MetadataProgress.from_fields(codec.unpack(codec.pack(report.fields()))) == report
     chunks = ChunkProgress(7, ALL)
     assert ChunkProgress.from_fields(codec.unpack(codec.pack(chunks.fields()))) == chunks
 
@@ -248,7 +250,7 @@ def test_reports_cross_the_wire():
 )
 def test_malformed_reports_are_refused(fields):
     with pytest.raises(RemoteProtocolError):
-        Progress.from_fields(fields)
+        MetadataProgress.from_fields(fields)
 
 
 @pytest.mark.parametrize("fields", [None, (1,), (1, b"short"), ("1", ALL), (1, ALL, 1)])

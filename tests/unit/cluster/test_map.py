@@ -7,7 +7,14 @@ import pytest
 from dfs import codec
 from dfs.cluster import placement
 from dfs.cluster.address import is_nowhere
-from dfs.cluster.map import CHUNK, FIRST_OPERATOR, METADATA, ClusterMap, Node, Params
+from dfs.cluster.map import (
+    CHUNK,
+    FIRST_OPERATOR,
+    METADATA,
+    ClusterMap,
+    ClusterNode,
+    ReplicationParams,
+)
 from dfs.errors import ConfigError, Corrupt, WrongVersion
 from dfs.hashing import PARTITIONS, digest, partition_of
 
@@ -26,7 +33,7 @@ def node(i, **changes):
         "metadata_addr": f"tcp://127.0.0.1:{7000 + 2 * i}",
         "chunk_addr": f"tcp://127.0.0.1:{7001 + 2 * i}",
     }
-    return Node(**{**fields, **changes})
+    return ClusterNode(**{**fields, **changes})
 
 
 NODES = [node(i) for i in range(1, 6)]
@@ -152,10 +159,10 @@ def test_the_operators_credentials_that_are_good_are_no_removed_nodes():
 
 
 def test_fewer_nodes_than_three_have_fewer_copies():
-    assert ClusterMap.create(CLUSTER, NODES[:1]).params == Params(1, 1, 1, 1)
-    assert ClusterMap.create(CLUSTER, NODES[:2]).params == Params(2, 2, 2, 2)
+    assert ClusterMap.create(CLUSTER, NODES[:1]).params == ReplicationParams(1, 1, 1, 1)
+    assert ClusterMap.create(CLUSTER, NODES[:2]).params == ReplicationParams(2, 2, 2, 2)
     with pytest.raises(ConfigError, match="add nodes"):
-        ClusterMap.create(CLUSTER, NODES[:2], params=Params())
+        ClusterMap.create(CLUSTER, NODES[:2], params=ReplicationParams())
 
 
 @pytest.mark.parametrize(
@@ -183,7 +190,7 @@ def test_create_refuses(changes, message):
 @pytest.mark.parametrize("params", [(3, 1, 2, 1), (3, 4, 2, 2), (3, 2, 0, 2), (0, 0, 0, 0)])
 def test_params_must_overlap(params):
     with pytest.raises(ConfigError):
-        ClusterMap.create(CLUSTER, NODES, params=Params(*params))
+        ClusterMap.create(CLUSTER, NODES, params=ReplicationParams(*params))
 
 
 def test_every_flipped_byte_is_noticed():

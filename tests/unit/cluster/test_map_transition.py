@@ -6,7 +6,15 @@ from struct import pack
 import pytest
 
 from dfs import codec
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, Node, Params, Transition
+from dfs.cluster.map import (
+    CHUNK,
+    METADATA,
+    ROLES,
+    ClusterMap,
+    ClusterNode,
+    ReplicationParams,
+    Transition,
+)
 from dfs.errors import ConfigError, Corrupt
 from dfs.hashing import PARTITIONS, digest
 from dfs.ids import NODE_BITS
@@ -26,7 +34,7 @@ def node(i, **changes):
         "metadata_addr": f"tcp://127.0.0.1:{7000 + 2 * i}",
         "chunk_addr": f"tcp://127.0.0.1:{7001 + 2 * i}",
     }
-    return Node(**{**fields, **changes})
+    return ClusterNode(**{**fields, **changes})
 
 
 NODES = [node(i) for i in range(1, 6)]
@@ -280,7 +288,7 @@ UNEVEN = [node(1, zone="z1", metadata_weight=5.0)] + [node(i, zone=f"z{i}") for 
 
 
 def uneven():
-    return ClusterMap.create(CLUSTER, UNEVEN, params=Params(2, 2, 1, 2))
+    return ClusterMap.create(CLUSTER, UNEVEN, params=ReplicationParams(2, 2, 1, 2))
 
 
 def test_uneven_weights_are_calibrated_and_kept_in_the_map():

@@ -8,9 +8,9 @@ import pytest
 
 from dfs.cluster import chunkhomes
 from dfs.cluster.change import plan
-from dfs.cluster.edits import Add, NewNode, Remove, apply_edits, let_in
+from dfs.cluster.edits import Add, NewNode, Remove, admit_node, apply_edits
 from dfs.cluster.eras import ERA
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node, Params
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode, ReplicationParams
 from dfs.cluster.recovery import has_quorum, recovered
 from dfs.errors import ConfigError
 from dfs.ids import SYSTEM_VOLUME
@@ -23,7 +23,7 @@ def fields(n):
 
 @cache
 def cluster(count, params=None):
-    nodes = [Node(n, *fields(n)) for n in range(1, count + 1)]
+    nodes = [ClusterNode(n, *fields(n)) for n in range(1, count + 1)]
     return ClusterMap.create(bytes(16), nodes, params=params)
 
 
@@ -69,7 +69,7 @@ def test_copies_never_shrink_by_an_ordinary_change():
 
 
 def test_a_node_that_joins_by_itself_gets_nothing_before_it_runs():
-    m = let_in(recovered(cluster(3), 1), NewNode(*fields(4)))
+    m = admit_node(recovered(cluster(3), 1), NewNode(*fields(4)))
     assert (m.transition, m.copies(METADATA), m.out(METADATA)) == (None, 1, (4,))
 
 
@@ -99,7 +99,7 @@ def test_survivors_that_cannot_carry_on_are_refused():
     with pytest.raises(ConfigError, match="list of volumes"):
         recovered(cluster(5), stranger)
     with pytest.raises(ConfigError, match="from one metadata node"):
-        recovered(cluster(5, Params(5, 3, 3, 3)), 1, (2,))
+        recovered(cluster(5, ReplicationParams(5, 3, 3, 3)), 1, (2,))
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from dfs.cluster.swim import (
     SYNC,
     TABLE,
     VERSION,
-    Claim,
+    MemberClaim,
     Vitals,
     check_message,
     decode_claim,
@@ -33,7 +33,13 @@ from dfs.cluster.swim import (
     member_key,
 )
 from dfs.cluster.swimcore import Swim
-from dfs.cluster.swimeffects import Changed, Info, OtherMap, Send, Usurped
+from dfs.cluster.swimeffects import (
+    DuplicateNodeSeen,
+    LocalVitals,
+    MemberChanged,
+    OtherMapSeen,
+    SendGossip,
+)
 from dfs.cluster.swimrumours import Rumours
 from dfs.cluster.swimsuspicion import Suspicion, shortest
 from dfs.cluster.swimteller import FANOUT, ROOM
@@ -58,7 +64,7 @@ def a_core(size=5, mutant=None, boot=3, me=0):
 
 def claim(i, status=ALIVE, incarnation=0, boot=1, by=NOBODY, **more):
     key, node_id, address = node(i)
-    return Claim(key, node_id, address, boot, incarnation, status, by)._replace(**more)
+    return MemberClaim(key, node_id, address, boot, incarnation, status, by)._replace(**more)
 
 
 def vitals(i, heartbeat=1, epoch=1, digest=bytes(32), boot=1):
@@ -75,11 +81,11 @@ def tell(core, *claims, now=1.0, sender=4):
 
 
 def sends(effects, kind=None):
-    return [e for e in effects if isinstance(e, Send) and kind in (None, e.message[1])]
+    return [e for e in effects if isinstance(e, SendGossip) and kind in (None, e.message[1])]
 
 
 def changes(effects):
-    return [(e.member.number, e.old, e.new) for e in effects if isinstance(e, Changed)]
+    return [(e.member.number, e.old, e.new) for e in effects if isinstance(e, MemberChanged)]
 
 
 def first_ping(core, until=3.0):
@@ -282,7 +288,7 @@ def test_a_sender_with_an_outdated_claim_hears_what_is_known():
 @pytest.mark.parametrize("other", [claim(0, boot=4), claim(0, boot=3, address="tcp://10.9.9.9:1")])
 def test_a_second_process_with_this_identity_ends_this_one(other):
     core = a_core(boot=3)
-    (effect,) = [e for e in tell(core, other) if isinstance(e, Usurped)]
+    (effect,) = [e for e in tell(core, other) if isinstance(e, DuplicateNodeSeen)]
     assert "another process runs as metadata 0" in effect.reason
     assert core.stopped
     assert core.next_deadline() == float("inf")
@@ -347,7 +353,7 @@ def test_a_newcomer_asks_for_tables_more_than_once():
     for step in range(220):
         now = step / 10
         out = core.tick(now)
-        if any(type(e) is Send and e.message[1] == SYNC for e in out):
+        if any(type(e) is SendGossip and e.message[1] == SYNC for e in out):
             asked.append(now)
         if now == 2.0:
             core.handle(message(GOSSIP, 1), now)
@@ -385,12 +391,12 @@ def test_the_dead_of_the_map_are_kept_and_others_forgotten_in_the_end():
 
 def test_another_map_is_reported_and_not_too_often():
     core = a_core()
-    core.refresh(Info(5, b"m" * 32, 1, 1, 0.0), 0.0)
+    core.refresh(LocalVitals(5, b"m" * 32, 1, 1, 0.0), 0.0)
 
     def hear(epoch, digest, now):
         raw = encode(vitals(1, heartbeat=int(now * 100), epoch=epoch, digest=digest))
         sent = (VERSION, GOSSIP, encode(claim(1)), raw, 0, 0, (), ())
-        return [e[1:] for e in core.handle(sent, now) if isinstance(e, OtherMap)]
+        return [e[1:] for e in core.handle(sent, now) if isinstance(e, OtherMapSeen)]
 
     assert hear(5, b"m" * 32, 1.0) == []
     assert hear(4, b"x" * 32, 2.0) == []
@@ -463,7 +469,7 @@ def test_what_is_malformed_is_refused(bad):
 def golden():
     """(name, value) of everything that travels, in its first version."""
     buckets = bytes(range(256)) * 2
-    accused = Claim(9, bytes(range(16)), "unix:///run/dfs/c4", 1 << 40, 3, SUSPECT, 14)
+    accused = MemberClaim(9, bytes(range(16)), "unix:///run/dfs/c4", 1 << 40, 3, SUSPECT, 14)
     told = [claim(1), accused, claim(2, LEFT, 2, 7)]
     return [
         ("claim", claim(1)),

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfs.client.registry import check_name
-from dfs.csi.names import GONE, SnapshotId, VolumeId, own_name
+from dfs.csi.names import DELETED_PREFIX, SnapshotId, VolumeId, dfs_name
 from dfs.errors import VolumeNotFound
 
 ID = "0123456789abcdef" * 2
@@ -14,18 +14,18 @@ ID = "0123456789abcdef" * 2
 @pytest.mark.full
 @given(st.text(min_size=1, max_size=128))
 def test_any_name_will_do(name):
-    check_name(own_name(name))
-    assert own_name(name) == own_name(name)
+    check_name(dfs_name(name))
+    assert dfs_name(name) == dfs_name(name)
 
 
 def test_people_find_their_volumes_again():
-    assert own_name("pvc-12-ab") == "pvc-12-ab"
+    assert dfs_name("pvc-12-ab") == "pvc-12-ab"
 
 
 def test_names_of_our_own_making_cannot_be_asked_for():
-    hashed = own_name("größe")
-    assert own_name(hashed) != hashed
-    assert own_name(GONE + ID) != GONE + ID
+    hashed = dfs_name("größe")
+    assert dfs_name(hashed) != hashed
+    assert dfs_name(DELETED_PREFIX + ID) != DELETED_PREFIX + ID
 
 
 def test_ids():
@@ -37,4 +37,4 @@ def test_ids():
             VolumeId.parse(text)
     assert SnapshotId.parse(f"monday@{ID}") == SnapshotId("monday", ID)
     assert SnapshotId.parse("monday") is None
-    assert len(f"{own_name('x' * 63)}@{ID}") <= 128  # which is all that an id may have
+    assert len(f"{dfs_name('x' * 63)}@{ID}") <= 128  # which is all that an id may have

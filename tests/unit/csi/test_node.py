@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.csi import node
-from dfs.csi.node import ZONE, Node, Place
+from dfs.csi.node import ZONE, NodeLocation, NodeService
 from dfs.errors import Unreachable
 
 KUBELET = 120  # seconds that it waits for an answer
@@ -25,8 +25,8 @@ def starting(monkeypatch, after, memory=None, machines=3):
             raise Unreachable("no node answers")
         yield SimpleNamespace(get_map=lambda: SimpleNamespace(nodes=nodes))
 
-    monkeypatch.setattr(node, "acting", acting)
-    return Node(None, None, None, Place("m1", zone_file=memory))
+    monkeypatch.setattr(node, "connect_as_caller", acting)
+    return NodeService(None, None, None, NodeLocation("m1", zone_file=memory))
 
 
 async def test_a_cluster_that_starts_together_with_the_driver_is_waited_for(monkeypatch):

@@ -3,8 +3,16 @@
 import pytest
 
 from dfs.csi.protocol import CLASSES
-from dfs.csi.refusal import Refused, refusal
-from dfs.csi.requests import Access, Room, claim, needed, needs_sharing, page, parameters
+from dfs.csi.refusal import Refused, as_refusal
+from dfs.csi.requests import (
+    RequestedSize,
+    VolumeAccess,
+    claim,
+    needs_sharing,
+    page,
+    parameters,
+    require_fields,
+)
 from dfs.errors import Busy, FsError, InUse, NoQuorum, VolumeNotFound
 
 GIB = 1 << 30
@@ -31,18 +39,18 @@ def test_the_messages_are_those_of_the_specification():
 
 
 def test_how_a_volume_is_used():
-    assert Access.of(capability()) == Access(exclusive=True, read_only=False)
-    assert Access.of(capability("SINGLE_NODE_SINGLE_WRITER")).single
-    assert Access.of(capability("MULTI_NODE_READER_ONLY")).read_only
-    shared = Access.of(
+    assert VolumeAccess.of(capability()) == VolumeAccess(exclusive=True, read_only=False)
+    assert VolumeAccess.of(capability("SINGLE_NODE_SINGLE_WRITER")).single
+    assert VolumeAccess.of(capability("MULTI_NODE_READER_ONLY")).read_only
+    shared = VolumeAccess.of(
         capability("MULTI_NODE_MULTI_WRITER", volume_mount_group="100", mount_flags=["noexec"])
     )
-    assert shared == Access(False, False, group=100, options=("noexec",))
+    assert shared == VolumeAccess(False, False, group=100, options=("noexec",))
 
 
 @pytest.mark.parametrize("flags", [["ro"], ["read-only"], ["noexec,ro"], ["exclusive", "ro"]])
 def test_a_read_only_mount_option_makes_a_reader(flags):
-    access = Access.of(capability("SINGLE_NODE_SINGLE_WRITER", mount_flags=flags))
+    access = VolumeAccess.of(capability("SINGLE_NODE_SINGLE_WRITER", mount_flags=flags))
     assert (access.writes, access.exclusive, access.single) == (False, False, True)
     assert "exclusive" not in access.options
 
@@ -63,7 +71,7 @@ def test_a_read_only_mount_option_makes_a_reader(flags):
 )
 def test_what_volumes_cannot_do(given):
     with refused("INVALID_ARGUMENT"):
-        Access.of(given)
+        VolumeAccess.of(given)
 
 
 def test_a_claim_for_one_node_and_for_many_is_shared(caplog):
@@ -80,7 +88,7 @@ def test_a_claim_for_one_node_and_for_many_is_shared(caplog):
 
 def test_sizes_are_kept_to_the_byte():
     def room(**given):
-        return Room.of(CLASSES["CreateVolumeRequest"](capacity_range=given))
+        return RequestedSize.of(CLASSES["CreateVolumeRequest"](capacity_range=given))
 
     assert room(required_bytes=GIB + 1, limit_bytes=GIB + 1).size == GIB + 1
     assert room().size == 0
@@ -117,12 +125,12 @@ def test_parameters():
 
 def test_what_is_missing_is_named():
     request = CLASSES["NodePublishVolumeRequest"](volume_id="v", volume_capability={})
-    needed(request, "volume_id", "volume_capability")
+    require_fields(request, "volume_id", "volume_capability")
     with pytest.raises(Refused, match="target_path"):
-        needed(request, "volume_id", "target_path")
+        require_fields(request, "volume_id", "target_path")
     request.ClearField("volume_capability")
     with pytest.raises(Refused, match="volume_capability"):
-        needed(request, "volume_capability")
+        require_fields(request, "volume_capability")
 
 
 def test_pages_go_on_where_the_last_one_ended_whatever_has_gone():
@@ -149,5 +157,5 @@ def test_errors_have_the_codes_of_the_specification():
         (FsError("full", 28), "RESOURCE_EXHAUSTED"),
         (ExceptionGroup("one", [VolumeNotFound()]), "NOT_FOUND"),
     ):
-        assert refusal(error).code == code
-    assert refusal(ValueError("a defect of ours")) is None
+        assert as_refusal(error).code == code
+    assert as_refusal(ValueError("a defect of ours")) is None

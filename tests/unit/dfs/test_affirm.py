@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dfs.affirm import affirm, affirm_range
+from dfs.affirm import resync, resync_range
 from dfs.errors import StoreFailed
 from dfs.testing.disk import BLOCK, SimDisk
 
@@ -29,7 +29,7 @@ def failed(seed, *parts):
 def test_what_was_read_outlives_a_power_loss(seed):
     disk, file = failed(seed, b"proven")
     found = file.pread(1 << 20, 0)
-    affirm(file, 6, found[6:])
+    resync(file, 6, found[6:])
     disk.crash()
     assert disk.open("a").pread(1 << 20, 0) == found
 
@@ -37,7 +37,7 @@ def test_what_was_read_outlives_a_power_loss(seed):
 @pytest.mark.parametrize("seed", range(30))
 def test_a_range_is_read_from_the_medium_afterwards(seed):
     disk, file = failed(seed, b"proven" * 5000)
-    affirm_range(file, 30_000, file.size())
+    resync_range(file, 30_000, file.size())
     found = file.pread(1 << 20, 0)
     disk.crash()
     assert disk.open("a").pread(1 << 20, 0) == found
@@ -47,7 +47,7 @@ def test_a_second_failure_is_told():
     disk, file = failed(1)
     disk.fail_next("sync", "a")
     with pytest.raises(StoreFailed):
-        affirm(file, 0, b"x")
+        resync(file, 0, b"x")
 
 
 def test_holes_take_no_space():
@@ -56,5 +56,5 @@ def test_holes_take_no_space():
     file.append([b"x" * BLOCK * 600])
     file.punch(BLOCK, BLOCK * 500)
     before = disk.usage()
-    affirm_range(file, 10, file.size())
+    resync_range(file, 10, file.size())
     assert disk.usage() == before

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from dfs.errors import DfsError, NotFound
-from dfs.rpc.leftovers import FAIR, Leftovers
+from dfs.rpc.leftovers import FAIR, CpuShare
 from dfs.rpc.processes import WorkerProcesses
 from dfs.testing.processes import SimProcesses
 
@@ -101,7 +101,7 @@ async def test_a_job_leaves_the_processor_to_others_but_does_not_starve(tmp_path
         assert (await processes.run("jobs_for_test:share"))[0] != os.getsid(0)
         hog = await nursery.start(partial(trio.run_process, spin, start_new_session=True))
         os.sched_setaffinity(hog.pid, {min(os.sched_getaffinity(0))})
-        share = Leftovers(hog.pid)
+        share = CpuShare(hog.pid)
         share.begin()
         share.check()
         assert Path(f"/proc/{hog.pid}/autogroup").read_text().endswith("nice 19\n")  # noqa: ASYNC240

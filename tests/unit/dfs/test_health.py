@@ -12,13 +12,13 @@ from dfs.health import (
     ENDED,
     FAILURES,
     Health,
-    broken_loops,
-    last_end,
-    note_end,
+    failing_workers,
+    read_exit_reason,
+    save_exit_reason,
     watch_disk,
     watch_map,
 )
-from dfs.limits import DiskWatch, Limits
+from dfs.limits import DiskLimits, DiskWatch
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.chunkcluster import SimClock, cluster_map
 from dfs.testing.disk import SimDisk
@@ -55,7 +55,7 @@ async def test_all_that_is_wrong_is_told():
 
 async def test_a_disk_that_is_full_or_read_only(monkeypatch):
     disk, health = SimDisk(Random(1)), healthy()
-    watch_disk(health, disk, DiskWatch(Limits(), disk.usage, "x"))
+    watch_disk(health, disk, DiskWatch(DiskLimits(), disk.usage, "x"))
     assert str(health) == ""
     disk.full = True
     monkeypatch.setattr(disk, "read_only", lambda: True)
@@ -91,39 +91,39 @@ async def test_a_loop_that_fails_for_ever():
     loop = Loop(Env(SimClock(), SimDisk(Random(1)), None, None, Random(1)), 1.0)
     for _ in range(FAILURES - 1):
         await loop.round()
-    assert broken_loops([loop]) == ""
+    assert failing_workers([loop]) == ""
     loop.error = Unreachable("the others are away")  # no fault of this node
     await loop.round()
-    assert broken_loops([loop]) == ""
+    assert failing_workers([loop]) == ""
     loop.error = StoreFailed("its file is gone")
     await loop.round()
-    assert "loop has failed 10 times in a row: its file is gone" in broken_loops([loop])
+    assert "loop has failed 10 times in a row: its file is gone" in failing_workers([loop])
     loop.error = None
     await loop.round()
-    assert broken_loops([loop]) == ""
+    assert failing_workers([loop]) == ""
 
 
 async def test_why_a_process_ended_is_known_to_the_next_one():
     clock, disk = SimClock(), SimDisk(Random(1))
-    assert last_end(disk, clock) == ""
-    note_end(disk, clock, "sync x: Input/output error")
-    assert "exited 1 min ago" in last_end(disk, clock)
+    assert read_exit_reason(disk, clock) == ""
+    save_exit_reason(disk, clock, "sync x: Input/output error")
+    assert "exited 1 min ago" in read_exit_reason(disk, clock)
     await trio.sleep(7200)
-    assert "2.0 h ago" in last_end(disk, clock)
-    assert "Input/output error" in last_end(disk, clock)
+    assert "2.0 h ago" in read_exit_reason(disk, clock)
+    assert "Input/output error" in read_exit_reason(disk, clock)
     await trio.sleep(8 * 86400)
-    assert last_end(disk, clock) == ""
+    assert read_exit_reason(disk, clock) == ""
 
 
 @pytest.mark.parametrize("content", [b"", b"x", pack((9, 1, "")), pack((1,))])
 async def test_a_note_that_cannot_be_read_stops_nobody(content):
     disk = SimDisk(Random(1))
     disk.write_atomic(ENDED, content)
-    assert last_end(disk, SimClock()) == ""
+    assert read_exit_reason(disk, SimClock()) == ""
 
 
 async def test_a_disk_that_takes_no_note_loses_no_error(caplog):
     disk = SimDisk(Random(1))
     disk.full = True
-    note_end(disk, SimClock(), "why")
+    save_exit_reason(disk, SimClock(), "why")
     assert "cannot save the exit reason" in caplog.text

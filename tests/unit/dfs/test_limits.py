@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.errors import ConfigError, DiskFull
-from dfs.limits import UNSEEN, UNSEEN_WRITES, DiskWatch, Level, Limits
+from dfs.limits import UNCHECKED_BYTES, UNCHECKED_WRITES, DiskLevel, DiskLimits, DiskWatch
 from tests.pinned import violates
 
 G = 1 << 30
@@ -32,48 +32,53 @@ def check(limits):
             found.append(level.label)
         return found
 
-    up = walk([50, 84.9, 85, 89.9, 90, 94.9, 95, 99], Level.OK)
+    up = walk([50, 84.9, 85, 89.9, 90, 94.9, 95, 99], DiskLevel.OK)
     assert up == ["ok", "ok", "near", "near", "backfill", "backfill", "full", "full"]
-    down = walk([94.1, 93.9, 89.1, 88.9, 84.1, 83.9], Level.FULL)
+    down = walk([94.1, 93.9, 89.1, 88.9, 84.1, 83.9], DiskLevel.FULL)
     assert down == ["full", "backfill", "backfill", "near", "near", "ok"]
 
 
 def check_floor(limits):
     """A small disk keeps the floor free, whatever the percentages say."""
     total, floor = 2 * G, 256 << 20
-    assert limits.level(total, 3 * floor) == Level.OK
-    assert limits.level(total, 3 * floor - 1) == Level.NEAR
-    assert limits.level(total, 2 * floor - 1) == Level.BACKFILL
-    assert limits.level(total, floor - 1) == Level.FULL
-    assert limits.level(total, floor + 1, Level.FULL) == Level.FULL
-    assert limits.level(total, floor + total // 100 + 1, Level.FULL) == Level.BACKFILL
+    assert limits.level(total, 3 * floor) == DiskLevel.OK
+    assert limits.level(total, 3 * floor - 1) == DiskLevel.NEAR
+    assert limits.level(total, 2 * floor - 1) == DiskLevel.BACKFILL
+    assert limits.level(total, floor - 1) == DiskLevel.FULL
+    assert limits.level(total, floor + 1, DiskLevel.FULL) == DiskLevel.FULL
+    assert limits.level(total, floor + total // 100 + 1, DiskLevel.FULL) == DiskLevel.BACKFILL
 
 
 def test_levels_and_their_hysteresis():
-    check(Limits())
+    check(DiskLimits())
 
 
 def test_a_floor_of_free_bytes():
-    check_floor(Limits())
-    tiny = Limits(floor=1 << 20)
-    assert tiny.level(64 << 20, 60 << 20) == Level.OK  # a small disk with a small floor works
-    assert tiny.level(64 << 20, 3 << 20) == Level.FULL
-    assert tiny.level(0, 0) == Level.OK  # unknown
+    check_floor(DiskLimits())
+    tiny = DiskLimits(floor=1 << 20)
+    assert tiny.level(64 << 20, 60 << 20) == DiskLevel.OK  # a small disk with a small floor works
+    assert tiny.level(64 << 20, 3 << 20) == DiskLevel.FULL
+    assert tiny.level(0, 0) == DiskLevel.OK  # unknown
 
 
-class NoHysteresis(Limits):
-    def level(self, total, free, before=Level.OK):
+class NoHysteresis(DiskLimits):
+    def level(self, total, free, before=DiskLevel.OK):
         return super().level(total, free)
 
 
-class NoFloor(Limits):
-    def level(self, total, free, before=Level.OK):
-        return Limits(floor=0).level(total, free, before)
+class NoFloor(DiskLimits):
+    def level(self, total, free, before=DiskLevel.OK):
+        return DiskLimits(floor=0).level(total, free, before)
 
 
-MUTANTS = [Limits(near=86), Limits(near=84), Limits(backfill=91), Limits(backfill=89)]
-MUTANTS += [Limits(full=96), Limits(full=94)]
-HYSTERESES = [Limits(hysteresis=0), Limits(hysteresis=3), NoHysteresis()]
+MUTANTS = [
+    DiskLimits(near=86),
+    DiskLimits(near=84),
+    DiskLimits(backfill=91),
+    DiskLimits(backfill=89),
+]
+MUTANTS += [DiskLimits(full=96), DiskLimits(full=94)]
+HYSTERESES = [DiskLimits(hysteresis=0), DiskLimits(hysteresis=3), NoHysteresis()]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
@@ -109,12 +114,12 @@ def test_nonsense_is_refused():
         {"floor": -1},
     ):
         with pytest.raises(ConfigError):
-            Limits(**bad)
+            DiskLimits(**bad)
 
 
 def test_what_a_watch_refuses():
     disk = Disk(1000 * G)
-    watch = DiskWatch(Limits(), disk.usage, "/data")
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data")
     disk.used(89)
     watch.check_write(1 << 20)
     watch.check_move(1 << 20)
@@ -134,12 +139,12 @@ def test_what_a_watch_refuses():
     disk.used(93)
     watch.check_write()
     assert watch.refused == 4
-    assert watch.level() == Level.BACKFILL
+    assert watch.level() == DiskLevel.BACKFILL
 
 
 def test_room_is_what_clients_may_write():
     disk = Disk(1000 * G)
-    watch = DiskWatch(Limits(), disk.usage, "/data")
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data")
     disk.used(90)
     assert watch.room() == 50 * G
     watch.check_write(watch.room() - G)
@@ -147,34 +152,34 @@ def test_room_is_what_clients_may_write():
         watch.check_write(watch.room() + G)
     disk.used(96)
     assert watch.room() == 0
-    small = DiskWatch(Limits(floor=256 << 20), lambda: (300 << 20, 257 << 20), "/data")
+    small = DiskWatch(DiskLimits(floor=256 << 20), lambda: (300 << 20, 257 << 20), "/data")
     assert small.room() == 1 << 20
 
 
 def test_while_there_is_room_not_every_write_looks():
     disk = Disk(1000 * G)
     looks = []
-    watch = DiskWatch(Limits(), lambda: looks.append(1) or disk.usage(), "/data", credit=True)
-    for _ in range(2 * (UNSEEN_WRITES + 1)):
+    watch = DiskWatch(DiskLimits(), lambda: looks.append(1) or disk.usage(), "/data", credit=True)
+    for _ in range(2 * (UNCHECKED_WRITES + 1)):
         watch.check_write(100)
     assert len(looks) == 2
     looks.clear()
     watch.check_write(100)  # looks
-    watch.check_write(UNSEEN // 2)
-    watch.check_write(UNSEEN // 2)
+    watch.check_write(UNCHECKED_BYTES // 2)
+    watch.check_write(UNCHECKED_BYTES // 2)
     assert len(looks) == 1
-    watch.check_write(UNSEEN // 2)
+    watch.check_write(UNCHECKED_BYTES // 2)
     assert len(looks) == 2
-    watch.check_write(2 * UNSEEN)
+    watch.check_write(2 * UNCHECKED_BYTES)
     assert len(looks) == 3
 
 
 def test_a_disk_that_fills_up_unseen_is_noticed_within_the_bounds():
     disk = Disk(1000 * G)
-    watch = DiskWatch(Limits(), disk.usage, "/data", credit=True)
+    watch = DiskWatch(DiskLimits(), disk.usage, "/data", credit=True)
     watch.check_write(100)
     disk.used(99)
-    for _ in range(UNSEEN_WRITES):
+    for _ in range(UNCHECKED_WRITES):
         watch.check_write(100)
     with pytest.raises(DiskFull):
         watch.check_write(1)
@@ -189,10 +194,10 @@ def test_a_disk_that_fills_up_unseen_is_noticed_within_the_bounds():
 
 def test_a_look_by_anybody_ends_the_credit():
     usage = [1000 << 20, 900 << 20]
-    watch = DiskWatch(Limits(), lambda: (usage[0], usage[1]), "d", credit=True)
+    watch = DiskWatch(DiskLimits(), lambda: (usage[0], usage[1]), "d", credit=True)
     watch.check_write(10)
     usage[1] = 0
     watch.check_write(10)  # not looked at yet
-    assert watch.level() is Level.FULL
+    assert watch.level() is DiskLevel.FULL
     with pytest.raises(DiskFull):
         watch.check_write(10)

@@ -8,7 +8,7 @@ import weakref
 import pytest
 import trio
 
-from dfs.memory import GIVE_BACK, give_back_often
+from dfs.memory import TRIM_INTERVAL, trim_heap_periodically
 
 PROGRAM = """
 from dfs.memory import tune_allocator
@@ -68,11 +68,11 @@ async def test_cycles_are_freed_every_minute():
     gc.set_threshold(10**9, 10**9, 10**9)
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(give_back_often)
+            nursery.start_soon(trim_heap_periodically)
             ended = weakref.ref(Cycle())
-            await trio.sleep(GIVE_BACK / 2)
+            await trio.sleep(TRIM_INTERVAL / 2)
             assert ended() is not None
-            await trio.sleep(GIVE_BACK)
+            await trio.sleep(TRIM_INTERVAL)
             assert ended() is None
             nursery.cancel_scope.cancel()
     finally:

@@ -5,7 +5,16 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from dfs.errors import ConfigError
-from dfs.metrics import CLIENTS, COUNTER, GAUGE, MetricsServer, Page, Row, parse_listen, render
+from dfs.metrics import (
+    COUNTER,
+    GAUGE,
+    MAX_CONNECTIONS,
+    MetricsPage,
+    MetricSpec,
+    MetricsServer,
+    parse_listen,
+    render,
+)
 
 pytestmark = pytest.mark.realtime
 
@@ -15,13 +24,17 @@ def parsed(text):
 
 
 def test_a_page_becomes_text_that_prometheus_reads():
-    page = Page()
+    page = MetricsPage()
     page.gauge("disk_free_bytes", "Bytes free", 5)
     page.counter("rpc_requests", "Requests served", 7, method='od"d\n')
     page.counter("rpc_requests", "Requests served", 8, method="ping")
     page.summary("fsync_seconds", "Time of fdatasync", 3, 0.25)
     page.table(
-        [Row("a", GAUGE, "a_bytes", "A"), Row("b", COUNTER, "b", "B"), Row("c", GAUGE, "c", "C")],
+        [
+            MetricSpec("a", GAUGE, "a_bytes", "A"),
+            MetricSpec("b", COUNTER, "b", "B"),
+            MetricSpec("c", GAUGE, "c", "C"),
+        ],
         {"a": 1, "b": 2, "other": 3},
     )
     text, kind = render(page.families)
@@ -94,7 +107,7 @@ async def test_silent_clients_keep_no_health_check_out():
     async with trio.open_nursery() as nursery:
         address = await nursery.start(server.run, "127.0.0.1", 0)
         port = int(address.rpartition(":")[2])
-        silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(CLIENTS + 1)]
+        silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(MAX_CONNECTIONS + 1)]
         with trio.fail_after(5):
             assert await silent[0].receive_some() == b""
             assert (await ask(address, b"GET /healthz HTTP/1.1\r\n\r\n"))[1] == b"ok\n"

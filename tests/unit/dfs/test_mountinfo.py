@@ -48,7 +48,7 @@ def test_links_are_followed_up_to_what_is_mounted(tmp_path, monkeypatch):
     (tmp_path / "to_m").symlink_to("link/m")
     (tmp_path / "loop").symlink_to("loop")
     looked = []
-    mounted = mountinfo.Mount("0:45", "/m", mountinfo.KIND, "dfs:v")
+    mounted = mountinfo.MountEntry("0:45", "/m", mountinfo.KIND, "dfs:v")
     wanted = tmp_path.resolve() / "real" / "m"
     monkeypatch.setattr(mountinfo, "mounts_at", lambda path: [mounted] if path == wanted else [])
     for name in ("stat", "lstat"):

@@ -2,12 +2,12 @@
 
 import pytest
 
-from dfs.pace import LONGEST_REST, MOST, WINDOW, Bandwidth, Meter, Tranquility
+from dfs.pace import LONGEST_REST, MAX_SPEEDUP, WINDOW, BandwidthLimit, RateMeter, Tranquility
 from tests.pinned import violates
 
 
 def test_a_meter_tells_rates_over_its_window_only():
-    meter = Meter()
+    meter = RateMeter()
     assert meter.rates(5.0) == (0.0, 0.0)
     for second in range(60):
         meter.add(float(second), 2, 100)
@@ -21,7 +21,7 @@ def test_a_meter_tells_rates_over_its_window_only():
 
 
 def test_a_meter_does_not_grow():
-    meter = Meter()
+    meter = RateMeter()
     for second in range(100_000):
         meter.add(float(second), 1)
     assert len(meter._buckets) <= WINDOW / 10 + 1
@@ -49,7 +49,7 @@ def check_bandwidth(cls):
         sent += 500
     assert 10_000 <= sent <= 12_000  # ten seconds, and one second's worth at the start
     assert brake.current(1e6) == 2000.0
-    assert brake.current(1e12) == 1000.0 * MOST
+    assert brake.current(1e12) == 1000.0 * MAX_SPEEDUP
     now, sent = 1000.0, 0
     while now < 1010.0:
         now += brake.delay(now, 500, 1e6)
@@ -62,7 +62,7 @@ def test_tranquility():
 
 
 def test_bandwidth():
-    check_bandwidth(Bandwidth)
+    check_bandwidth(BandwidthLimit)
 
 
 class DeafToTheQueue(Tranquility):
@@ -75,12 +75,12 @@ class Unbounded(Tranquility):
         return self.level * took * max(0.0, 1 - queue / self.deep)
 
 
-class DeafToTheBacklog(Bandwidth):
+class DeafToTheBacklog(BandwidthLimit):
     def current(self, backlog=0):
         return self.rate
 
 
-class Hoarder(Bandwidth):
+class Hoarder(BandwidthLimit):
     """Saves up what it did not use for ever."""
 
     def delay(self, now, size, backlog=0):

@@ -2,11 +2,11 @@
 
 import logging
 
-from dfs.repeats import LINES, Repeats
+from dfs.repeats import LINES, LogLimiter
 
 
 def test_a_message_is_logged_so_often_in_a_minute():
-    repeats = Repeats()
+    repeats = LogLimiter()
     written = []
 
     def log(message, when, *args):

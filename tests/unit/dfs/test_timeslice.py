@@ -10,7 +10,8 @@ from dfs import timeslice
 from dfs.rpc.processes import WorkerProcesses
 
 pytestmark = pytest.mark.skipif(
-    tuple(map(int, os.uname().release.split(".")[:2])) < (6, 12) or timeslice.wished() is None,
+    tuple(map(int, os.uname().release.split(".")[:2])) < (6, 12)
+    or timeslice.get_timeslice() is None,
     reason="Linux 6.12 takes such wishes, and we know how to tell it on some machines",
 )
 
@@ -24,14 +25,14 @@ def of(program):
 
 @pytest.mark.realtime
 async def test_a_worker_process_does_not_have_the_wish_of_its_daemon():
-    timeslice.wish(timeslice.USUAL)  # tests of mounts that ran here had another
-    usual = timeslice.wished()
-    assert timeslice.wish(timeslice.SHORT)
+    timeslice.set_timeslice(timeslice.DEFAULT)  # tests of mounts that ran here had another
+    usual = timeslice.get_timeslice()
+    assert timeslice.set_timeslice(timeslice.SHORT)
     try:
         async with WorkerProcesses() as processes:
-            assert await processes.run("dfs.timeslice:wished") == usual != timeslice.SHORT
+            assert await processes.run("dfs.timeslice:get_timeslice") == usual != timeslice.SHORT
     finally:
-        timeslice.wish(timeslice.USUAL)
+        timeslice.set_timeslice(timeslice.DEFAULT)
 
 
 def test_a_wish_holds_for_threads_and_children_until_it_is_taken_back():

@@ -8,7 +8,7 @@ import pytest
 
 from dfs import authority, configfile, usertext
 from dfs.admin.invitations import Invitation
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.client.connect import ClusterRef
 from dfs.errors import ConfigError
 from tests.unit.rpc.support import ID, make_credential
@@ -37,7 +37,7 @@ def test_the_configuration_file(save, tmp_path):
 @pytest.mark.parametrize("save", PASTED.values(), ids=PASTED)
 def test_cluster_files_and_credentials(save, tmp_path, monkeypatch):
     monkeypatch.delenv("DFS_CREDENTIAL", raising=False)
-    issuer = Authority.create(ID)
+    issuer = CertificateAuthority.create(ID)
     pem = make_credential(issuer, tmp_path / "made.pem").path.read_text()
     (cluster := tmp_path / "cluster.json").write_bytes(save(CLUSTER))
     (tmp_path / "credential.pem").write_bytes(save(pem))

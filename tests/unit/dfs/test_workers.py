@@ -8,14 +8,14 @@ import trio
 
 from dfs import codec
 from dfs.clock import SystemClock
-from dfs.env import Context
+from dfs.env import RequestContext
 from dfs.errors import Busy, InvalidArgument, NotFound
-from dfs.pace import Bandwidth
+from dfs.pace import BandwidthLimit
 from dfs.wire.catalogue import CHECKS
-from dfs.workers import STATUS, Observed, Worker, handlers, lines
+from dfs.workers import STATUS, ObservedLoop, Worker, handlers, lines
 
 ENV = SimpleNamespace(clock=SystemClock(), random=random.Random(1))
-CONTEXT = Context("test", 0, float("inf"), 1)
+CONTEXT = RequestContext("test", 0, float("inf"), 1)
 
 
 class Counter(Worker):
@@ -56,7 +56,7 @@ async def test_rounds_come_at_the_interval_and_when_woken():
 
 async def test_a_paused_worker_stops_between_steps_and_goes_on():
     w = Counter(first=0.0, steps=10, size=1000)
-    w.bandwidth = Bandwidth(1000.0)
+    w.bandwidth = BandwidthLimit(1000.0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(w.run)
         await trio.sleep(4.5)
@@ -77,7 +77,7 @@ async def test_a_paused_worker_stops_between_steps_and_goes_on():
 
 async def test_bandwidth_holds_a_round_back():
     w = Counter(first=0.0, steps=100, size=1 << 20)
-    w.bandwidth = Bandwidth(10 << 20)
+    w.bandwidth = BandwidthLimit(10 << 20)
     start = trio.current_time()
     await w.round()
     took = trio.current_time() - start
@@ -130,7 +130,7 @@ async def test_an_error_that_is_none_of_ours_ends_the_loop():
 async def test_the_list_and_the_steering():
     w = Counter()
     counts = {"items": 1000, "bytes": 0}
-    other = Observed("flush", ENV.clock, lambda: {**counts, "progress": "3 tables"})
+    other = ObservedLoop("flush", ENV.clock, lambda: {**counts, "progress": "3 tables"})
     methods = handlers(lambda: (w, other))
     (listed,), _ = methods["node.workers"](CONTEXT, (), b"")
     assert codec.unpack(codec.pack(listed)) == listed

@@ -14,7 +14,7 @@ import trio
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.errors import ConfigError, FsError, NoQuorum
-from dfs.fuse.answering import answering
+from dfs.fuse.answering import fuse_handler
 from dfs.fuse.grouped import GroupedOperations
 from dfs.fuse.invalidate import Invalidator
 from dfs.fuse.kernel import answers
@@ -23,7 +23,7 @@ from dfs.fuse.kernel.requests import _Fields
 from dfs.fuse.mount import MountOptions, check_system
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.operations import HANDLERS, Operations
-from dfs.fuse.program import Ready, main
+from dfs.fuse.program import ReadyNotifier, main
 from dfs.fuse.validity import SHORT
 from tests.unit.client.support import filesystem, new_home, write_file
 
@@ -71,7 +71,7 @@ class Told:
 
 
 async def answer(error):
-    @answering
+    @fuse_handler
     async def handler(self):
         raise error
 
@@ -91,7 +91,7 @@ async def test_every_error_becomes_an_errno(caplog):
 
 
 async def test_a_cancelled_handler_answers():
-    @answering
+    @fuse_handler
     async def handler(self):
         await trio.sleep_forever()
 
@@ -309,7 +309,7 @@ def test_whoever_started_us_is_told_why_not(tmp_path, capsys):
     with os.fdopen(read) as line:
         assert line.readline().startswith("error 27: cluster file")
     assert "dfs cluster init" in capsys.readouterr().err
-    Ready(None).report("nobody listens")
+    ReadyNotifier(None).report("nobody listens")
 
 
 async def test_a_file_that_another_client_made_first_is_not_opened_without_a_look():
@@ -375,7 +375,7 @@ async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does
         operations = GroupedOperations(fs, Told())
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.setxattr(ino, b"security.capability", b"all")
-        new = answers.Attributes()
+        new = answers.ReplyAttributes()
         new.st_mode, new.st_uid = 0o755, 7
         await operations.setattr(ino, new, _Fields(change), None, SimpleNamespace(pid=0, uid=0))
         assert len(await fs.listxattr(ino)) == left

@@ -8,7 +8,7 @@ import pytest
 import trio
 from pyfuse3 import FUSEError
 
-from dfs.fuse.again import repeat
+from dfs.fuse.again import replay_request
 from dfs.fuse.kernel import answers
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.protocol import Opcode
@@ -27,8 +27,8 @@ class Names:
 
     async def lookup(self, parent, name, _who):
         assert parent == PARENT
-        found = answers.Attributes()
-        for field in answers.Attributes.__slots__:
+        found = answers.ReplyAttributes()
+        for field in answers.ReplyAttributes.__slots__:
             setattr(found, field, 0)
         found.st_ino = self.names.get(name.decode(), 0)
         return found
@@ -48,8 +48,8 @@ async def again(opcode, body, error, minted=0, **names):
     async def handler(*_):
         raise FUSEError(error)
 
-    head = wire.Head(0, opcode, 2, PARENT, 0, 0, 0, 0)
-    return await repeat(Names(**names), handler, head, memoryview(body), minted)
+    head = wire.RequestHeader(0, opcode, 2, PARENT, 0, 0, 0, 0)
+    return await replay_request(Names(**names), handler, head, memoryview(body), minted)
 
 
 CREATES = {
@@ -116,7 +116,7 @@ async def test_a_name_that_others_have_given_to_another_file_is_not_taken_away(o
 
 async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
     home, who = new_home(), SimpleNamespace(pid=0, uid=0, gid=0)
-    head = wire.Head(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
+    head = wire.RequestHeader(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
     body = memoryview(wire.CREATE_IN.pack(os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o644, 0, 0) + b"f\0")
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         operations = Operations(fs, Told())
@@ -124,13 +124,13 @@ async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
         await operations.release(info.fh)
         await other.unlink(PARENT, b"f")
         await fs.session.refresh()
-        answer = await repeat(operations, None, head, body, entry.st_ino, done=True)
+        answer = await replay_request(operations, None, head, body, entry.st_ino, done=True)
         handle = wire.OPEN_OUT.unpack_from(answer, wire.ENTRY_OUT.size)[0]
         assert await operations.write(handle, 0, b"x") == 1
         await operations.release(handle)
         await operations.contention.unpin_all()
         await trio.sleep(60)  # now it is purged
         with pytest.raises(FUSEError) as e:
-            await repeat(operations, None, head, body, entry.st_ino, done=True)
+            await replay_request(operations, None, head, body, entry.st_ino, done=True)
         assert e.value.errno == errno.EIO
         await operations.contention.unpin_all()

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from dfs.fuse.alarm import PERIOD, Alarm
+from dfs.fuse.alarm import PERIOD, ReadAlarm
 
 
 @pytest.fixture
@@ -32,14 +32,14 @@ def interval():
 
 
 def test_it_ends_every_read(empty):
-    with Alarm() as alarm:
+    with ReadAlarm() as alarm:
         for _ in range(5):
             alarm.before_read()
             assert read(empty) == errno.EINTR
 
 
 def test_it_is_off_soon_after_the_last_read():
-    with Alarm() as alarm:
+    with ReadAlarm() as alarm:
         alarm.before_read()
         end = time.monotonic() + 5 * PERIOD
         while time.monotonic() < end:  # a request is handled: the next read may come at any time
@@ -57,7 +57,7 @@ def test_it_is_off_soon_after_the_last_read():
 def test_it_works_where_the_signal_was_blocked_and_gives_it_back(empty):
     before = signal.getsignal(signal.SIGALRM)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
-    with Alarm() as alarm:
+    with ReadAlarm() as alarm:
         alarm.before_read()
         assert read(empty) == errno.EINTR
     assert signal.getsignal(signal.SIGALRM) == before

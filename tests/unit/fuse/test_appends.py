@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.fuse.appends import Appends
+from dfs.fuse.appends import AppendTracker
 from dfs.fuse.handles import OpenInodes
-from dfs.fuse.sizes import Sizes
+from dfs.fuse.sizes import StaleSizes
 
 INO, THREAD, HANDLE = 7, 5, 3
 
@@ -35,8 +35,8 @@ class File:
 
 
 async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
-    file, sizes, inodes = File(b"by others"), Sizes(), OpenInodes()
-    appends = Appends(file, inodes, sizes, file)
+    file, sizes, inodes = File(b"by others"), StaleSizes(), OpenInodes()
+    appends = AppendTracker(file, inodes, sizes, file)
     sizes.changed(INO)
     sizes.expect_reopen(THREAD, INO)
     sizes.looked_up(THREAD, INO)
@@ -56,7 +56,7 @@ async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
 
 async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_next_one():
     file, inodes = File(b"by others"), OpenInodes()
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     appends.size_reported(INO, 9)  # the kernel has already chosen offset 0 for the first append
@@ -67,7 +67,7 @@ async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_ne
 
 async def test_who_takes_o_append_back_writes_where_he_says():
     file, inodes = File(b"12345"), OpenInodes()
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 5, b"6")
@@ -85,7 +85,7 @@ async def test_pages_in_the_wrong_place_are_gone_before_a_close_is_answered():
         waited.append(ino)
 
     file.wait_inode = wait_inode
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 5, b"6")
@@ -99,7 +99,7 @@ async def test_pages_in_the_wrong_place_are_gone_before_a_close_is_answered():
 
 async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
     file, inodes = File(b"12345"), OpenInodes()
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.set_flags(HANDLE, os.O_APPEND)  # it was given by fcntl
     await appends.write(HANDLE, 1, b"6")
@@ -116,7 +116,7 @@ async def test_where_the_kernel_marks_appends_nothing_has_to_be_guessed():
 
 async def test_a_request_that_ends_with_a_page_may_be_the_first_of_several():
     file, inodes = File(b"12345"), OpenInodes()
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 5, bytes(4091))
@@ -127,7 +127,7 @@ async def test_a_request_that_ends_with_a_page_may_be_the_first_of_several():
 @pytest.mark.parametrize(("length", "more"), [(4096, False), (8192, False), (128 << 10, True)])
 async def test_whole_pages_are_all_that_was_written_unless_they_fill_a_request(length, more):
     file, inodes = File(bytes(4096)), OpenInodes()
-    appends = Appends(file, inodes, Sizes(), file)
+    appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 4096, bytes(length))
@@ -137,7 +137,7 @@ async def test_whole_pages_are_all_that_was_written_unless_they_fill_a_request(l
 def test_who_opens_what_is_appended_to_here_and_elsewhere_reads_past_the_kernels_caches():
     """It does not take in a new size while an append is under way."""
     file = File(b"")
-    appends = Appends(file, OpenInodes(), Sizes(), file)
+    appends = AppendTracker(file, OpenInodes(), StaleSizes(), file)
     assert not appends.contested(INO)
     appends.opened(HANDLE, INO)
     assert appends.contested(INO)

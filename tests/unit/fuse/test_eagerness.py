@@ -1,7 +1,7 @@
 """A mount looks for the next request as long as that pays."""
 
 from dfs.fuse.kernel import eagerness
-from dfs.fuse.kernel.eagerness import MOST, Eagerness
+from dfs.fuse.kernel.eagerness import MAX_SKIPS, BusyPoller
 
 
 class Device:
@@ -9,7 +9,7 @@ class Device:
         self.now, self.there_from, self.polls = 0.0, float("inf"), 0
         monkeypatch.setattr(eagerness, "perf_counter", lambda: self.now)
         monkeypatch.setattr(eagerness.os, "sched_getaffinity", lambda _pid: range(processors))
-        self.eagerness = Eagerness(self.ready)
+        self.eagerness = BusyPoller(self.ready)
 
     def ready(self, _timeout):
         self.polls += 1
@@ -27,7 +27,7 @@ def test_it_looks_for_who_asks_again_soon_and_hardly_for_others(monkeypatch):
     began = device.now
     assert not any(device.request_after(1.0) for _ in range(1000))
     assert device.now - began < 1000 * (10e-6 + 3e-6)
-    assert all([device.request_after(50e-6) for _ in range(2 * MOST)][MOST:])
+    assert all([device.request_after(50e-6) for _ in range(2 * MAX_SKIPS)][MAX_SKIPS:])
 
 
 def test_with_one_processor_it_never_waits_and_finds_what_is_there(monkeypatch):

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 from dfs.fuse import held
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.kepthandles import KeptHandles
+from dfs.fuse.kepthandles import LoggedHandles
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.protocol import Opcode
 from dfs.fuse.operations import Operations
-from dfs.fuse.slate import Full, Slate
+from dfs.fuse.slate import HandoffLog, HandoffLogFull
 from dfs.fuse.unsaved import WRITTEN
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
 from tests.unit.fuse.test_adapter import Told
@@ -34,24 +34,24 @@ def arrive(desk, unique, opcode=Opcode.OPEN):
 
 
 async def test_a_handle_that_nobody_was_told_of_is_closed(file):
-    slate = Slate(file)
-    desk = held.KeptDesk(slate)
-    inodes = KeptHandles(slate, lambda: desk.at_hand, 0)
+    slate = HandoffLog(file)
+    desk = held.LoggedRequestBuffer(slate)
+    inodes = LoggedHandles(slate, lambda: desk.at_hand, 0)
     arrive(desk, 4)
     inodes.opened(1, 77, os.O_RDWR)
     desk.answered(4)
     arrive(desk, 6)
     inodes.opened(2, 77, os.O_RDWR)  # and then it was killed
 
-    slate = Slate(file)
-    desk = held.KeptDesk(slate)
+    slate = HandoffLog(file)
+    desk = held.LoggedRequestBuffer(slate)
     closed = []
 
     async def release(number):
         closed.append(number)
 
     desk.operations = SimpleNamespace(release=release)
-    desk.made((left.request, left.number) for left in KeptHandles(slate, int, 1).inherited)
+    desk.made((left.request, left.number) for left in LoggedHandles(slate, int, 1).inherited)
     (left,) = desk.inherited()
 
     async def handler(_head, _body):
@@ -64,8 +64,8 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
 
 
 async def test_who_makes_an_inode_is_known_after_another_request_was_read(file):
-    slate = Slate(file)
-    desk = held.KeptDesk(slate)
+    slate = HandoffLog(file)
+    desk = held.LoggedRequestBuffer(slate)
     arrive(desk, 4, Opcode.MKDIR)
     desk.park(wire.HEAD.size, trio.lowlevel.current_task())
     arrive(desk, 6)
@@ -77,7 +77,7 @@ async def test_who_makes_an_inode_is_known_after_another_request_was_read(file):
 
 
 async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
-    desk = held.KeptDesk(Slate(file))
+    desk = held.LoggedRequestBuffer(HandoffLog(file))
     arrive(desk, 4, Opcode.WRITE)
     desk.park(wire.HEAD.size, trio.lowlevel.current_task())
     arrive(desk, 6, Opcode.FSYNC)
@@ -95,7 +95,7 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
 
         async def process():
             """Serve, and find that the file was changed elsewhere."""
-            desk = held.KeptDesk(Slate(file))
+            desk = held.LoggedRequestBuffer(HandoffLog(file))
             operations = Operations(fs, Told())
             operations.expect(desk.astray, desk.gone)
             await operations.lookup(1, b"f", caller)
@@ -113,20 +113,20 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
         desk, operations = await process()  # the other one was killed
         arrive(desk, 6)
         assert (await operations.open(ino, os.O_RDONLY, caller)).fh
-        assert held.KeptDesk(Slate(file)).astray == [7]  # it may not come to answer
+        assert held.LoggedRequestBuffer(HandoffLog(file)).astray == [7]  # it may not come to answer
         desk.answered(6)
-        assert held.KeptDesk(Slate(file)).astray == []
+        assert held.LoggedRequestBuffer(HandoffLog(file)).astray == []
 
 
 def test_who_left_changes_is_named_however_many_died_since(file):
-    slate = Slate(file)
-    first = held._Heir(slate, Succession())
+    slate = HandoffLog(file)
+    first = held._Heir(slate, SessionRecovery())
     first.before_open(b"owner")
     first.after_open([])
     for n in range(9):  # each is killed before it serves
-        assert b"owner" in held._Heir(slate, Succession()).predecessors
-        held._Heir(slate, Succession()).before_open(b"%d" % n)
-    assert held._Heir(slate, Succession()).predecessors[0] == b"8"
+        assert b"owner" in held._Heir(slate, SessionRecovery()).predecessors
+        held._Heir(slate, SessionRecovery()).before_open(b"%d" % n)
+    assert held._Heir(slate, SessionRecovery()).predecessors[0] == b"8"
 
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
@@ -135,11 +135,11 @@ CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
 @contextlib.asynccontextmanager
 async def process(home, file, seed, *, delegate=False):
     """The one after those that have left something in the file."""
-    slate = Slate(file)
-    heir = held._Heir(slate, Succession())
+    slate = HandoffLog(file)
+    heir = held._Heir(slate, SessionRecovery())
     options = {"flush": False, "delegate": delegate, "succession": heir}
     async with filesystem(home, seed=seed, **options) as fs:
-        desk, changes = held.KeptDesk(slate), held._Changes(slate)
+        desk, changes = held.LoggedRequestBuffer(slate), held._Changes(slate)
         changes.desk, fs.files.dirty.unsaved = desk, changes
         fs.session.keep(changes)
         desk.operations = Operations(fs, Told())
@@ -181,7 +181,7 @@ async def test_what_was_done_and_not_answered_is_known_though_others_use_the_nam
         if arrived:  # others have moved it, and made another one
             await operations._fs.rename(1, b"a", 1, b"moved")
             await operations._fs.mkdir(1, b"a", 0o700)
-        head = wire.Head(0, Opcode.MKDIR, 4, 1, 0, 0, 7, 0)
+        head = wire.RequestHeader(0, Opcode.MKDIR, 4, 1, 0, 0, 7, 0)
         body = memoryview(wire.MKDIR_IN.pack(0o755, 0) + b"a\0")
 
         async def handler(*_):
@@ -194,7 +194,7 @@ async def test_what_was_done_and_not_answered_is_known_though_others_use_the_nam
         else:
             assert (await operations.lookup(1, b"a", CALLER)).st_ino == made[-1]
         desk.answered(4)
-        assert not [*Slate(file).records(held.DID)]
+        assert not [*HandoffLog(file).records(held.DID)]
 
 
 REMOVALS = {
@@ -227,7 +227,9 @@ async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
             await remove(operations)
             return b""
 
-        work = desk.replay(handler, wire.Head(0, opcode, 4, 1, 0, 0, 7, 0), memoryview(body))
+        work = desk.replay(
+            handler, wire.RequestHeader(0, opcode, 4, 1, 0, 0, 7, 0), memoryview(body)
+        )
         if arrived:
             assert await work == b""
         else:
@@ -255,7 +257,7 @@ async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(fi
         with contextlib.suppress(FUSEError):  # the process is killed before it answers
             await create(operations)
     async with process(home, file, 2, delegate=delegate) as (desk, operations):
-        head = wire.Head(0, Opcode.SETXATTR, 4, 1, 0, 0, 7, 0)
+        head = wire.RequestHeader(0, Opcode.SETXATTR, 4, 1, 0, 0, 7, 0)
         work = desk.replay(lambda *_: create(operations), head, memoryview(b""))
         if ours:
             assert await work == b""
@@ -279,7 +281,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
         info = await operations.open(ino, os.O_RDONLY, CALLER)
         assert bytes(await operations.read(info.fh, 0, 100)) == b"content"
         await operations.contention.unpin_all()
-        assert not [*Slate(file).records(held.AWAITED)]
+        assert not [*HandoffLog(file).records(held.AWAITED)]
 
 
 class Killed(BaseException):
@@ -287,7 +289,7 @@ class Killed(BaseException):
 
 
 APPEND = (
-    wire.Head(0, Opcode.WRITE, 4, 1, 0, 0, 7, 0),
+    wire.RequestHeader(0, Opcode.WRITE, 4, 1, 0, 0, 7, 0),
     memoryview(wire.WRITE_IN.pack(1, 0, 4, 0, 0, os.O_WRONLY | os.O_APPEND, 0) + b"line"),
 )
 
@@ -305,7 +307,7 @@ async def appender(operations, ino):
 @pytest.mark.parametrize("moment", ["read", "before the copy", "after the copy", "done"])
 @pytest.mark.parametrize("kills", [1, 2])
 async def test_an_interrupted_append_succeeds_once_beside_another_client(file, moment, kills):
-    def put(slate, kind, *record, put=Slate.put):
+    def put(slate, kind, *record, put=HandoffLog.put):
         if (kind, moment) == (WRITTEN, "before the copy"):
             raise Killed
         put(slate, kind, *record)
@@ -320,7 +322,7 @@ async def test_an_interrupted_append_succeeds_once_beside_another_client(file, m
                 handler = await appender(operations, ino)
                 arrive(desk, 4, Opcode.WRITE)
                 with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Killed):
-                    patch.setattr(Slate, "put", put)
+                    patch.setattr(HandoffLog, "put", put)
                     if moment != "read":
                         await (desk.replay(handler, *APPEND) if seed else handler())
         async with process(home, file, kills) as (desk, operations):
@@ -334,12 +336,12 @@ async def test_an_interrupted_append_succeeds_once_beside_another_client(file, m
 async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypatch, caplog):
     """The slate refused this append, or an earlier one, so only a commit can have the data."""
 
-    def put(slate, kind, *record, put=Slate.put):
+    def put(slate, kind, *record, put=HandoffLog.put):
         if kind == WRITTEN:
-            raise Full
+            raise HandoffLogFull
         put(slate, kind, *record)
 
-    monkeypatch.setattr(Slate, "put", put)
+    monkeypatch.setattr(HandoffLog, "put", put)
     home = new_home()
     async with process(home, file, 1) as (desk, operations):
         ino = await write_file(operations._fs, 1, b"f", b"")
@@ -364,6 +366,6 @@ async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(fil
         arrive(desk, 4, Opcode.RENAME2)
         await operations.rename(1, b"a", 1, b"b", 2, CALLER)
     async with process(home, file, 2) as (desk, operations):
-        head = wire.Head(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
+        head = wire.RequestHeader(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
         body = memoryview(wire.RENAME2_IN.pack(1, 2) + b"a\0b\0")
         assert await desk.replay(None, head, body) == b""

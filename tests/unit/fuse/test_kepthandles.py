@@ -11,14 +11,14 @@ import trio
 
 from dfs.errors import FsError
 from dfs.fuse.inoderecords import InodeRecords
-from dfs.fuse.kepthandles import KeptHandles
-from dfs.fuse.keptlocks import KeptLocks
-from dfs.fuse.kernel.locks import Lock
-from dfs.fuse.slate import Slate
+from dfs.fuse.kepthandles import LoggedHandles
+from dfs.fuse.keptlocks import LoggedLocks
+from dfs.fuse.kernel.locks import KernelLock
+from dfs.fuse.slate import HandoffLog
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 OWNER, PID = 7, 1234
-LOCK = Lock(0, 9, fcntl.F_WRLCK, PID)
+LOCK = KernelLock(0, 9, fcntl.F_WRLCK, PID)
 
 
 @pytest.fixture
@@ -31,12 +31,12 @@ def file():
 @contextlib.asynccontextmanager
 async def process(home, file, starts):
     """(file system, handles, locks) of the process after `starts` others."""
-    slate = Slate(file)
+    slate = HandoffLog(file)
     async with filesystem(home, seed=starts, flush=False) as fs:
         fs.session.locks.keep_local()  # the fake home has no locks
-        handles = KeptHandles(slate, int, starts)
+        handles = LoggedHandles(slate, int, starts)
         handles.reopen(fs)
-        locks = KeptLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), slate)
+        locks = LoggedLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), slate)
         locks.restore({left.number: left.ino for left in handles.inherited})
         yield fs, handles, locks
 
@@ -54,11 +54,11 @@ async def error_of(work):
 
 def test_inode_numbers_of_64_bits_have_records_of_their_own(file):
     inos = [5, 5 | 1 << 56, 5 | 1 << 63]
-    records = InodeRecords(Slate(file), 24)
+    records = InodeRecords(HandoffLog(file), 24)
     for ino in inos:
         records.put(ino, b"%d" % ino)
-    InodeRecords(Slate(file), 24).drop(inos[1])
-    assert dict(InodeRecords(Slate(file), 24).items()) == {i: b"%d" % i for i in inos[::2]}
+    InodeRecords(HandoffLog(file), 24).drop(inos[1])
+    assert dict(InodeRecords(HandoffLog(file), 24).items()) == {i: b"%d" % i for i in inos[::2]}
 
 
 async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process(file):

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from dfs.fuse import lineage as module
-from dfs.fuse.lineage import KEPT, Lineage, lineage
+from dfs.fuse.lineage import RETENTION_NS, SessionFiles, session_files
 
 NOW = 10**18
 A, B, C = (bytes([i]) * 16 for i in range(3))
@@ -14,7 +14,7 @@ A, B, C = (bytes([i]) * 16 for i in range(3))
 @pytest.fixture
 def start(tmp_path):
     """`start(volume)`: the lineage of a mount process, `die(it)`: its end."""
-    return lambda volume="v", now=NOW: Lineage(tmp_path / "run", volume, now)
+    return lambda volume="v", now=NOW: SessionFiles(tmp_path / "run", volume, now)
 
 
 def die(process):
@@ -73,10 +73,10 @@ def test_files_of_another_boot_are_left_alone_until_they_are_old(start, monkeypa
     monkeypatch.setattr(module, "_BOOT", other)
     (file,) = (tmp_path / "run").iterdir()
     os.utime(file, ns=(NOW, NOW))
-    with start(now=NOW + KEPT) as two:
+    with start(now=NOW + RETENTION_NS) as two:
         assert two.before == ()
         assert file.exists()
-    with start(now=NOW + KEPT + 1) as two:
+    with start(now=NOW + RETENTION_NS + 1) as two:
         assert two.before == ()
         assert not file.exists()
 
@@ -91,7 +91,7 @@ def test_what_cannot_be_read_is_passed_over(start, tmp_path, content):
 def test_a_mount_without_a_place_for_it_goes_on(tmp_path, caplog):
     (tmp_path / "file").touch()
     for directory in (None, str(tmp_path / "file" / "run")):
-        with lineage(directory, "v") as nobody:
+        with session_files(directory, "v") as nobody:
             assert nobody.predecessors == ()
             nobody.before_open(A)
     assert "wait for 15 s" in caplog.text

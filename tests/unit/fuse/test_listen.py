@@ -7,7 +7,7 @@ import signal
 import pytest
 import trio
 
-from dfs.fuse.alarm import Alarm
+from dfs.fuse.alarm import ReadAlarm
 from dfs.fuse.listen import STREAK, Listener, devices, first_wait
 
 pytestmark = pytest.mark.realtime
@@ -18,7 +18,7 @@ class Pipe:
 
     def __init__(self):
         self.out, self.into = os.pipe()
-        self.alarm = Alarm()
+        self.alarm = ReadAlarm()
         self.listener = Listener(self.out, self.alarm)
         self.served = []  # (worker, request)
 

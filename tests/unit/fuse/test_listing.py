@@ -6,7 +6,7 @@ import pyfuse3
 import pytest
 
 from dfs.fuse import bare
-from dfs.fuse.listing import LARGE, SHARE, Listing, Listings
+from dfs.fuse.listing import LARGE, SHARE, LargeListing, LargeListings
 from tests.pinned import violates
 
 
@@ -18,7 +18,7 @@ def names_only(listing, pages):
 
 
 def test_who_reads_names_only_is_shown_names_only():
-    names_only(Listing(7), 5)
+    names_only(LargeListing(7), 5)
 
 
 def follow_who_looks(listing):
@@ -43,10 +43,10 @@ def follow_who_looks(listing):
 
 
 def test_who_looks_gets_attributes_as_long_as_it_looks():
-    follow_who_looks(Listing(7))
+    follow_who_looks(LargeListing(7))
 
 
-class AnyLookup(Listing):
+class AnyLookup(LargeListing):
     """Takes any name for the one that was shown bare."""
 
     __slots__ = ()
@@ -55,7 +55,7 @@ class AnyLookup(Listing):
         self._looked += 1
 
 
-class FirstLookup(Listing):
+class FirstLookup(LargeListing):
     """One lookup is enough."""
 
     __slots__ = ()
@@ -65,7 +65,7 @@ class FirstLookup(Listing):
         return super().next_page()
 
 
-class Deaf(Listing):
+class Deaf(LargeListing):
     """Shows attributes to nobody."""
 
     __slots__ = ()
@@ -88,7 +88,7 @@ def test_broken_judgements_are_seen(mutant, violation):
 
 
 def test_readers_of_large_directories_are_told_apart():
-    listings = Listings()
+    listings = LargeListings()
     listings.begin(1, 7, LARGE)
     assert listings.get(1) is None
     listings.begin(1, 7, LARGE + 1)

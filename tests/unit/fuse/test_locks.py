@@ -7,13 +7,13 @@ import fcntl
 import pytest
 import trio
 
-from dfs.client.data.filelocks import Claim
+from dfs.client.data.filelocks import LockClaim
 from dfs.errors import FsError
-from dfs.fuse.barrier import Barrier
+from dfs.fuse.barrier import LockBarrier
 from dfs.fuse.inodes import InodeTable
-from dfs.fuse.kernel.locks import Lock
+from dfs.fuse.kernel.locks import KernelLock
 from dfs.fuse.locks import MountLocks
-from dfs.fuse.sizes import Sizes
+from dfs.fuse.sizes import StaleSizes
 from dfs.ids import ROOT_INO
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
@@ -45,14 +45,14 @@ async def changed_file():
     async with filesystem(new_home()) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"12345")
         closed = await write_file(fs, ROOT_INO, b"closed", b"1")
-        kernel, sizes, inodes = Kernel(), Sizes(), InodeTable()
+        kernel, sizes, inodes = Kernel(), StaleSizes(), InodeTable()
         inodes.looked_up(ino, items.entry_key(ROOT_INO, 1), b"f")
         sizes.changed(ino, closed)
-        locks = MountLocks(fs, Barrier(fs, kernel, sizes, inodes, kernel))
+        locks = MountLocks(fs, LockBarrier(fs, kernel, sizes, inodes, kernel))
         handle = await fs.open(ino, writable=True)
 
         async def take(owner):
-            wanted = Lock(owner, owner, fcntl.F_WRLCK, 1)
+            wanted = KernelLock(owner, owner, fcntl.F_WRLCK, 1)
             await locks.set(ino, handle, owner, wanted, flock=False, wait=True)
             kernel.asked.append("granted")
 
@@ -88,5 +88,5 @@ async def test_a_close_concerns_the_locks_of_its_own_file_only():
             (await fs.create(ROOT_INO, name, 0o644, exclusive=False))[1]
             for name in (b"database", b"database", b"journal")
         ]
-        await fs.lock(handles[0], Claim(1))
+        await fs.lock(handles[0], LockClaim(1))
         assert [*map(MountLocks(fs, None).has_no_locks, handles)] == [False, False, True]

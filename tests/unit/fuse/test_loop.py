@@ -13,7 +13,7 @@ from pyfuse3 import FUSEError
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import protocol as wire
 from dfs.fuse.kernel.loop import STREAK, RequestLoop
-from dfs.fuse.kernel.protocol import Feature, Opcode
+from dfs.fuse.kernel.protocol import InitFeature, Opcode
 from dfs.fuse.listen import first_wait
 
 pytestmark = pytest.mark.realtime
@@ -31,7 +31,7 @@ class Kernel:
         handlers = [None] * wire.OPCODES
         handlers[READ] = handlers[LOCK] = handlers[Opcode.LSEEK] = self.handle
         handlers[Opcode.FORGET] = self.forget
-        self.loop = RequestLoop(self.device, handlers, Feature.BIG_WRITES, **options)
+        self.loop = RequestLoop(self.device, handlers, InitFeature.BIG_WRITES, **options)
 
     async def handle(self, head, body):
         """Says what it got, after a wait if a gate is in its way."""
@@ -95,7 +95,7 @@ async def test_requests_are_answered_until_the_end(kernel, caplog):
         nursery.start_soon(k.loop.serve)
         number, said = (await k.answers(1))[0]
         assert (number, wire.INIT_OUT.unpack(said)[:2]) == (1, (7, wire.MINOR))
-        assert k.loop.agreement.features == Feature.BIG_WRITES
+        assert k.loop.agreement.features == InitFeature.BIG_WRITES
         k.ask(2, b"a")
         k.ask(0, b"forget", Opcode.FORGET)
         k.ask(3, b"refuse")

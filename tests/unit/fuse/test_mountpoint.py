@@ -11,10 +11,10 @@ import trio
 
 from dfs.errors import ConfigError
 from dfs.fuse import mountpoint
-from dfs.fuse.mountpoint import claimed
-from dfs.mountinfo import Mount
+from dfs.fuse.mountpoint import lock_mountpoint
+from dfs.mountinfo import MountEntry
 
-OURS = Mount("0:45", "/m", "fuse.dfs", "dfs:photos")
+OURS = MountEntry("0:45", "/m", "fuse.dfs", "dfs:photos")
 
 
 def lock(path):
@@ -39,7 +39,7 @@ async def test_of_two_that_mount_at_once_the_second_is_told_what_the_first_mount
 
     async def mount():
         try:
-            async with claimed(str(tmp_path)):
+            async with lock_mountpoint(str(tmp_path)):
                 assert not mounted
                 await trio.sleep(0.5)  # longer than any mount takes
                 mounted.append(OURS)
@@ -59,11 +59,11 @@ async def test_who_waits_mounts_when_the_first_fails(tmp_path, mounted):
     async with trio.open_nursery() as nursery:
 
         async def second():
-            async with claimed(str(tmp_path)):
+            async with lock_mountpoint(str(tmp_path)):
                 mounted.append(OURS)
 
         async def first():
-            async with claimed(str(tmp_path)):
+            async with lock_mountpoint(str(tmp_path)):
                 nursery.start_soon(second)
                 await trio.sleep(0.5)
                 raise ConfigError("libfuse")
@@ -77,10 +77,10 @@ async def test_who_waits_mounts_when_the_first_fails(tmp_path, mounted):
 async def test_a_process_that_does_not_come_to_mount_is_not_waited_for_for_ever(tmp_path):
     held = lock(tmp_path)
     with pytest.raises(ConfigError, match=r"locked by another process.*10 s"):
-        async with claimed(str(tmp_path)):
+        async with lock_mountpoint(str(tmp_path)):
             pass
     os.close(held)
-    async with claimed(str(tmp_path)):
+    async with lock_mountpoint(str(tmp_path)):
         with pytest.raises(BlockingIOError):
             lock(tmp_path)
     os.close(lock(tmp_path))  # a mount that stands, or was detached, holds no lock
@@ -96,7 +96,7 @@ input()
 
 def test_the_lock_ends_with_its_process(tmp_path):
     async def claim():
-        async with claimed(str(tmp_path)):
+        async with lock_mountpoint(str(tmp_path)):
             pass
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -111,10 +111,10 @@ def test_the_lock_ends_with_its_process(tmp_path):
 
 async def test_any_file_system_that_is_mounted_is_in_the_way_and_named():
     with pytest.raises(ConfigError, match=r"/proc is busy: proc \(proc\) is mounted there"):
-        async with claimed("/proc"):
+        async with lock_mountpoint("/proc"):
             pass
     with pytest.raises(ConfigError, match="/proc/self/none is not usable: No such file"):
-        async with claimed("/proc/self/none"):
+        async with lock_mountpoint("/proc/self/none"):
             pass
 
 
@@ -125,6 +125,6 @@ async def test_a_directory_that_cannot_be_locked_is_used_all_the_same(
         raise OSError(9, "Bad file descriptor")  # what NFS says
 
     monkeypatch.setattr(mountpoint.fcntl, "flock", refuse)
-    async with claimed(str(tmp_path)):
+    async with lock_mountpoint(str(tmp_path)):
         pass
     assert "cannot be locked: Bad file descriptor" in caplog.text

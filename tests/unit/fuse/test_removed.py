@@ -6,7 +6,7 @@ import pytest
 
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.errors import FsError
-from dfs.fuse.removed import Removed
+from dfs.fuse.removed import RemovedInodes
 from dfs.volume.items import DIR, FIFO, Inode
 
 
@@ -15,7 +15,7 @@ def attr(ino, kind, nlink):
 
 
 def test_only_what_lost_its_last_name_is_remembered():
-    removed = Removed()
+    removed = RemovedInodes()
     removed.add(attr(10, FIFO, 2), 7)
     assert 10 not in removed
     removed.add(attr(10, FIFO, 1), 7)
@@ -31,7 +31,7 @@ def test_only_what_lost_its_last_name_is_remembered():
 
 
 def test_only_a_missing_inode_is_answered_from_memory():
-    removed = Removed()
+    removed = RemovedInodes()
     removed.add(attr(10, FIFO, 1), 7)
     with pytest.raises(FsError) as caught:
         removed.attributes_or_raise(fs_error(errno.EIO), 10)
@@ -39,7 +39,7 @@ def test_only_a_missing_inode_is_answered_from_memory():
 
 
 def test_changes_stay_while_it_is_held():
-    removed = Removed()
+    removed = RemovedInodes()
     removed.add(attr(10, FIFO, 1), 7)
     held = removed.attributes_or_raise(fs_error(errno.ESTALE), 10)
     removed.change(held, {"mode": 0o600, "uid": None, "mtime": 9}, 8)

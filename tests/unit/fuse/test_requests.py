@@ -9,8 +9,8 @@ import pytest
 
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import Lock
-from dfs.fuse.kernel.requests import Requests
+from dfs.fuse.kernel.locks import KernelLock
+from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.locks import MountLocks
 from dfs.fuse.operations import Operations
 from tests.unit.client.support import filesystem, new_home, write_file
@@ -34,12 +34,14 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         operations = Operations(fs, Told())
         operations.locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
-        requests = Requests(operations)
+        requests = RequestDecoder(operations)
         ino = await write_file(fs, 1, b"f", b"x")
         here = await write_file(fs, 1, b"here", b"x")
         fh = (await operations.open(ino, os.O_RDWR, CALLER)).fh
         whole = (await operations.open(here, os.O_RDWR, CALLER)).fh
-        await operations.locks.set(ino, fh, 1, Lock(0, 9, fcntl.F_WRLCK, 1), flock=False, wait=True)
+        await operations.locks.set(
+            ino, fh, 1, KernelLock(0, 9, fcntl.F_WRLCK, 1), flock=False, wait=True
+        )
         await other.session.refresh()
         unlink = other.namespace.unlink
         await other.session.transact(lambda txn: unlink(txn, 1, b"f", 1, lambda _: False))
@@ -85,7 +87,7 @@ async def test_a_request_is_read_before_anything_waits():
             body[:] = wire.GETATTR_IN.pack(wire.OF_HANDLE, 1)
             raise FUSEError(errno.ESTALE)
 
-    assert await told(Requests(Waits()), "getattr", body, 7) == errno.ESTALE
+    assert await told(RequestDecoder(Waits()), "getattr", body, 7) == errno.ESTALE
 
 
 @pytest.mark.parametrize(
@@ -95,7 +97,7 @@ async def test_the_flags_of_setxattr_are_judged_by_the_commit(flag, refusal):
     """Another client creates or removes the attribute while this request is under way."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        requests = Requests(Operations(fs, Told(), xattrs=True))
+        requests = RequestDecoder(Operations(fs, Told(), xattrs=True))
         ino = await write_file(fs, 1, b"f", b"x")
         if flag == os.XATTR_REPLACE:
             await fs.setxattr(ino, b"user.a", b"old")

@@ -4,7 +4,13 @@ import pytest
 import trio
 
 from dfs.fuse.pidless import CAREFUL
-from dfs.fuse.sizes import BACK, DOUBT, MOMENT, MOST, Sizes
+from dfs.fuse.sizes import (
+    ABSENT_RETRY_WINDOW,
+    LATE_REPLY_WINDOW,
+    MAX_TRACKED,
+    RETRY_WINDOW,
+    StaleSizes,
+)
 
 
 def opens(sizes, thread, ino):
@@ -19,7 +25,7 @@ def opens(sizes, thread, ino):
 
 
 async def test_a_size_is_right_once_it_was_asked_for_and_until_the_next_change():
-    sizes = Sizes()
+    sizes = StaleSizes()
     assert opens(sizes, 5, 1)
     for _ in range(3):
         sizes.changed(1)
@@ -31,12 +37,12 @@ async def test_a_size_is_right_once_it_was_asked_for_and_until_the_next_change()
     assert not opens(sizes, 5, 1)
     assert opens(sizes, 5, 1)  # by /proc/self/fd: nothing was looked up
     assert not opens(sizes, 6, 1)
-    await trio.sleep(BACK)
+    await trio.sleep(RETRY_WINDOW)
     assert not opens(sizes, 6, 1)  # that one never came back
 
 
 async def test_a_change_that_comes_meanwhile_counts_for_the_next():
-    sizes = Sizes()
+    sizes = StaleSizes()
     sizes.changed(1)
     assert not opens(sizes, 5, 1)
     sizes.changed(1)
@@ -46,14 +52,14 @@ async def test_a_change_that_comes_meanwhile_counts_for_the_next():
 
 
 async def test_a_new_size_is_in_doubt_while_another_thread_may_have_an_old_one():
-    sizes = Sizes()
+    sizes = StaleSizes()
     assert not sizes.may_be_stale(1)
     sizes.changed(1)
     assert not opens(sizes, 5, 1)
     sizes.looked_up(5, 1)
     assert opens(sizes, 5, 1)
     assert sizes.may_be_stale(1)
-    await trio.sleep(DOUBT)
+    await trio.sleep(LATE_REPLY_WINDOW)
     assert not sizes.may_be_stale(1)
 
 
@@ -61,7 +67,7 @@ async def test_a_new_size_is_in_doubt_while_another_thread_may_have_an_old_one()
 @pytest.mark.parametrize("order", ["0011", "0101", "0110"])
 async def test_threads_that_are_all_number_0_get_in_the_second_time(inos, order):
     """As those of other containers are."""
-    sizes = Sizes()
+    sizes = StaleSizes()
     sizes.changed(1, 2)
     tried = [0, 0]
     for who in map(int, order):
@@ -72,7 +78,7 @@ async def test_threads_that_are_all_number_0_get_in_the_second_time(inos, order)
 
 
 async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():
-    sizes = Sizes()
+    sizes = StaleSizes()
     sizes.changed(1, 3)
     assert not opens(sizes, 0, 1)
     sizes.looked_up(0, 2, sizes.last_change)  # the name stands for another file now
@@ -86,36 +92,36 @@ async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():
 
 
 async def test_few_are_remembered():
-    sizes = Sizes()
-    sizes.changed(*range(2 * MOST))
-    for ino in range(2 * MOST):
+    sizes = StaleSizes()
+    sizes.changed(*range(2 * MAX_TRACKED))
+    for ino in range(2 * MAX_TRACKED):
         assert not opens(sizes, 1, ino)
-    assert len(sizes._sent) == MOST
-    assert opens(sizes, 1, 2 * MOST - 1)
+    assert len(sizes._sent) == MAX_TRACKED
+    assert opens(sizes, 1, 2 * MAX_TRACKED - 1)
 
 
 async def test_who_was_sent_back_may_have_to_wait_for_the_cluster():
-    sizes = Sizes()
+    sizes = StaleSizes()
     sizes.changed(1, 2)
     assert not opens(sizes, 5, 1)
-    await trio.sleep(BACK / 2)
+    await trio.sleep(RETRY_WINDOW / 2)
     sizes.looked_up(5, 1)
     assert opens(sizes, 5, 1)
     sizes.expect_retry(5)
-    await trio.sleep(BACK / 2)
+    await trio.sleep(RETRY_WINDOW / 2)
     sizes.looked_up(5, 0)  # there is nothing: so the program goes on to something else
-    await trio.sleep(MOMENT)
+    await trio.sleep(ABSENT_RETRY_WINDOW)
     assert not opens(sizes, 5, 2)
 
 
 async def test_a_mount_may_stand_still_before_who_was_sent_back_comes():
     """Its process was stopped, say; the kernel keeps the request until it goes on."""
-    sizes = Sizes()
+    sizes = StaleSizes()
     sizes.changed(1, 2)
     assert not opens(sizes, 5, 1)
     sizes.expect_retry(6)
     sizes.looked_up(5, 1)
     sizes.looked_up(6, 2)
-    await trio.sleep(BACK / 2)
+    await trio.sleep(RETRY_WINDOW / 2)
     assert opens(sizes, 5, 1)
     assert opens(sizes, 6, 2)

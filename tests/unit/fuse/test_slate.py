@@ -7,7 +7,7 @@ import pytest
 
 from dfs.errors import ConfigError
 from dfs.fuse import slate as module
-from dfs.fuse.slate import SPACES, Full, Slate
+from dfs.fuse.slate import SPACES, HandoffLog, HandoffLogFull
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeyp
     monkeypatch.setattr(module, "TIDY", 4096)
     monkeypatch.setattr(module, "RESERVE", 4096)
     random = Random(seed)
-    slate, model = Slate(file, 1 << 16), {}
+    slate, model = HandoffLog(file, 1 << 16), {}
     for step in range(2000):
         kind, number = random.randint(1, 3), random.randrange(40)
         if random.random() < 0.6:
@@ -35,7 +35,7 @@ def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeyp
             try:
                 slate.put(kind, number, data[:3], memoryview(data)[3:])
                 model[kind, number] = data
-            except Full:
+            except HandoffLogFull:
                 assert sum(map(len, model.values())) > 40_000
         else:
             numbers = [number, *(random.randrange(40) for _ in range(random.randrange(9)))]
@@ -44,14 +44,14 @@ def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeyp
                 model.pop((kind, n), None)
         if step % 50 == 0:
             assert contents(slate) == model
-            other = Slate(file, 1 << 16)
+            other = HandoffLog(file, 1 << 16)
             assert contents(other) == model
             assert other.statistics() == slate.statistics()
             slate = other
 
 
 def test_memory_of_what_was_dropped_goes_back(file):
-    slate = Slate(file)
+    slate = HandoffLog(file)
     data = bytes(1 << 20)
     for i in range(200):
         slate.put(1, i, data)
@@ -61,20 +61,20 @@ def test_memory_of_what_was_dropped_goes_back(file):
 
 def test_records_keep_their_order(file, monkeypatch):
     monkeypatch.setattr(module, "TIDY", 100)
-    slate = Slate(file, 1 << 21)
+    slate = HandoffLog(file, 1 << 21)
     for i in (3, 1, 2, 9):
         slate.put(1, i, b"x")
     slate.drop(1, 9)
     slate._move()
     assert (
         [n for n, _ in slate.records(1)]
-        == [n for n, _ in Slate(file, 1 << 21).records(1)]
+        == [n for n, _ in HandoffLog(file, 1 << 21).records(1)]
         == [3, 1, 2]
     )
 
 
 def test_another_version_is_refused(file):
-    Slate(file, 1 << 21)._words[1] = 7
+    HandoffLog(file, 1 << 21)._words[1] = 7
     with pytest.raises(ConfigError, match="another dfs version"):
-        Slate(file, 1 << 21)
+        HandoffLog(file, 1 << 21)
     assert SPACES % 4096 == 0

@@ -5,14 +5,14 @@ import os
 import pytest
 import trio
 
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 from dfs.errors import FsError
-from dfs.fuse.slate import Slate
-from dfs.fuse.unsaved import KeptChanges
+from dfs.fuse.slate import HandoffLog
+from dfs.fuse.unsaved import LoggedChanges
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 
-class Heir(Succession):
+class Heir(SessionRecovery):
     """Of the client that opened its session under the last of these nonces."""
 
     def __init__(self, nonces):
@@ -25,12 +25,12 @@ class Heir(Succession):
 @pytest.fixture
 def slate():
     file = os.memfd_create("slate")
-    yield lambda: Slate(file, 1 << 22)
+    yield lambda: HandoffLog(file, 1 << 22)
     os.close(file)
 
 
 async def restored(fs, slate, heir):
-    changes = KeptChanges(slate())
+    changes = LoggedChanges(slate())
     fs.files.dirty.unsaved = changes
     fs.session.keep(changes)
     return await changes.restore(fs, next(iter(heir.last_commits), ()), lambda _known: None)

@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.client.session.delegation import LEASE
+from dfs.client.session.delegation import LEASE_SECONDS
 from dfs.fuse import validity
 from dfs.fuse.operations import Operations
-from dfs.fuse.validity import SHORT, Keeps, Validity
-from dfs.ids import PAST_INO, ROOT_INO
+from dfs.fuse.validity import SHORT, CacheValidity, ListingCache
+from dfs.ids import HISTORY_INO, ROOT_INO
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
 
@@ -25,7 +25,7 @@ def entries(*names):
 
 @contextlib.asynccontextmanager
 async def delegated(expire, expires=True):
-    """A volume that is delegated, its home, and a `Validity` that runs."""
+    """A volume that is delegated, its home, and a `CacheValidity` that runs."""
     home = new_home()
     home.delegates = True
     async with filesystem(home, delegate=True) as fs, trio.open_nursery() as nursery:
@@ -34,7 +34,7 @@ async def delegated(expire, expires=True):
         with trio.fail_after(5):
             while not fs.session.here:
                 await fs.session.refresh()
-        known = Validity(fs.session, expire)
+        known = CacheValidity(fs.session, expire)
         known.expires = lambda: expires
         nursery.start_soon(known.run)
         await trio.lowlevel.checkpoint()
@@ -49,10 +49,10 @@ async def test_nobody_changes_a_name_that_the_kernel_relies_on():
         told.append((dict(names), list(changed)))
 
     async with delegated(expire) as (home, fs, known):
-        assert LEASE - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE
-        assert LEASE - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE
-        assert LEASE - 2 < known.for_entry(7, b"", 7) <= LEASE
-        assert LEASE - 2 < known.for_listing(5, entries(b"a", b"b")) <= LEASE
+        assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_entry(7, b"", 7) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_listing(5, entries(b"a", b"b")) <= LEASE_SECONDS
         known.renamed((5, b"b"), (6, b"new name"), 9)
         known.renamed((8, b"not told"), (6, b"neither"), 9)
         assert not told
@@ -86,10 +86,10 @@ async def test_a_page_that_is_being_filled_is_waited_for():
 
 
 async def test_what_is_valid_for_a_second_only(monkeypatch):
-    monkeypatch.setattr(validity, "MOST", 3)
+    monkeypatch.setattr(validity, "MAX_NAMES", 3)
     async with delegated(lambda names: None) as (_, _, known):
-        assert known.for_entry(PAST_INO + 1, b"new state", 0) == SHORT
-        assert known.for_entry(ROOT_INO, b".snapshots", PAST_INO) == SHORT
+        assert known.for_entry(HISTORY_INO + 1, b"new state", 0) == SHORT
+        assert known.for_entry(ROOT_INO, b".snapshots", HISTORY_INO) == SHORT
         assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3", b"4")) == SHORT
         for n in range(3):
             assert known.for_entry(ROOT_INO, b"%d" % n, 7) > SHORT
@@ -100,21 +100,21 @@ async def test_what_is_valid_for_a_second_only(monkeypatch):
     async with delegated(lambda names: None, expires=False) as (_, _, known):
         assert known.for_entry(ROOT_INO, b"f1", 7) == SHORT
     async with filesystem(new_home()) as fs:
-        assert Validity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == SHORT
+        assert CacheValidity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == SHORT
 
 
 async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
     async with delegated(lambda names: None) as (home, _, known):
-        assert known.keeps(5) == Keeps.NEXT
+        assert known.keeps(5) == ListingCache.NEXT
         known.listing(5, known.for_listing(5, entries(b"a")))
-        assert (known.keeps(5), known.keeps(6)) == (Keeps.OLD, Keeps.NEXT)
+        assert (known.keeps(5), known.keeps(6)) == (ListingCache.OLD, ListingCache.NEXT)
         known.listing(5, 1.001)
         await trio.sleep(0.01)
-        assert known.keeps(5) == Keeps.NEXT
+        assert known.keeps(5) == ListingCache.NEXT
         known.listing(5, 10.0)
         home.recall(b"v" * 16)
         await trio.sleep(0.7)
-        assert known.keeps(5) == Keeps.NOTHING
+        assert known.keeps(5) == ListingCache.NOTHING
 
 
 async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed():
@@ -131,6 +131,6 @@ async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed()
 
 async def test_an_exclusive_mount_is_told_nothing():
     async with filesystem(new_home(), mode="rwx") as fs:
-        known = Validity(fs.session, None)
-        assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE - 2
-        assert Validity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT
+        known = CacheValidity(fs.session, None)
+        assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE_SECONDS - 2
+        assert CacheValidity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.authority import FILE, Authority, new_key
+from dfs.authority import FILE, CertificateAuthority, new_key
 from dfs.cluster.map import ClusterMap
 from dfs.disk import RealDisk
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
@@ -28,7 +28,7 @@ def clock():
 @pytest.fixture
 def admission(tmp_path, clock):
     disk = RealDisk(tmp_path)
-    disk.write_atomic(FILE, Authority.create(MAP.cluster_id).pem)
+    disk.write_atomic(FILE, CertificateAuthority.create(MAP.cluster_id).pem)
     return Admission(SimpleNamespace(disk=disk, clock=clock), lambda: MAP)
 
 

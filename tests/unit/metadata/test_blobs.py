@@ -7,17 +7,17 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dfs.clock import SystemClock
-from dfs.env import Context, Env
+from dfs.env import Env, RequestContext
 from dfs.errors import Corrupt, DiskFull, InvalidArgument
 from dfs.hashing import digest
 from dfs.metadata import blobs as module
-from dfs.metadata.blobs import PREFIX, REPLY, Blobs
-from dfs.metadata.digests import BLOBS, Digests, partition_of_row, recompute
+from dfs.metadata.blobs import PREFIX, REPLY, BlobService
+from dfs.metadata.digests import BLOBS, PartitionDigests, partition_of_row, recompute
 from dfs.metadata.store.engine import Store
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-CONTEXT = Context("test", 0, 0.0, 0)
+CONTEXT = RequestContext("test", 0, 0.0, 0)
 
 
 def make_env(seed=1):
@@ -37,7 +37,7 @@ async def put(blobs, *values):
 
 
 async def test_put_get_has():
-    blobs = Blobs(await Store.open(make_env()))
+    blobs = BlobService(await Store.open(make_env()))
     a, b, c = b"first", b"", b"x" * 100_000
     assert await put(blobs, a, b, c) == ((3,), b"")
     absent = digest(b"absent")
@@ -53,7 +53,7 @@ async def test_put_get_has():
 
 
 async def test_a_bad_copy_that_was_replaced_meanwhile_is_not_removed():
-    blobs = Blobs(await Store.open(make_env()))
+    blobs = BlobService(await Store.open(make_env()))
     await blobs._store.batch([(PREFIX + digest(b"good"), b"rotten")])
     assert blobs.get(digest(b"good")) is None
     async with trio.open_nursery() as nursery:
@@ -66,7 +66,7 @@ async def test_a_bad_copy_that_was_replaced_meanwhile_is_not_removed():
 
 
 async def test_reads_that_need_no_repair_run_inline():
-    blobs = Blobs(await Store.open(make_env()))
+    blobs = BlobService(await Store.open(make_env()))
     await put(blobs, b"a")
     reply = blobs.handlers()["blob.get"](CONTEXT, ((digest(b"a"),),), memoryview(b""))
     assert isinstance(reply, tuple)
@@ -76,7 +76,7 @@ async def test_reads_that_need_no_repair_run_inline():
 async def test_many_blobs_are_put_between_the_turns_of_others(monkeypatch, batch, pieces):
     """With pieces that are large enough there are no others: the measure can tell."""
     monkeypatch.setattr(module, "BATCH", batch)
-    blobs = Blobs(await Store.open(make_env()))
+    blobs = BlobService(await Store.open(make_env()))
     values = [b"%03d" % n * 100 for n in range(40)]
     turns, seen = Turns(), []
     batches = blobs._store.batch
@@ -107,7 +107,7 @@ class Turns(trio.abc.Instrument):
 
 async def test_put_refuses_wrong_bytes():
     store = await Store.open(make_env())
-    blobs = Blobs(store)
+    blobs = BlobService(store)
     good = digest(b"good")
     with pytest.raises(Corrupt, match="does not match its hash"):
         await call(blobs, "blob.put", (((good, 4), (good, 4)),), b"goodevil")
@@ -128,7 +128,7 @@ async def test_acknowledged_puts_survive_power_loss():
     for seed in range(30):
         env = make_env(seed)
         random = Random(seed)
-        blobs = Blobs(await Store.open(env))
+        blobs = BlobService(await Store.open(env))
         acked = []
 
         async def writer(i, blobs=blobs, acked=acked, seed=seed):
@@ -147,13 +147,13 @@ async def test_acknowledged_puts_survive_power_loss():
                     nursery.start_soon(writer, i)
                     nursery.start_soon(asker, i)
         env.disk.crash()
-        blobs = Blobs(await Store.open(env))
+        blobs = BlobService(await Store.open(env))
         assert all(blobs.get(digest(v)) == v for v in acked)
 
 
 async def test_held_blobs_cost_no_write():
     store = await Store.open(make_env())
-    blobs = Blobs(store)
+    blobs = BlobService(store)
     await put(blobs, b"a", b"b")
     before = store.statistics()
     await put(blobs, b"a", b"b")
@@ -165,7 +165,7 @@ async def test_held_blobs_cost_no_write():
 
 async def test_wrong_stored_bytes_are_reported_removed_and_repaired():
     store = await Store.open(make_env())
-    blobs = Blobs(store)
+    blobs = BlobService(store)
     await put(blobs, b"good", b"other")
     good = digest(b"good")
     await store.batch([(PREFIX + good, b"evil")])
@@ -181,7 +181,7 @@ async def test_wrong_stored_bytes_are_reported_removed_and_repaired():
 
 async def test_bad_copy_found_by_a_put_is_replaced():
     store = await Store.open(make_env())
-    blobs = Blobs(store)
+    blobs = BlobService(store)
     good = digest(b"good")
     await store.batch([(PREFIX + good, b"evil")])
     await put(blobs, b"good")
@@ -192,13 +192,13 @@ async def test_bad_copy_found_by_a_put_is_replaced():
 async def test_damaged_table_reads_as_absent_and_is_repaired():
     env = make_env()
     store = await Store.open(env)
-    blobs = Blobs(store)
+    blobs = BlobService(store)
     values = [b"value %d" % i * 9 for i in range(50)]
     await put(blobs, *values)
     await store.flush()
     (name,) = [n for n in env.disk.listdir("lsm") if n.endswith(".sst")]
     env.disk.flip(f"lsm/{name}", 300)
-    blobs = Blobs(await Store.open(env))
+    blobs = BlobService(await Store.open(env))
     hashes = tuple(digest(v) for v in values)
     (lengths,), _ = await call(blobs, "blob.get", (hashes,))
     assert -1 in lengths
@@ -210,7 +210,7 @@ async def test_damaged_table_reads_as_absent_and_is_repaired():
 
 async def test_full_disk():
     env = make_env()
-    blobs = Blobs(await Store.open(env))
+    blobs = BlobService(await Store.open(env))
     env.disk.full = True
     with pytest.raises(DiskFull):
         await put(blobs, b"x")
@@ -218,7 +218,7 @@ async def test_full_disk():
 
 
 async def test_answers_are_bounded():
-    blobs = Blobs(await Store.open(make_env()))
+    blobs = BlobService(await Store.open(make_env()))
     value = bytes(1 << 20)
     (h,) = await blobs.put([value])
     with pytest.raises(InvalidArgument, match="ask for fewer"):
@@ -227,9 +227,9 @@ async def test_answers_are_bounded():
 
 async def digested(env):
     store = await Store.open(env)
-    digests = Digests(store)
+    digests = PartitionDigests(store)
     digests.load()
-    return store, digests, Blobs(store, digests)
+    return store, digests, BlobService(store, digests)
 
 
 def drift_of(store, partition):

@@ -8,12 +8,12 @@ import trio
 
 from dfs.client.registry import create_volume
 from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.collect.report import Report
-from dfs.testing.wholecluster import make_world
+from dfs.metadata.collect.report import GcReport
+from dfs.testing.wholecluster import make_whole_cluster
 
 
 async def test_another_node_collects_after_the_one_that_did_has_died():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         rounds = []
 
@@ -25,7 +25,7 @@ async def test_another_node_collects_after_the_one_that_did_has_died():
 
                     async def collect(_urgent, _dry, machine=machine):
                         rounds.append(machine)
-                        return Report(totals={"waiting": 0}).as_dict()
+                        return GcReport(totals={"waiting": 0}).as_dict()
 
                     collector = machine.services["metadata"].collector
                     collector._collect = collect
@@ -48,7 +48,7 @@ async def test_another_node_collects_after_the_one_that_did_has_died():
 
 
 async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises_no_room():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
         await collector._homes.find(SYSTEM_VOLUME).take_over()
@@ -60,7 +60,7 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
             ({"swept": True}, 1, (4, 0)),
             ({"swept": True}, 0, (5, 5)),
         ):
-            report = Report(**found, totals={"waiting": waiting}).as_dict()
+            report = GcReport(**found, totals={"waiting": waiting}).as_dict()
             collector._collect = partial(answer, report)
             await collector.run_once()
             assert collector.searched == told
@@ -71,11 +71,11 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
 
 @pytest.mark.full
 async def test_who_waits_for_room_has_the_next_round_begin_and_leaves_the_collector_a_rest():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
         await collector._homes.find(SYSTEM_VOLUME).take_over()
-        report = Report(swept=True, took=3.0, totals={"waiting": 0}).as_dict()
+        report = GcReport(swept=True, took=3.0, totals={"waiting": 0}).as_dict()
         collector._collect = partial(answer, report)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(collector.run)

@@ -12,7 +12,7 @@ from dfs.metadata.digests import (
     BLOBS,
     BUCKETS,
     REGISTERS,
-    Digests,
+    PartitionDigests,
     bucket_of,
     bucket_row,
     recompute,
@@ -74,7 +74,7 @@ def drift(store, table, partition):
 
 def make():
     store = DictStore()
-    digests = Digests(store)
+    digests = PartitionDigests(store)
     digests.load()
     return store, digests
 
@@ -128,7 +128,7 @@ def test_random_changes_keep_the_digests_right():
     store, digests = DictStore(), None
     for step in range(400):
         if digests is None or random.random() < 0.02:
-            digests = Digests(store, cache_bytes=0)
+            digests = PartitionDigests(store, cache_bytes=0)
             digests._entries = 3  # sums come from the store most of the time
             digests.load()
         rows = []
@@ -197,7 +197,7 @@ def test_data_older_than_digests_is_built_without_counting_as_drift():
     store = DictStore()
     blobs = {b"b" + digest(b"%d" % i): b"%d" % i for i in range(20)}
     store.update(blobs)
-    digests = Digests(store)
+    digests = PartitionDigests(store)
     digests.load()
     assert not digests.built(BLOBS)
     gone = next(iter(blobs))
@@ -208,12 +208,12 @@ def test_data_older_than_digests_is_built_without_counting_as_drift():
     store.apply(digests.mark_built(BLOBS))
     assert digests.drift == 0
     reference = DictStore()
-    fresh = Digests(reference)
+    fresh = PartitionDigests(reference)
     fresh.load()
     del blobs[gone]
     put(reference, fresh, *blobs.items(), table=BLOBS)
     assert all(fresh.total(BLOBS, p) == digests.total(BLOBS, p) for p in range(4096))
-    again = Digests(store)
+    again = PartitionDigests(store)
     again.load()
     assert again.built(BLOBS)
     assert not again.built(REGISTERS)
@@ -227,7 +227,7 @@ def test_lost_sums_do_not_stop_writes_and_are_rebuilt():
     right = digests.total(REGISTERS, 2)
     lost = bucket_row(REGISTERS, 2, bucket_of(rows[0]))
     store.lost.update({lost, bucket_row(REGISTERS, 2, bucket_of(rows[1]))})
-    digests = Digests(store)
+    digests = PartitionDigests(store)
     digests.load()
     assert (REGISTERS, 2) in digests.damaged
     put(store, digests, (rows[0], b"y"))
@@ -271,7 +271,7 @@ def test_partitions_of_rows():
 # -- why a sum: whoever chooses values makes an exclusive or say "equal" for different data
 
 
-class XorDigests(Digests):
+class XorDigests(PartitionDigests):
     """Mutant: exclusive or instead of a sum."""
 
     def ops(self, changes):
@@ -324,20 +324,20 @@ def test_chosen_values_collide_under_xor_and_not_under_a_sum():
     honest = [(row, b"a") for row, _ in forged]
     assert forged != honest
     assert _totals(XorDigests, honest) == _totals(XorDigests, forged)
-    assert _totals(Digests, honest) != _totals(Digests, forged)
+    assert _totals(PartitionDigests, honest) != _totals(PartitionDigests, forged)
 
 
 def test_buckets_without_a_row_are_not_read():
     store = DictStore()
     rng = Random(5)
-    digests = Digests(store)
+    digests = PartitionDigests(store)
     digests.load()
     rows = [register(rng.randrange(4096), b"%d" % i) for i in range(300)]
     put(store, digests, *((row, b"v") for row in rows[:200]))
     assert digests.misses == 0
     put(store, digests, *((row, b"w") for row in rows[:100]))
     assert digests.hits >= 100
-    again = Digests(store)
+    again = PartitionDigests(store)
     again.load()
     put(store, again, *((row, None) for row in rows[:50]))
     put(store, again, *((row, b"x") for row in rows[150:]))
@@ -349,10 +349,10 @@ def test_buckets_without_a_row_are_not_read():
 
 def test_buckets_are_read_while_it_is_not_known_which_have_rows():
     store = DictStore()
-    first = Digests(store)
+    first = PartitionDigests(store)
     first.load()
     row = register(7, b"k")
     put(store, first, (row, b"v"))
-    unloaded = Digests(store)
+    unloaded = PartitionDigests(store)
     put(store, unloaded, (row, b"w"))
     assert drift(store, REGISTERS, 7) == {}

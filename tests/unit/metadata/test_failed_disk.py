@@ -7,7 +7,7 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.errors import DfsError, leaves
-from dfs.testing.homecluster import HomeCluster
+from dfs.testing.homecluster import MetadataCluster
 from dfs.testing.network import SimNetwork
 
 VOLUME = b"v" * 16
@@ -17,7 +17,7 @@ VOLUME = b"v" * 16
 async def test_it_ends_and_is_started_again(log):
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        c = HomeCluster(1, network, nursery)
+        c = MetadataCluster(1, network, nursery)
         await c.start()
         node = c.nodes[1]
         assert str(node.node.health) == ""

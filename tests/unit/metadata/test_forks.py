@@ -10,12 +10,12 @@ from dfs.client.registry import open_volume_by_name
 from dfs.cluster.forks import ANY_JOURNAL, Fork
 from dfs.cluster.map import METADATA
 from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.collect.report import Report
-from dfs.testing.wholecluster import make_world, whole_map
+from dfs.metadata.collect.report import GcReport
+from dfs.testing.wholecluster import make_whole_cluster, whole_map
 
 
 async def test_a_fork_is_reported_and_suspends_garbage_collection():
-    async with make_world(Random(3)) as world:
+    async with make_whole_cluster(Random(3)) as world:
         for name in ("forked", "other"):
             await world.create_volume(name)
         operator = world.connect("operator")
@@ -26,7 +26,7 @@ async def test_a_fork_is_reported_and_suspends_garbage_collection():
 
         async def collect(_urgent, dry):
             dry_rounds.append(dry)
-            return Report(totals={"waiting": 0, "waiting_bytes": 0, "chunk_bytes": 0}).as_dict()
+            return GcReport(totals={"waiting": 0, "waiting_bytes": 0, "chunk_bytes": 0}).as_dict()
 
         node.collector._collect = collect
         await node.collector.run_once()

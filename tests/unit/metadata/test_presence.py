@@ -1,4 +1,4 @@
-"""A metadata node's part in the gossip: real `Gossip` in the simulator's network."""
+"""A metadata node's part in the gossip: real `GossipDriver` in the simulator's network."""
 
 import contextlib
 import random
@@ -10,8 +10,8 @@ from dfs.cli.context import explain
 from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError
-from dfs.metadata.presence import Presence
-from dfs.rpc.gossip import Gossip, Info, Usurped
+from dfs.metadata.presence import MetadataPresence
+from dfs.rpc.gossip import DaemonLoad, DuplicateNodeError, GossipDriver
 from dfs.rpc.mapkeeper import CATCH_UP, MapKeeper
 from dfs.testing.mapcluster import MapCluster, first_map
 from dfs.testing.network import SimNetwork
@@ -40,7 +40,7 @@ class Member:
         self.fetched = 0
         self.error = None
         self.scope = trio.CancelScope()
-        self.presence = Presence(
+        self.presence = MetadataPresence(
             env, number, self.keeper, boot=boot, load=lambda: 0.5,
             returned=self.returned.append, usurped=self.usurped.append,
         )  # fmt: skip
@@ -59,7 +59,7 @@ class Member:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._serve, handlers, task_status.started)
                     await self.presence.run()
-            except* Usurped as group:
+            except* DuplicateNodeError as group:
                 self.error = group
 
     async def _serve(self, handlers, started):
@@ -284,8 +284,8 @@ async def twin_of(network, cluster_map, number, boot):
     """Another process with the identity of a node, at another address, for the block."""
     endpoint = network.endpoint("twin")
     env = SimpleNamespace(clock=SystemClock(), rpc=endpoint, random=random.Random(8))
-    gossip = Gossip(
-        env, number, METADATA, lambda: cluster_map, boot=boot, info=lambda: Info(1, 1, 0.0),
+    gossip = GossipDriver(
+        env, number, METADATA, lambda: cluster_map, boot=boot, info=lambda: DaemonLoad(1, 1, 0.0),
         address="tcp://elsewhere:1",
     )  # fmt: skip
 
@@ -326,7 +326,7 @@ async def test_an_earlier_life_of_the_node_ends_itself():
         try:
             async with twin_of(world.network, world.map, 3, boot=4):
                 await trio.sleep(DEAD)
-        except* Usurped as group:
+        except* DuplicateNodeError as group:
             words = explain(group)
         assert len(words) == 1
         assert f"at {second.address}, boot 5; this one is at tcp://elsewhere:1, boot 4" in words[0]

@@ -7,13 +7,13 @@ from synccluster import Cluster
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, DiskFull
 from dfs.hashing import digest
-from dfs.limits import DiskWatch, Limits
+from dfs.limits import DiskLimits, DiskWatch
 from dfs.metadata.digests import BLOBS, REGISTERS
 from dfs.metadata.registers.rows import HINT, MERGE
 from dfs.testing.sync_nodes import key_row
 
 TOTAL = 1_000_000
-LIMITS = Limits(near=85, backfill=90, full=95, floor=0)
+LIMITS = DiskLimits(near=85, backfill=90, full=95, floor=0)
 
 
 class Disk:

@@ -9,7 +9,7 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.errors import ConfigError, InUse, InvalidArgument, NoQuorum
-from dfs.mountservice.docker import Around, Plugin, Volumes
+from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import parse
 from tests.unit.mountservice.test_keeper import FakeMachine, keeping
 
@@ -68,9 +68,9 @@ def serving(tmp_path, machine):
     @asynccontextmanager
     async def start(boot="boot"):
         async with keeping(tmp_path / "mounts.json", machine, boot) as keeper:
-            volumes = Volumes(tmp_path / "docker.json", boot)
-            around = Around(machine.create, machine.delete, machine.seen)
-            plugin = Plugin(keeper, volumes, tmp_path / "docker", around, SystemClock())
+            volumes = DockerVolumeList(tmp_path / "docker.json", boot)
+            around = DockerBackend(machine.create, machine.delete, machine.seen)
+            plugin = DockerPlugin(keeper, volumes, tmp_path / "docker", around, SystemClock())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(plugin.run)
                 yield Engine(plugin, machine)
@@ -235,4 +235,4 @@ def test_what_makes_no_sense_is_told(name, options, said):
 def test_an_unreadable_list_of_volumes_is_not_begun_anew(tmp_path):
     (tmp_path / "docker.json").write_text("{")
     with pytest.raises(ConfigError, match="create them again"):
-        Volumes(tmp_path / "docker.json")
+        DockerVolumeList(tmp_path / "docker.json")

@@ -9,10 +9,10 @@ import trio.lowlevel
 
 from dfs.clock import SystemClock
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InUse, NoQuorum
-from dfs.mountservice.book import Book
-from dfs.mountservice.keeper import Keeper
+from dfs.mountservice.book import MountList
+from dfs.mountservice.keeper import MountManager
 from dfs.mountservice.machine import DEAD, GONE
-from dfs.mountservice.mount import Mount
+from dfs.mountservice.mount import MountRequest
 
 
 class Process:
@@ -82,7 +82,7 @@ class FakeMachine:
 @asynccontextmanager
 async def keeping(path, machine, boot="boot"):
     """A service, until it is killed."""
-    keeper = Keeper(machine, Book(path, boot), SystemClock())
+    keeper = MountManager(machine, MountList(path, boot), SystemClock())
     async with trio.open_nursery() as nursery:
         await nursery.start(keeper.run)
         yield keeper
@@ -99,7 +99,7 @@ def book(tmp_path):
     return tmp_path / "mounts.json"
 
 
-MOUNT = Mount("photos", "/m/photos", options=["noexec"])
+MOUNT = MountRequest("photos", "/m/photos", options=["noexec"])
 
 
 async def test_many_ask_for_the_same_and_one_mount_is_made(book, machine):
@@ -109,7 +109,7 @@ async def test_many_ask_for_the_same_and_one_mount_is_made(book, machine):
                 nursery.start_soon(keeper.attach, MOUNT, 30)
         assert machine.started == [MOUNT.target]
         with pytest.raises(AlreadyExists, match="differs in volume, options"):
-            await keeper.attach(Mount("other", MOUNT.target), 30)
+            await keeper.attach(MountRequest("other", MOUNT.target), 30)
         await keeper.detach(MOUNT.target, 30)
         await keeper.detach(MOUNT.target, 30)
         assert (keeper.mounts(), machine.there) == ([], {})
@@ -117,8 +117,8 @@ async def test_many_ask_for_the_same_and_one_mount_is_made(book, machine):
 
 async def test_a_link_leads_to_the_same_target(book, machine):
     async with keeping(book, machine) as keeper:
-        await keeper.attach(Mount("photos", "/link/m"), 30)
-        await keeper.attach(Mount("photos", "/real/m"), 30)
+        await keeper.attach(MountRequest("photos", "/link/m"), 30)
+        await keeper.attach(MountRequest("photos", "/real/m"), 30)
         assert machine.started == ["/real/m"]
         assert [m.target for m in keeper.mounts()] == ["/link/m"]
 
@@ -188,7 +188,7 @@ async def test_a_busy_mount_stays_and_a_lost_one_is_told_of_once(book, machine):
 
 
 async def test_the_next_service_goes_on(book, machine):
-    other = Mount("music", "/m/music")
+    other = MountRequest("music", "/m/music")
     async with keeping(book, machine) as keeper:
         await keeper.attach(MOUNT, 30)
         await keeper.attach(other, 30)
@@ -217,12 +217,12 @@ async def test_a_mount_that_the_last_service_began_is_waited_for(book, machine):
 
 async def test_credentials_are_kept_apart(book, machine):
     async with keeping(book, machine) as keeper:
-        await keeper.attach(Mount("photos", "/m", credential=b"SECRET"), 30)
-        await keeper.attach(Mount("photos", "/m", credential=b"NEWER"), 30)
+        await keeper.attach(MountRequest("photos", "/m", credential=b"SECRET"), 30)
+        await keeper.attach(MountRequest("photos", "/m", credential=b"NEWER"), 30)
         assert machine.secrets == {"/m": b"NEWER"}
         assert "SECRET" not in book.read_text()
         with pytest.raises(AlreadyExists, match="credential"):
-            await keeper.attach(Mount("photos", "/m"), 30)
+            await keeper.attach(MountRequest("photos", "/m"), 30)
         await keeper.detach("/m", 30)
         assert machine.secrets == {}
 
@@ -231,5 +231,5 @@ async def test_credentials_are_kept_apart(book, machine):
 def test_an_unreadable_book_is_not_begun_anew(book, text):
     book.write_text(text)
     with pytest.raises(ConfigError, match=r"unreadable|upgrade dfs"):
-        Book(book, "boot")
+        MountList(book, "boot")
     assert book.read_text() == text

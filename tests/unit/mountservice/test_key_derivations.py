@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import trio
 
 from dfs.client import encryption
-from dfs.mountservice.machine import KEYED, Machine
-from dfs.mountservice.mount import Mount
+from dfs.mountservice.machine import MAX_ENCRYPTED_STARTS, LocalMountBackend
+from dfs.mountservice.mount import MountRequest
 
 
 def test_a_process_limits_its_derivations(monkeypatch):
@@ -37,11 +37,11 @@ async def test_the_mount_service_limits_the_encrypted_mounts_that_start(tmp_path
         await trio.sleep(1)
         running.pop()
 
-    machine = Machine(tmp_path, tmp_path, None)
+    machine = LocalMountBackend(tmp_path, tmp_path, None)
     monkeypatch.setattr(machine, "_run", run)
     async with trio.open_nursery() as nursery:
-        for number in range(3 * KEYED):
-            mount = Mount("vault", f"/mnt/{number}", key=b"k")
+        for number in range(3 * MAX_ENCRYPTED_STARTS):
+            mount = MountRequest("vault", f"/mnt/{number}", key=b"k")
             machine.keep_secret(mount.target, mount)
             nursery.start_soon(machine.start, mount.target, mount, 30)
-    assert (len(counts), max(counts)) == (3 * KEYED, KEYED)
+    assert (len(counts), max(counts)) == (3 * MAX_ENCRYPTED_STARTS, MAX_ENCRYPTED_STARTS)

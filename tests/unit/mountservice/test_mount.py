@@ -5,27 +5,27 @@ import json
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.mountservice.mount import Mount, Mounted
+from dfs.mountservice.mount import MountRequest, MountStatus
 
 SECRET = b"-----BEGIN PRIVATE KEY-----\nabc\n"
 
 
 def test_a_mount_survives_its_journey():
-    mount = Mount(
+    mount = MountRequest(
         "photos:/a b", "/mnt/é", exclusive=True, options=["noexec"], credential=SECRET, group=7
     )
-    assert Mount.from_json(json.loads(json.dumps(mount.to_json()))) == mount
-    assert Mount("photos", "/mnt").to_json() == {"volume": "photos", "target": "/mnt"}
+    assert MountRequest.from_json(json.loads(json.dumps(mount.to_json()))) == mount
+    assert MountRequest("photos", "/mnt").to_json() == {"volume": "photos", "target": "/mnt"}
 
 
 def test_group_zero_is_a_group():
-    mount = Mount("photos", "/mnt", group=0)
-    assert Mount.from_json(mount.to_json()).group == 0
+    mount = MountRequest("photos", "/mnt", group=0)
+    assert MountRequest.from_json(mount.to_json()).group == 0
     assert "group=0" in repr(mount)
 
 
 def test_a_credential_is_in_no_log():
-    assert "PRIVATE" not in repr(Mount("photos", "/mnt", credential=SECRET))
+    assert "PRIVATE" not in repr(MountRequest("photos", "/mnt", credential=SECRET))
 
 
 @pytest.mark.parametrize(
@@ -46,10 +46,10 @@ def test_a_credential_is_in_no_log():
 )
 def test_what_is_no_mount_is_told(value, said):
     with pytest.raises(InvalidArgument, match=said):
-        Mount.from_json(value)
+        MountRequest.from_json(value)
 
 
 def test_newer_services_may_say_more():
-    mounted = Mounted("photos", "/mnt", ("ro",), "gone", 1.5)
-    assert Mounted.from_json({**mounted.to_json(), "colour": "red"}) == mounted
+    mounted = MountStatus("photos", "/mnt", ("ro",), "gone", 1.5)
+    assert MountStatus.from_json({**mounted.to_json(), "colour": "red"}) == mounted
     assert not mounted.healthy

@@ -1,16 +1,16 @@
 """The record of the mounts that containers have inside dfs mounts."""
 
-from dfs.mountinfo import KIND, Mount
+from dfs.mountinfo import KIND, MountEntry
 from dfs.mountservice import nesting
-from dfs.mountservice.nesting import Nested
+from dfs.mountservice.nesting import NestedMount
 
-DISK = Mount("8:1", "/", "ext4", "/dev/sda1", 1, 1)
-DATA = Mount("0:50", "/data", KIND, "dfs:data", 10, 9)
-WAL = Mount("8:1", "/data/wal", "ext4", "/dev/sda1", 11, 10, "/srv/wal")
+DISK = MountEntry("8:1", "/", "ext4", "/dev/sda1", 1, 1)
+DATA = MountEntry("0:50", "/data", KIND, "dfs:data", 10, 9)
+WAL = MountEntry("8:1", "/data/wal", "ext4", "/dev/sda1", 11, 10, "/srv/wal")
 
 
 def tmpfs(point, number, parent):
-    return Mount(f"0:{number}", point, "tmpfs", "tmpfs", number, parent)
+    return MountEntry(f"0:{number}", point, "tmpfs", "tmpfs", number, parent)
 
 
 def after(record, table, *, ours=(DISK,), alive=True):
@@ -34,7 +34,7 @@ def test_only_visible_mounts_are_nested():
 
 def test_a_nested_mount_is_forgotten_only_while_the_outer_mount_is_alive(tmp_path):
     record = after({}, [DATA, WAL])
-    assert [*record.values()] == [[Nested(WAL, DISK)]]
+    assert [*record.values()] == [[NestedMount(WAL, DISK)]]
     assert after(record, [DATA], alive=False) == record
     assert after(record, [DATA], alive=True) == {}
     assert after(record, [], alive=False) == {}
@@ -49,4 +49,4 @@ def test_an_origin_is_remembered_while_it_is_being_mounted_again():
 
 def test_a_deleted_directory_of_another_file_system_has_no_origin():
     deleted = WAL._replace(root="/srv/wal//deleted")
-    assert [*after({}, [DATA, deleted]).values()] == [[Nested(deleted, None)]]
+    assert [*after({}, [DATA, deleted]).values()] == [[NestedMount(deleted, None)]]

@@ -2,7 +2,7 @@ from urllib.parse import quote
 
 import pytest
 
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from tests.unit.rpc.support import ID, make_credential
 
 
@@ -15,7 +15,7 @@ def elsewhere(monkeypatch):
 
 @pytest.fixture(scope="module")
 def authority():
-    return Authority.create(ID)
+    return CertificateAuthority.create(ID)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.errors import Forbidden, Unreachable
-from dfs.rpc.credentials import NODE, Credential, Peer
+from dfs.rpc.credentials import NODE, Credential, PeerIdentity
 from dfs.rpc.endpoint import RpcEndpoint
 
 ID = b"c" * 16
@@ -16,7 +16,7 @@ ID = b"c" * 16
 
 def make_credential(authority, path, kind=NODE, name=None):
     """A credential file at `path`, read."""
-    path.write_bytes(authority.credential(Peer(kind, name or path.name).uri()))
+    path.write_bytes(authority.credential(PeerIdentity(kind, name or path.name).uri()))
     return Credential(path)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from dfs.errors import InvalidArgument
 from dfs.rpc import arrivals as module
-from dfs.rpc.arrivals import Arrivals
+from dfs.rpc.arrivals import ArrivalLog
 
 
 class Daemon:
@@ -15,7 +15,7 @@ class Daemon:
         self.restart(run)
 
     def restart(self, run):
-        self.arrivals = Arrivals(run, lambda: self.round, self.stored)
+        self.arrivals = ArrivalLog(run, lambda: self.round, self.stored)
 
     def stored(self, after, limit):
         return [name for name in self.names if name > after][:limit]
@@ -106,7 +106,7 @@ def test_what_was_put_since_an_old_decision_stays_also_when_it_is_judged():
 
 
 def test_too_many_arrivals_are_as_after_a_restart(monkeypatch):
-    monkeypatch.setattr(module, "MOST", 3)
+    monkeypatch.setattr(module, "MAX_ARRIVALS", 3)
     daemon = Daemon(known=5)
     cursor, _ = daemon.page_through(b"")
     daemon.put(b"a", b"b", b"c", b"d", b"e")

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.errors import DeadlineExceeded, NotFound, Unreachable
-from dfs.rpc.asking import HEAD_START, PATIENCE, all_answers, first_answer
+from dfs.rpc.asking import HEAD_START, STRAGGLER_TIMEOUT, all_answers, first_answer
 
 HANGS = 30.0  # seconds
 
@@ -54,7 +54,7 @@ async def test_when_all_fail_it_is_known_why():
 async def test_all_answers_are_there_soon_after_enough_are():
     nodes = Nodes(a=(HANGS, 1), b=(1, 2), c=(2, 3), d=(0, Unreachable("down")))
     found = await all_answers("abcd", nodes.ask, enough=2)
-    assert trio.current_time() == pytest.approx(2 + PATIENCE)
+    assert trio.current_time() == pytest.approx(2 + STRAGGLER_TIMEOUT)
     assert (found["b"], found["c"]) == (2, 3)
     assert isinstance(found["a"], DeadlineExceeded)
     assert isinstance(found["d"], Unreachable)

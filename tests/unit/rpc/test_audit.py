@@ -9,7 +9,7 @@ import pytest
 from dfs.clock import SystemClock
 from dfs.errors import ConfigError
 from dfs.ids import CLUSTER_SPACE, USER_SPACE
-from dfs.rpc.audit import Audit
+from dfs.rpc.audit import AuditLog
 from dfs.rpc.credentials import NODE, OPERATOR
 from dfs.volume import entries
 from tests.unit.rpc.support import refusal, serving
@@ -24,7 +24,7 @@ def log():
     with contextlib.ExitStack() as stack:
 
         def make(path, **kw):
-            audit = Audit(path, SystemClock(), **kw)
+            audit = AuditLog(path, SystemClock(), **kw)
             stack.callback(audit.close)
             return audit
 
@@ -88,4 +88,4 @@ async def test_the_kernel_says_who_asks_from_this_machine_and_a_moved_log_is_beg
 
 def test_a_log_that_cannot_be_written_is_told(tmp_path):
     with pytest.raises(ConfigError, match=r"audit log .*absent.* cannot be written"):
-        Audit(tmp_path / "absent" / "audit.log", SystemClock())
+        AuditLog(tmp_path / "absent" / "audit.log", SystemClock())

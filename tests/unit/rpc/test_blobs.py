@@ -7,12 +7,12 @@ import pytest
 import trio
 
 from dfs.clock import SystemClock
-from dfs.cluster.map import METADATA, ClusterMap, Node
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.errors import Busy, Corrupt, DiskFull, NoQuorum, NotFound, Unreachable
 from dfs.hashing import digest, partition_of
 from dfs.rpc import blobs as module
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.budget import InFlight
+from dfs.rpc.budget import WriteBudget
 from dfs.testing.network import SimNetwork
 
 
@@ -81,7 +81,9 @@ async def world(count=5, **knobs):
     cluster = ClusterMap.create(
         b"c" * 16,
         [
-            Node(i, bytes([i]) * 16, f"n{i}", f"z{i}", "r", "h", f"tcp://n{i}:1", f"tcp://n{i}:2")
+            ClusterNode(
+                i, bytes([i]) * 16, f"n{i}", f"z{i}", "r", "h", f"tcp://n{i}:1", f"tcp://n{i}:2"
+            )
             for i in range(1, count + 1)
         ],
     )
@@ -270,7 +272,7 @@ async def test_lossy_network(seed):
 
 async def test_puts_are_charged_until_the_last_copy_ended():
     async with world(3) as w:
-        w.client.inflight = inflight = InFlight()
+        w.client.inflight = inflight = WriteBudget()
         slow = w.nodes[3]
         slow.delay = 1.5
         await w.client.put_many([b"x" * 1000, b"y" * 500])
@@ -283,7 +285,7 @@ async def test_puts_are_charged_until_the_last_copy_ended():
 
 async def test_a_failed_put_gives_its_bytes_back():
     async with world(3) as w:
-        w.client.inflight = inflight = InFlight()
+        w.client.inflight = inflight = WriteBudget()
         for store in w.nodes.values():
             store.error = DiskFull("full")
         with pytest.raises(DiskFull):
@@ -294,7 +296,7 @@ async def test_a_failed_put_gives_its_bytes_back():
 
 async def test_puts_wait_while_too_much_is_under_way_and_fail_in_words():
     async with world(3) as w:
-        w.client.inflight = inflight = InFlight(limit=1000)
+        w.client.inflight = inflight = WriteBudget(limit=1000)
         other = inflight.charge(900)
         with pytest.raises(Busy, match="900 bytes of writes have been in flight for 3 s"):
             await w.client.put_many([b"x" * 200], timeout=3)
@@ -309,7 +311,7 @@ async def test_puts_wait_while_too_much_is_under_way_and_fail_in_words():
 
 async def test_a_slow_home_is_left_out_of_puts():
     async with world(3) as w:
-        w.client.inflight = inflight = InFlight(per_peer=1000)
+        w.client.inflight = inflight = WriteBudget(per_peer=1000)
         busy = w.nodes[1]
         stuck = inflight.charge(1000)
         stuck.send(busy.number)

@@ -4,15 +4,15 @@ import random
 
 import pytest
 
-from dfs.rpc.breaker import CLOSED, ERRORS, HALF_OPEN, OPEN, PAUSE, WINDOW, Breaker
+from dfs.rpc.breaker import CLOSED, ERRORS, HALF_OPEN, OPEN, PAUSE, WINDOW, CircuitBreaker
 from tests.pinned import violates
 
 
-def breaker(cls=Breaker):
+def breaker(cls=CircuitBreaker):
     return cls(random.Random(1))
 
 
-def opened(cls=Breaker, at=0.0):
+def opened(cls=CircuitBreaker, at=0.0):
     b = breaker(cls)
     for _ in range(ERRORS):
         b.failed(at)
@@ -85,49 +85,49 @@ CHECKS = [check_opens, check_probes, check_urgent, check_pauses]
 
 @pytest.mark.parametrize("check", CHECKS)
 def test_breaker(check):
-    check(Breaker)
+    check(CircuitBreaker)
 
 
-class Never(Breaker):
+class Never(CircuitBreaker):
     def _open(self, now, since):
         pass
 
 
-class DeafToAnswers(Breaker):
+class DeafToAnswers(CircuitBreaker):
     def failed(self, now):
         self.answers = 0
         super().failed(now)
 
 
-class NoWindow(Breaker):
+class NoWindow(CircuitBreaker):
     def failed(self, now):
         super().failed(0.0)
 
 
-class Eager(Breaker):
+class Eager(CircuitBreaker):
     def failed(self, now):
         super().failed(now)
         super().failed(now)
 
 
-class AllProbe(Breaker):
+class AllProbe(CircuitBreaker):
     def refuse(self, now):
         self._probe_at = float("-inf")
         return super().refuse(now)
 
 
-class TrustsPings(Breaker):
+class TrustsPings(CircuitBreaker):
     def answered(self, now, *, urgent):
         super().answered(now, urgent=False)
 
 
-class DeafToPings(Breaker):
+class DeafToPings(CircuitBreaker):
     def answered(self, now, *, urgent):
         if not urgent:
             super().answered(now, urgent=urgent)
 
 
-class NoJitter(Breaker):
+class NoJitter(CircuitBreaker):
     def _open(self, now, since):
         super()._open(now, since)
         self._until = now + 1.0

@@ -3,12 +3,12 @@
 import trio
 import trio.testing
 
-from dfs.rpc.budget import Budget, Share
+from dfs.rpc.budget import ConnectionShare, RequestBudget
 
 
 async def test_limits_and_order():
-    budget = Budget(100)
-    a, b = Share(60), Share(60)
+    budget = RequestBudget(100)
+    a, b = ConnectionShare(60), ConnectionShare(60)
     assert budget.acquire_nowait(a, 50)
     assert not budget.acquire_nowait(a, 20)  # over its share
     assert budget.acquire_nowait(b, 40)
@@ -25,24 +25,24 @@ async def test_limits_and_order():
         budget.release(b, 40)  # a stays over its share and must not hold up b
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(got) == ["b1", "b2"]
-        assert not budget.acquire_nowait(Share(60), 1)  # nobody overtakes those who wait
+        assert not budget.acquire_nowait(ConnectionShare(60), 1)  # nobody overtakes those who wait
         budget.release(a, 50)
     assert got[2] == "a"
     assert (a.used, b.used, budget.used) == (20, 20, 40)
 
 
 async def test_something_larger_than_the_limit_passes_alone():
-    budget = Budget(10)
-    share = Share(5)
+    budget = RequestBudget(10)
+    share = ConnectionShare(5)
     assert budget.acquire_nowait(share, 100)
-    assert not budget.acquire_nowait(Share(5), 1)
+    assert not budget.acquire_nowait(ConnectionShare(5), 1)
     budget.release(share, 100)
-    assert budget.acquire_nowait(Share(5), 1)
+    assert budget.acquire_nowait(ConnectionShare(5), 1)
 
 
 async def test_giving_up():
-    budget = Budget(10)
-    share = Share(10)
+    budget = RequestBudget(10)
+    share = ConnectionShare(10)
     assert budget.acquire_nowait(share, 10)
     with trio.move_on_after(1) as scope:
         await budget.acquire(share, 5)

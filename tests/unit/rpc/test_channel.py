@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.rpc.transport import Channel
-from dfs.wire.connection import Connection, Role, State, encode_value
+from dfs.wire.connection import Connection, ConnectionRole, ConnectionState, encode_value
 from dfs.wire.frame import CAST
 from tests.unit.rpc.support import ID
 
@@ -16,13 +16,15 @@ pytestmark = pytest.mark.realtime
 async def greeted(buffer):
     """Both ends of a connection."""
     ends = []
-    for sock, role in zip(socket.socketpair(), (Role.CLIENT, Role.SERVER), strict=True):
+    for sock, role in zip(
+        socket.socketpair(), (ConnectionRole.CLIENT, ConnectionRole.SERVER), strict=True
+    ):
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
         ends.append(Channel(sock, Connection(role, ID, role.value)))
     ends[0].flush()
     for end in reversed(ends):
-        while end.connection.state is State.GREETING:
+        while end.connection.state is ConnectionState.GREETING:
             await end.receive()
         end.flush()
     return ends

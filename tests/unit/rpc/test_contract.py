@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.clock import SystemClock
 from dfs.poller import current_poller
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.testing.contract import RpcContract, World
+from dfs.testing.contract import EndpointPair, RpcContract
 from dfs.testing.network import SimNetwork
 from tests.unit.rpc.support import make_credential
 
@@ -19,7 +19,7 @@ class TestSimEndpoint(RpcContract):
     @asynccontextmanager
     async def world(self):
         async with SimNetwork(random.Random(3), SystemClock()) as network:
-            yield World(
+            yield EndpointPair(
                 network.endpoint("client"),
                 network.endpoint("server"),
                 "tcp://server:1",
@@ -39,7 +39,7 @@ async def real_world(address, nowhere, credentials=None):
         client, server = make("client"), make("server")
         await nursery.start(client.run)
         await nursery.start(server.run)
-        yield World(client, server, address, nowhere)
+        yield EndpointPair(client, server, address, nowhere)
         nursery.cancel_scope.cancel()
 
 
@@ -63,7 +63,7 @@ class TestUnix(RpcContract):
 class TestTls(RpcContract):
     @pytest.fixture(autouse=True)
     def _credentials(self, tmp_path, elsewhere):
-        authority = Authority.create(b"c" * 16)
+        authority = CertificateAuthority.create(b"c" * 16)
         self.credentials = {
             name: make_credential(authority, tmp_path / name) for name in ("client", "server")
         }

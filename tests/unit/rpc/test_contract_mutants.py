@@ -8,7 +8,7 @@ from conftest import run_seeded
 
 from dfs.clock import SystemClock
 from dfs.errors import DfsError, Unreachable
-from dfs.testing.contract import RpcContract, World
+from dfs.testing.contract import EndpointPair, RpcContract
 from dfs.testing.network import SimEndpoint, SimNetwork
 from tests.pinned import violates
 
@@ -83,7 +83,9 @@ def test_mutants_fail(mutant, test, violation):
                 clock = SystemClock()
                 async with SimNetwork(random.Random(3), clock) as network:
                     client = network._endpoints["client"] = kind(network, "client", clock)
-                    yield World(client, network.endpoint("server"), "tcp://s:1", "tcp://nowhere:1")
+                    yield EndpointPair(
+                        client, network.endpoint("server"), "tcp://s:1", "tcp://nowhere:1"
+                    )
 
         run_seeded(getattr(Contract(), test))
 

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.authority import Authority
+from dfs.authority import CertificateAuthority
 from dfs.client.connect import ClusterRef, connect, load_map
-from dfs.cluster.map import ClusterMap, Node, Params
+from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.env import Priority
 from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
 from dfs.grants import Grants
@@ -23,14 +23,14 @@ from dfs.rpc.credentials import (
     USER,
     VARIABLE,
     Credential,
-    Guest,
-    Peer,
+    GuestCredential,
+    PeerIdentity,
 )
-from dfs.rpc.secure import SecureChannel
+from dfs.rpc.secure import TlsChannel
 from dfs.rpc.users import UNKNOWN
-from dfs.wire.arguments import Sender
+from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import SENDERS
-from dfs.wire.connection import Connection, Role, State, encode_value
+from dfs.wire.connection import Connection, ConnectionRole, ConnectionState, encode_value
 from dfs.wire.frame import CAST
 from tests.unit.rpc.support import ID, make_credential, refusal, serving
 
@@ -81,10 +81,10 @@ async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(crede
 @pytest.mark.parametrize(
     ("kind", "senders"),
     [
-        (NODE, Sender.ANYBODY),
-        (OPERATOR, Sender.OPERATOR | Sender.PROGRAM),
-        (STRANGER, Sender.STRANGER),
-        ("former", Sender.FORMER),
+        (NODE, CallerRole.ANYBODY),
+        (OPERATOR, CallerRole.OPERATOR | CallerRole.PROGRAM),
+        (STRANGER, CallerRole.STRANGER),
+        ("former", CallerRole.FORMER),
     ],
 )
 async def test_every_request_is_for_whom_the_catalogue_says(credential, monkeypatch, kind, senders):
@@ -99,7 +99,7 @@ async def test_every_request_is_for_whom_the_catalogue_says(credential, monkeypa
     own = credential(kind if kind == OPERATOR else NODE, "b2")
     gone = {"welcome": lambda _peer: "he left"} if kind == "former" else {}
     async with serving(credential(NODE, "a1"), handlers, **gone) as (_, address, client, _):
-        endpoint = await client(Guest(own._authority) if kind == STRANGER else own)
+        endpoint = await client(GuestCredential(own._authority) if kind == STRANGER else own)
         for method, allowed in SENDERS.items():
             endpoint.cast(address, method, priority=Priority.NORMAL)
             if allowed & senders:
@@ -117,7 +117,7 @@ async def test_who_has_no_credential_is_told_where_to_get_one(credential):
 
 
 async def test_a_credential_of_another_cluster_is_refused(credential, tmp_path):
-    other = make_credential(Authority.create(ID), tmp_path / "other")
+    other = make_credential(CertificateAuthority.create(ID), tmp_path / "other")
     async with serving(credential(NODE, "a1")) as (_, address, client, asked):
         assert "different clusters" in await refusal(await client(other), address)
         assert asked == []
@@ -126,7 +126,7 @@ async def test_a_credential_of_another_cluster_is_refused(credential, tmp_path):
 async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypatch, tmp_path):
     future = tuple(dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (9000, 9999))
     monkeypatch.setattr("dfs.authority._ALWAYS", future)
-    authority = Authority.create(ID)
+    authority = CertificateAuthority.create(ID)
     ours, theirs = (make_credential(authority, tmp_path / name) for name in ("a1", "b2"))
     async with serving(theirs) as (_, address, client, _):
         assert await (await client(ours)).call(address, "ping", timeout=5) == (("client",), b"")
@@ -146,10 +146,10 @@ async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
 @pytest.mark.parametrize("connected_before", [False, True])
 async def test_a_client_does_not_accept_a_removed_node_as_a_server(credential, connected_before):
     kept, removed = (
-        Node(n, bytes([n]) * 16, f"n{n}", "z", "", f"h{n}", f"tcp://n{n}:1", f"tcp://n{n}:2")
+        ClusterNode(n, bytes([n]) * 16, f"n{n}", "z", "", f"h{n}", f"tcp://n{n}:1", f"tcp://n{n}:2")
         for n in (1, 2)
     )
-    first = ClusterMap.create(ID, [kept, removed], params=Params(1, 1, 1, 1))
+    first = ClusterMap.create(ID, [kept, removed], params=ReplicationParams(1, 1, 1, 1))
     seed = {"map.get": lambda *_: ((first.encode(),), b"")}
     async with (
         serving(credential(NODE, kept.node_id.hex()), seed) as (_, seed_address, _, _),
@@ -177,7 +177,7 @@ async def test_who_is_not_welcome_any_more_is_told_so(credential):
         one, two = [await client(his) for his in (b2, credential(NODE, "c3"))]
         for endpoint in (one, two):
             assert await endpoint.call(address, "gc.round", (1,), timeout=5)
-        banned.append(Peer(NODE, "b2"))
+        banned.append(PeerIdentity(NODE, "b2"))
         server.review()
         again = await client(b2)
         for endpoint in (one, again):
@@ -199,7 +199,7 @@ async def test_who_has_another_credential_by_now_comes_again_with_it(authority, 
     mine, propose = credential(OPERATOR, "old"), ("map.propose", (1, b"map", "note"))
 
     def get_another(name):
-        mine.path.write_bytes(authority.credential(Peer(OPERATOR, name).uri()))
+        mine.path.write_bytes(authority.credential(PeerIdentity(OPERATOR, name).uri()))
 
     async with serving(credential(NODE, "a1"), **welcome) as (server, address, client, _):
         endpoint = await client(mine)
@@ -240,17 +240,17 @@ async def test_much_comes_through_small_and_large_buffers(credential, buffer, fa
 
     async def end(sock, role, mine):
         connection = Connection(role, ID, role.value)
-        context = mine.client if role is Role.CLIENT else mine.server
-        channel = SecureChannel(sock, connection, context, server=role is Role.SERVER)
+        context = mine.client if role is ConnectionRole.CLIENT else mine.server
+        channel = TlsChannel(sock, connection, context, server=role is ConnectionRole.SERVER)
         await channel.handshake()
         channel.flush()
         events = []
-        while connection.state is State.GREETING:
+        while connection.state is ConnectionState.GREETING:
             events = await channel.receive()
         events = events[1:]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(channel.send_loop)
-            if role is Role.CLIENT:
+            if role is ConnectionRole.CLIENT:
                 for i, size in enumerate(sizes):
                     connection.send(CAST, 0, encode_value(("ping", (i,))), bytes([i]) * size)
                     channel.wake()
@@ -269,8 +269,8 @@ async def test_much_comes_through_small_and_large_buffers(credential, buffer, fa
     done = trio.Event()
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(end, here, Role.CLIENT, credential(NODE, "a1"))
-            nursery.start_soon(end, there, Role.SERVER, credential(NODE, "b2"))
+            nursery.start_soon(end, here, ConnectionRole.CLIENT, credential(NODE, "a1"))
+            nursery.start_soon(end, there, ConnectionRole.SERVER, credential(NODE, "b2"))
     assert got == {i: bytes([i]) * size for i, size in enumerate(sizes)}
 
 
@@ -278,12 +278,12 @@ async def test_sending_just_after_the_peer_has_closed_raises_nothing(credential)
     """As on a plain socket: the receiving task reports the end of the connection."""
     channels = []
     async with trio.open_nursery() as nursery:
-        for sock, role in zip(connected(socket.AF_UNIX), Role, strict=True):
+        for sock, role in zip(connected(socket.AF_UNIX), ConnectionRole, strict=True):
             sock.setblocking(False)
-            mine, server = credential(NODE, role.value), role is Role.SERVER
+            mine, server = credential(NODE, role.value), role is ConnectionRole.SERVER
             context = mine.server if server else mine.client
             context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # as in Pythons newer than Debian 12's
-            channels.append(SecureChannel(sock, Connection(role, ID, "n"), context, server=server))
+            channels.append(TlsChannel(sock, Connection(role, ID, "n"), context, server=server))
             nursery.start_soon(channels[-1].handshake)
     channel, peer = channels
     peer.sock.shutdown(socket.SHUT_WR)
@@ -296,13 +296,13 @@ async def test_sending_just_after_the_peer_has_closed_raises_nothing(credential)
 
 def test_names_survive_the_certificate():
     for name in ("a1b2", "Zoë: 50 % @home/x", ""):
-        uri = Peer(OPERATOR, name).uri()
+        uri = PeerIdentity(OPERATOR, name).uri()
         assert uri.isascii()
-        assert Peer.of({"subjectAltName": (("DNS", "x"), ("URI", uri))}) == (OPERATOR, name)
-    assert Peer.of(None).kind == Peer.of({}).kind == STRANGER
+        assert PeerIdentity.of({"subjectAltName": (("DNS", "x"), ("URI", uri))}) == (OPERATOR, name)
+    assert PeerIdentity.of(None).kind == PeerIdentity.of({}).kind == STRANGER
     for strange in ({"subjectAltName": ()}, {"subjectAltName": (("URI", "dfs:wizard:merlin"),)}):
         with pytest.raises(Forbidden):
-            Peer.of(strange)
+            PeerIdentity.of(strange)
 
 
 def test_a_damaged_credential_is_named(credential, tmp_path, monkeypatch):

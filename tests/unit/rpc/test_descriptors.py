@@ -12,7 +12,7 @@ from dfs.codec import pack
 from dfs.errors import NotFound, RemoteProtocolError, Unreachable
 from dfs.rpc import descriptors
 from dfs.rpc.descriptors import Descriptor, DescriptorClient, DescriptorServer, decode, encode
-from dfs.rpc.identity import Trust
+from dfs.rpc.identity import LocalTrust
 
 pytestmark = pytest.mark.realtime
 GOLDEN = Path(__file__).parents[2] / "data" / "descriptors-v1.txt"
@@ -36,7 +36,7 @@ def test_other_messages_are_refused(value):
 
 
 def test_there_is_a_machine():
-    assert descriptors.machine() == descriptors.machine() != b""
+    assert descriptors.boot_id() == descriptors.boot_id() != b""
 
 
 class Files:
@@ -152,7 +152,7 @@ async def test_the_token_is_of_no_use_to_other_users(files):
     files.write(1)
     async with trio.open_nursery() as nursery:
         for seed, users in enumerate((frozenset[int](), frozenset({os.geteuid()}))):
-            server = DescriptorServer(files.open, random.Random(seed), Trust(users))
+            server = DescriptorServer(files.open, random.Random(seed), LocalTrust(users))
             await nursery.start(server.run)
             client = await DescriptorClient.connect(server.name, server.token)
             nursery.start_soon(client.run)

@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from dfs.clock import SystemClock
-from dfs.cluster.map import CHUNK, METADATA, ClusterMap, Node
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.cluster.swim import VERSION
 from dfs.cluster.swimcore import Swim
 from dfs.errors import Corrupt, LocalProtocolError
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.gossip import Gossip, Info, Usurped, next_boot
+from dfs.rpc.gossip import DaemonLoad, DuplicateNodeError, GossipDriver, next_boot
 from dfs.testing.disk import SimDisk
 from dfs.testing.network import SimNetwork
 
@@ -23,13 +23,13 @@ PATIENCE = 60.0  # real seconds; a healthy run needs about one, a loaded machine
 
 def a_map(addresses):
     nodes = [
-        Node(i, bytes([i + 1]) * 16, f"n{i}", f"z{i}", "r", f"h{i}", address, "")
+        ClusterNode(i, bytes([i + 1]) * 16, f"n{i}", f"z{i}", "r", f"h{i}", address, "")
         if role == METADATA
-        else Node(i, bytes([i + 1]) * 16, f"n{i}", f"z{i}", "r", f"h{i}", "", address)
+        else ClusterNode(i, bytes([i + 1]) * 16, f"n{i}", f"z{i}", "r", f"h{i}", "", address)
         for i, (role, address) in enumerate(addresses)
     ]
     both = [
-        Node(
+        ClusterNode(
             n.number,
             n.node_id,
             n.name,
@@ -49,7 +49,7 @@ def a_map_of(addresses, chunk):
     return ClusterMap.create(
         b"c" * 16,
         [
-            Node(
+            ClusterNode(
                 i, bytes([i + 1]) * 16, f"n{i}", f"z{i}", "r", f"h{i}", address, "" if i else chunk
             )
             for i, address in enumerate(addresses)
@@ -62,11 +62,13 @@ def env_of(endpoint, clock=None):
 
 
 def info():
-    return Info(1000, 500, 0.25)
+    return DaemonLoad(1000, 500, 0.25)
 
 
 def gossip_of(endpoint, number, get_map, boot=1, role=METADATA, clock=None, **more):
-    return Gossip(env_of(endpoint, clock), number, role, get_map, boot=boot, info=info, **more)
+    return GossipDriver(
+        env_of(endpoint, clock), number, role, get_map, boot=boot, info=info, **more
+    )
 
 
 async def until(condition):
@@ -117,7 +119,7 @@ class Daemon:
                 task_status.started()
                 try:
                     await self.gossip.run()
-                except Usurped as e:
+                except DuplicateNodeError as e:
                     self.error = e
                     nursery.cancel_scope.cancel()
 
@@ -193,7 +195,7 @@ async def simulated(count):
             async def run(*, task_status):
                 try:
                     await gossip.run(task_status=task_status)
-                except Usurped as e:
+                except DuplicateNodeError as e:
                     world.errors.append((name, str(e)))
 
             async def serve(*, task_status):

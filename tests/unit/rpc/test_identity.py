@@ -15,7 +15,7 @@ from dfs.errors import ConfigError, Forbidden
 from dfs.rpc import identity
 from dfs.rpc.credentials import LENIENT, NODE
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import Trust, find_user
+from dfs.rpc.identity import LocalTrust, find_user
 
 pytestmark = pytest.mark.realtime
 STRANGER = 12345
@@ -108,9 +108,9 @@ def test_a_socket_without_a_process_is_not_roots(search):
 async def test_only_ends_on_this_machine_are_asked_for(monkeypatch):
     client, server = connected()
     with client, server:
-        nobody = Trust(frozenset())
+        nobody = LocalTrust(frozenset())
         assert "uid 0" in await nobody.find_untrusted(server)
-        assert await Trust(frozenset(), everybody=True).find_untrusted(server) == ""
+        assert await LocalTrust(frozenset(), everybody=True).find_untrusted(server) == ""
         monkeypatch.setattr(identity, "_ends", lambda _: ((b"\x0a\0\0\1", 1), (b"\x0a\0\0\2", 2)))
         assert await nobody.find_untrusted(server) == ""
 
@@ -119,23 +119,25 @@ async def test_who_has_no_number_here_is_nobodys_friend(monkeypatch):
     client, server = connected()
     with client, server:
         monkeypatch.setattr(identity, "find_user", lambda _: 65534)
-        told = await Trust(frozenset({65534})).find_untrusted(server)
+        told = await LocalTrust(frozenset({65534})).find_untrusted(server)
         assert "uid 65534" in told
         assert "only 'any' admits it" in told
 
 
 async def test_users_and_groups_are_named():
-    assert Trust.of("").users == {0, os.geteuid()}
-    assert Trust.of("12345, daemon").users == {0, os.geteuid(), 12345, 1}
-    assert Trust.of("any").everybody
+    assert LocalTrust.of("").users == {0, os.geteuid()}
+    assert LocalTrust.of("12345, daemon").users == {0, os.geteuid(), 12345, 1}
+    assert LocalTrust.of("any").everybody
     with pytest.raises(ConfigError, match="no user or group 'nosuchuser'"):
-        Trust.of("daemon,nosuchuser")
+        LocalTrust.of("daemon,nosuchuser")
     with pytest.raises(ConfigError, match="no user or group '@nosuchgroup'"):
-        Trust.of("@nosuchgroup")
+        LocalTrust.of("@nosuchgroup")
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        assert await Trust(frozenset(), frozenset({0})).find_untrusted(ours) == ""  # root's group
-        assert await Trust(frozenset(), frozenset({1})).find_untrusted(ours) != ""
+        assert (
+            await LocalTrust(frozenset(), frozenset({0})).find_untrusted(ours) == ""
+        )  # root's group
+        assert await LocalTrust(frozenset(), frozenset({1})).find_untrusted(ours) != ""
 
 
 @pytest.mark.parametrize(
@@ -155,7 +157,7 @@ def test_whom_a_daemon_lets_in(monkeypatch, tmp_path, options, variable, users, 
     args = daemon.parse_arguments("metadata", ["--data", str(tmp_path), *options])
     trust = daemon.choose_trust(args)
     assert (trust.users, trust.everybody) == (users | {os.geteuid()}, everybody)
-    assert Trust.of_environment() == trust  # as its workers have it
+    assert LocalTrust.of_environment() == trust  # as its workers have it
 
 
 @pytest.mark.parametrize("switching", [False, True])
@@ -175,7 +177,7 @@ def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypa
 
     def run_until_moved(_role, _make, args):
         assert daemon.choose_trust(args).everybody
-        raise daemon.Moved("the credential has changed")
+        raise daemon.RestartRequired("the credential has changed")
 
     def execve(_program, _argv, environment):
         raise SystemExit(environment[identity.VARIABLE])
@@ -196,7 +198,7 @@ async def test_who_is_gone_is_no_stranger():
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         client.close()
         with pytest.raises(ConnectionError, match="no process owns the other end"):
-            await Trust.of("").find_untrusted(server)
+            await LocalTrust.of("").find_untrusted(server)
 
 
 @pytest.mark.full
@@ -229,7 +231,7 @@ async def test_a_server_of_somebody_else_is_asked_nothing(tmp_path):
         try:
             address = (await trio.to_thread.run_sync(process.stdout.readline)).strip()
             async with trio.open_nursery() as nursery:
-                client, friend = endpoint(), endpoint(Trust.of(str(STRANGER)))
+                client, friend = endpoint(), endpoint(LocalTrust.of(str(STRANGER)))
                 await nursery.start(client.run)
                 await nursery.start(friend.run)
                 with pytest.raises(

@@ -5,7 +5,7 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.errors import Busy
-from dfs.rpc.budget import Flight, InFlight
+from dfs.rpc.budget import WriteBudget, WriteCharge
 from tests.pinned import violates
 
 
@@ -68,10 +68,10 @@ CHECKS = [
 
 @pytest.mark.parametrize("check", CHECKS)
 def test_in_flight(check):
-    check(InFlight)
+    check(WriteBudget)
 
 
-class EarlyFlight(Flight):
+class EarlyFlight(WriteCharge):
     __slots__ = ()
 
     def ended(self, peer):
@@ -81,28 +81,28 @@ class EarlyFlight(Flight):
             self._all._release(size)
 
 
-class Early(InFlight):
+class Early(WriteBudget):
     def acquire_nowait(self, size):
         super().acquire_nowait(size)
         return EarlyFlight(self, size)
 
 
-class Patient(InFlight):
+class Patient(WriteBudget):
     def slow(self, peer, now):
         return False
 
 
-class Unforgiving(InFlight):
+class Unforgiving(WriteBudget):
     def slow(self, peer, now):
         return peer in self._full and now - self._full[peer][0] >= self.slow_after
 
 
-class NoPeerLimit(InFlight):
+class NoPeerLimit(WriteBudget):
     def has_room(self, peer, size, now):
         return True
 
 
-class Stuck(InFlight):
+class Stuck(WriteBudget):
     def has_room(self, peer, size, now):
         return self._peers.get(peer, 0) + size <= self.per_peer
 
@@ -124,7 +124,7 @@ def test_the_checks_find_mutants(mutant, violation):
 
 
 async def test_waiting_for_a_peer_ends_when_it_has_room_or_is_slow():
-    budget = InFlight(limit=1000, per_peer=50)
+    budget = WriteBudget(limit=1000, per_peer=50)
     clock = SystemClock()
     flight = full(budget, at=trio.current_time())
     flight.close()
@@ -143,7 +143,7 @@ async def test_waiting_for_a_peer_ends_when_it_has_room_or_is_slow():
 
 
 async def test_waiting_for_the_process():
-    budget = InFlight(limit=100, per_peer=100)
+    budget = WriteBudget(limit=100, per_peer=100)
     flight = await budget.acquire(80)
     flight.close()
     assert budget.used == 0

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from dfs.clock import SystemClock
-from dfs.cluster.map import METADATA, ClusterMap, Node
-from dfs.daemon import FORK, read_alarm
+from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
+from dfs.daemon import FORK, read_fork_alarm
 from dfs.disk import RealDisk
-from dfs.env import Context
+from dfs.env import RequestContext
 from dfs.errors import Busy, Corrupt, ForkedMap, StaleEpoch, WrongCluster
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.network import SimNetwork
@@ -19,13 +19,15 @@ CLUSTER = bytes(16)
 
 def node(number):
     address = f"tcp://n{number}:1"
-    return Node(number, bytes([number + 1]) * 16, f"n{number}", "z", "r", f"h{number}", address, "")
+    return ClusterNode(
+        number, bytes([number + 1]) * 16, f"n{number}", "z", "r", f"h{number}", address, ""
+    )
 
 
 def chain(length=3, extra=None):
     """Maps 1..length that grow by one node each; `extra` makes the last one another."""
     nodes = [node(n) for n in range(3)]
-    chunk = Node(90, b"c" * 16, "c", "z", "r", "hc", "", "tcp://c:1")
+    chunk = ClusterNode(90, b"c" * 16, "c", "z", "r", "hc", "", "tcp://c:1")
     maps = [ClusterMap.create(CLUSTER, [*nodes, chunk])]
     for n in range(1, length):
         number = extra if extra and n == length - 1 else 2 + n
@@ -41,7 +43,7 @@ def changed_and_not(new):
 
 
 def context(epoch):
-    return Context("client", epoch, float("inf"), 0)
+    return RequestContext("client", epoch, float("inf"), 0)
 
 
 def test_persists_before_it_switches_and_tells():
@@ -120,7 +122,9 @@ def test_a_fork_is_still_there_after_a_restart(tmp_path):
 
     def started():
         return MapKeeper(
-            one, alarm=read_alarm(disk), note=lambda text: disk.write_atomic(FORK, text.encode())
+            one,
+            alarm=read_fork_alarm(disk),
+            note=lambda text: disk.write_atomic(FORK, text.encode()),
         )
 
     keeper = started()

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from dfs.admin.invitations import Invitation
 from dfs.errors import ConfigError, Corrupt, DfsError, Forbidden
-from dfs.grants import Grants, merged
-from dfs.rpc.credentials import NODE, Peer
+from dfs.grants import Grants, merge_siblings
+from dfs.rpc.credentials import NODE, PeerIdentity
 from tests.unit.rpc.support import serving
 
 QUICK = settings(
@@ -67,7 +67,7 @@ async def test_what_begins_like_tls_and_goes_wrong_ends_that_connection_only(
 @given(st.binary(max_size=200))
 def test_records_of_users(data):
     try:
-        grants = merged((data,))
+        grants = merge_siblings((data,))
     except (Corrupt, DfsError):
         return
     assert grants is None or isinstance(grants, Grants)
@@ -77,9 +77,11 @@ def test_records_of_users(data):
 @QUICK
 @given(st.text(max_size=80))
 def test_names_in_certificates_and_invitations(text):
-    assert Peer.of({"subjectAltName": (("URI", Peer(NODE, text).uri()),)}).name == text
+    assert (
+        PeerIdentity.of({"subjectAltName": (("URI", PeerIdentity(NODE, text).uri()),)}).name == text
+    )
     with pytest.raises(Forbidden):
-        Peer.of({"subjectAltName": (("URI", text),)})
+        PeerIdentity.of({"subjectAltName": (("URI", text),)})
     try:
         found = Invitation.read(text)
     except ConfigError:

@@ -7,11 +7,11 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.turn import Turn
+from dfs.rpc.turn import MessageBatch
 
 
 def test_a_function_is_called_once_at_the_end():
-    turn, seen = Turn(), []
+    turn, seen = MessageBatch(), []
 
     def fn():
         seen.append(turn.later(fn))  # the turn is over: it is not called again

@@ -11,14 +11,14 @@ from dfs.clock import SystemClock
 from dfs.errors import DeadlineExceeded, Forbidden, Unreachable
 from dfs.grants import Grants
 from dfs.rpc.client import CONNECT_TIMEOUT
-from dfs.rpc.users import HEAD_START, Users
+from dfs.rpc.users import HEAD_START, GrantCache
 
 ALICE = Grants(b"\x01\x02", volumes={b"v" * 16: ("photos", True)})
 
 
 @pytest.fixture
 def knowing():
-    """Make `Users` of a cluster in which some nodes hang and the others know alice."""
+    """Make `GrantCache` of a cluster in which some nodes hang and the others know alice."""
 
     def make(nodes, hanging=(), down=(), seed=1):
         async def call(address, _method, _args, *, timeout, epoch):
@@ -32,7 +32,7 @@ def knowing():
 
         known = SimpleNamespace(epoch=1, nodes=[SimpleNamespace(metadata_addr=n) for n in nodes])
         rpc = SimpleNamespace(call=call)
-        return Users(rpc, lambda: known, SystemClock(), random.Random(seed))
+        return GrantCache(rpc, lambda: known, SystemClock(), random.Random(seed))
 
     return make
 

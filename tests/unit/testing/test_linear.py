@@ -9,7 +9,7 @@ from dfs.testing.linear import (
     NOREPLACE,
     OK,
     UNKNOWN,
-    Operation,
+    RecordedCall,
     apply,
     check,
     partitions,
@@ -19,7 +19,7 @@ A, B, C = b"a", b"b", b"c"
 
 
 def op(client, what, result, called, returned, session=None, volatile=False):
-    return Operation(client, what, result, called, returned, session, volatile)
+    return RecordedCall(client, what, result, called, returned, session, volatile)
 
 
 def linear(*history):

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from dfs.volume import floor, items, tree
-from dfs.volume.floor import Stretch, before, last_before
+from dfs.volume.floor import KeyRangeIndex, before, last_before
 from dfs.volume.node import Missing
 from dfs.volume.view import NodeCache, View
 from tests.pinned import expect_violation
@@ -58,7 +58,7 @@ def test_it_is_what_a_scan_finds_last():
 
 
 def test_many_removed_items_are_passed_over(monkeypatch):
-    monkeypatch.setattr(floor, "PATIENCE", 2)
+    monkeypatch.setattr(floor, "MAX_SKIPPED", 2)
     compare(range(40), removed=0.9, ranges=0)
 
 
@@ -98,7 +98,7 @@ def compare_stretches(seeds, **options):
             wanted = {item for a, b in ranges for item in whole if a <= item[0] < b}
             for start, _ in ranges:
                 wanted.update([item for item in whole if item[0] < start][-1:])
-            stretch = Stretch(view, key_of(low), key_of(high))
+            stretch = KeyRangeIndex(view, key_of(low), key_of(high))
             assert stretch.near(ranges) == sorted(wanted), f"seed {seed}: {low} to {high}"
             items, each = stretch.sample()
             assert (sorted(items), each) == (whole, 1), f"seed {seed}: {low} to {high}"
@@ -115,7 +115,7 @@ def test_keys_far_from_each_other_are_found(monkeypatch):
     compare_stretches(range(40))
 
 
-def looks_at_the_last_range(self, ranges, _near=Stretch.near):
+def looks_at_the_last_range(self, ranges, _near=KeyRangeIndex.near):
     return _near(self, [(low, low) for low, _ in ranges] + ranges[-1:])
 
 
@@ -125,7 +125,7 @@ def forgets_what_is_before(self, ranges):
 
 @pytest.mark.parametrize("mutant", [looks_at_the_last_range, forgets_what_is_before])
 def test_the_comparison_of_stretches_can_fail(monkeypatch, mutant):
-    monkeypatch.setattr(Stretch, "near", mutant)
+    monkeypatch.setattr(KeyRangeIndex, "near", mutant)
     expect_violation(lambda seed: compare_stretches([seed]), 0, "assert stretch.near(ranges)")
 
 
@@ -134,7 +134,7 @@ def test_of_many_items_some_are_looked_at(monkeypatch):
     for seed in range(30):
         view, _ = view_of(random.Random(seed), removed=0, ranges=0)
         whole = dict(view.scan(key_of(0), key_of(SPOTS)))
-        sample, each = Stretch(view, key_of(0), key_of(SPOTS)).sample()
+        sample, each = KeyRangeIndex(view, key_of(0), key_of(SPOTS)).sample()
         assert each > 1
         assert len(sample) <= floor.SAMPLE + 1
         assert dict(sample).items() <= whole.items()

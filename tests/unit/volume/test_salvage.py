@@ -4,7 +4,7 @@ import pytest
 
 from dfs.volume import tree
 from dfs.volume.node import Missing, decode
-from dfs.volume.salvage import EVERYTHING, Gap, Span, look, without
+from dfs.volume.salvage import EVERYTHING, Gap, Span, read_surviving, without
 
 ITEMS = [(b"%05d" % number, b"x" * 20) for number in range(2000)]
 
@@ -14,14 +14,14 @@ def test_what_is_read_and_what_is_lost_are_all_there_was():
     root, nodes = tree.build(ITEMS, b"salt", 200)
     decoded = {name: decode(data) for name, data in nodes.items()}
     for name, node in decoded.items():
-        found, gaps = look(decoded.__getitem__, root, {name})
+        found, gaps = read_surviving(decoded.__getitem__, root, {name})
         (gap,) = gaps
         assert gap.node == name
         assert found == [item for item in ITEMS if not gap.span.holds(item[0])]
         assert (gap.span == EVERYTHING) == (name == root)
         assert name == root or gap.span.high == node.keys[-1]
         part = Span(b"00500", b"01500")
-        found, gaps = look(decoded.__getitem__, root, {name}, part)
+        found, gaps = read_surviving(decoded.__getitem__, root, {name}, part)
         readable = without(part, gaps)
         wanted = [item for item in ITEMS if any(span.holds(item[0]) for span in readable)]
         assert found == wanted
@@ -34,7 +34,7 @@ def test_a_node_that_is_not_at_hand_is_asked_for():
         raise Missing(name)
 
     with pytest.raises(Missing) as missing:
-        look(nothing, root, ())
+        read_surviving(nothing, root, ())
     assert missing.value.hashes == (root,)
 
 

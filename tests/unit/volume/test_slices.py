@@ -6,7 +6,7 @@ import pytest
 
 from dfs.volume import tree
 from dfs.volume.effects import DELETE, DELETE_RANGE, PATCH, PUT, SET
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.items import (
     EXTENT,
     F_SIZE,
@@ -19,7 +19,7 @@ from dfs.volume.items import (
     inode_key,
 )
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.slices import settle, slices
+from dfs.volume.slices import slices, split_final
 from tests.pinned import violates
 
 SALT = b"salt of a volume"
@@ -40,11 +40,11 @@ def effect(r):
     return (DELETE_RANGE, group(ino, EXTENT), group_end(group(ino, EXTENT)))
 
 
-def apart(cache, root, wanted, size, settle=settle, share=50_000):
+def apart(cache, root, wanted, size, settle=split_final, share=50_000):
     """The root of a fold in slices, and the nodes that it would store."""
     held, stored, most = {}, {}, 0
     for part, beyond in slices(wanted, size, share):
-        root, nodes = fold(cache.get, root, SALT, part, TARGET)
+        root, nodes = build_checkpoint(cache.get, root, SALT, part, TARGET)
         cache.add(nodes)
         held.update(nodes)
         final, held = settle(held, root, beyond)
@@ -54,13 +54,13 @@ def apart(cache, root, wanted, size, settle=settle, share=50_000):
     return root, stored, most
 
 
-def run(seed, size, settle=settle, part=50_000):
+def run(seed, size, settle=split_final, part=50_000):
     """Whether nothing was stored that the tree does not need, after a random history."""
     r, cache, root, tidy = Random(seed), NodeCache(), b"", True
     for _ in range(4):
         wanted = [effect(r) for _ in range(r.randrange(1, 600))]
         old = {name for name, _ in tree.reachable(cache.get, root, set())}
-        whole, _ = fold(cache.get, root, SALT, wanted, TARGET)
+        whole, _ = build_checkpoint(cache.get, root, SALT, wanted, TARGET)
         root, stored, most = apart(cache, root, wanted, size, settle, part)
         assert root == whole
         needed = {name for name, _ in tree.reachable(cache.get, root, set())}
@@ -126,21 +126,21 @@ def test_a_group_with_a_removed_range_is_in_one_part(monkeypatch):
 
 
 def settled_too_early(held, root, beyond):
-    return settle(held, root, beyond + b"\xff" if beyond else b"")
+    return split_final(held, root, beyond + b"\xff" if beyond else b"")
 
 
 def everything_is_final(held, root, beyond):
-    return settle(held, root, b"")
+    return split_final(held, root, b"")
 
 
 def the_last_of_a_level_is_final(held, root, beyond):
-    final, kept = settle(held, root, beyond)
+    final, kept = split_final(held, root, beyond)
     early = {n: d for n, d in kept.items() if tree.decode(d).keys[-1] < beyond}
     return final | early, {n: d for n, d in kept.items() if n not in early}
 
 
 def nothing_is_dropped(held, root, beyond):
-    final, kept = settle(held, root, beyond)
+    final, kept = split_final(held, root, beyond)
     return {**held, **final}, kept
 
 

@@ -8,10 +8,10 @@ from dfs.codec import pack
 from dfs.errors import InvalidArgument
 from dfs.volume import effects as fx
 from dfs.volume import items
-from dfs.volume.fold import fold
+from dfs.volume.fold import build_checkpoint
 from dfs.volume.items import Inode
 from dfs.volume.validation import MAX_EFFECTS, validate
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 from tests.unit.volume.samples import CHUNK, INODE, SAMPLES
 
 KEY, VALUE = SAMPLES["inode"]
@@ -164,5 +164,5 @@ def test_junk_is_refused_or_harmless(effects):
         validate(tuple(effects), system=True)
     except InvalidArgument:
         return
-    fold(lambda _: None, b"", b"s", effects)
-    Window(0).record(1, effects)
+    build_checkpoint(lambda _: None, b"", b"s", effects)
+    ConflictWindow(0).record(1, effects)

@@ -8,7 +8,7 @@ from dfs.volume import items, tree
 from dfs.volume.effects import writes
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.window import Window
+from dfs.volume.window import ConflictWindow
 
 A, B = items.entry_key(1, 10), items.entry_key(1, 20)
 DIR = items.group(1, items.ENTRY)
@@ -25,7 +25,7 @@ def test_writes_counts_what_readers_must_hear_of():
 
 
 def test_window_answers_for_keys_groups_and_ranges():
-    w = Window(10)
+    w = ConflictWindow(10)
     w.record(11, [(fx.PUT, A, b"")])
     w.record(12, [(fx.DELETE_RANGE, EXTENTS, items.group_end(EXTENTS))])
     assert w.changed_since(10, [A])
@@ -40,7 +40,7 @@ def test_window_answers_for_keys_groups_and_ranges():
 
 
 def test_an_item_without_a_suffix_is_its_group_and_takes_one_place():
-    w = Window(0)
+    w = ConflictWindow(0)
     for seq in (1, 2, 5):
         w.record(seq, [(fx.PUT, INODE, b""), (fx.PUT, A, b"")])
         assert len(w) == 3  # the inode, the entry, the directory's entries
@@ -57,13 +57,13 @@ def test_an_item_without_a_suffix_is_its_group_and_takes_one_place():
 
 def test_two_creations_in_a_directory_do_not_conflict():
     touch = (fx.PATCH, INODE, ((items.F_MTIME, fx.LAST, 5), (items.F_NLINK, fx.ADD, 1)))
-    w = Window(0)
+    w = ConflictWindow(0)
     w.record(1, [(fx.PUT, A, b""), touch])
     assert not w.changed_since(0, [B, INODE])
 
 
 def test_window_forgets_the_oldest_and_then_knows_nothing_of_them():
-    w = Window(0, limit=100)
+    w = ConflictWindow(0, limit=100)
     for seq in range(1, 1000):
         w.record(seq, [(fx.PUT, items.inode_key(seq), b"")])
         assert len(w) <= 100
@@ -78,7 +78,7 @@ def test_window_forgets_the_oldest_and_then_knows_nothing_of_them():
 
 
 def test_rewriting_one_key_keeps_the_window_small():
-    w = Window(0, limit=10)
+    w = ConflictWindow(0, limit=10)
     for seq in range(1, 1000):
         w.record(seq, [(fx.PUT, A, b"")])
     assert w.floor == 0

@@ -12,7 +12,7 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.wire import connection as module
-from dfs.wire.connection import Connection, Role, State, encode_value
+from dfs.wire.connection import Connection, ConnectionRole, ConnectionState, encode_value
 from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, REPLY, REQUEST, encode
 
 
@@ -39,8 +39,8 @@ def push(target, raw):
 
 def pair(cluster=(b"c" * 16, b"c" * 16), secret=(b"", b"")):
     return (
-        Connection(Role.CLIENT, cluster[0], "client", secret[0]),
-        Connection(Role.SERVER, cluster[1], "server", secret[1]),
+        Connection(ConnectionRole.CLIENT, cluster[0], "client", secret[0]),
+        Connection(ConnectionRole.SERVER, cluster[1], "server", secret[1]),
     )
 
 
@@ -53,13 +53,13 @@ def opened():
 
 def test_greeting_opens_both_sides():
     client, server = pair()
-    assert client.state is server.state is State.GREETING
+    assert client.state is server.state is ConnectionState.GREETING
     ((kind, *_, greeting, _),) = transfer(client, server)
     assert (kind, greeting.name, server.peer.name) == (HELLO, "client", "client")
-    assert server.state is State.OPEN
-    assert client.state is State.GREETING
+    assert server.state is ConnectionState.OPEN
+    assert client.state is ConnectionState.GREETING
     transfer(server, client)
-    assert client.state is State.OPEN
+    assert client.state is ConnectionState.OPEN
     assert client.peer.name == "server"
 
 
@@ -86,7 +86,7 @@ def test_other_cluster():
     client, server = pair(cluster=(b"a" * 16, b"b" * 16))
     with pytest.raises(WrongCluster, match="cluster file"):
         transfer(client, server)
-    assert server.state is State.CLOSED
+    assert server.state is ConnectionState.CLOSED
     with pytest.raises(WrongCluster, match=(b"a" * 16).hex()):
         transfer(server, client)  # the server said why
 
@@ -105,7 +105,7 @@ def test_a_server_that_lies_about_its_cluster_is_refused_by_the_client():
     hello = encode(HELLO, 0, pack((module.PROTOCOL, b"z" * 16, "liar", b"")))
     with pytest.raises(WrongCluster, match="liar"):
         push(client, hello)
-    assert client.state is State.CLOSED
+    assert client.state is ConnectionState.CLOSED
 
 
 def test_other_protocol_version():
@@ -116,7 +116,7 @@ def test_other_protocol_version():
     _, server = pair()
     extended = encode(HELLO, 0, pack((module.PROTOCOL, b"c" * 16, "new", b"", "more")))
     assert push(server, extended)
-    assert server.state is State.OPEN
+    assert server.state is ConnectionState.OPEN
 
 
 def test_other_wire_format_is_told_to_both():
@@ -165,7 +165,7 @@ def test_only_what_the_table_allows(side, greeted, kind):
         return
     with pytest.raises(RemoteProtocolError):
         push(target, raw)
-    assert target.state is State.CLOSED
+    assert target.state is ConnectionState.CLOSED
 
 
 @pytest.mark.parametrize("kind", [HELLO, GOODBYE, REQUEST, REPLY, ERROR, CAST])
@@ -203,7 +203,7 @@ def test_events_before_the_bad_frame_come_first():
     assert [e[1] for e in events] == [1]
     with pytest.raises(RemoteProtocolError):
         server.next_buffer()
-    assert server.state is State.CLOSED
+    assert server.state is ConnectionState.CLOSED
 
 
 def test_goodbye():
@@ -214,7 +214,7 @@ def test_goodbye():
         server.send(REPLY, 1, b"\xc0")
     with pytest.raises(Corrupt, match="we are done"):
         transfer(server, client)
-    assert client.state is State.CLOSED
+    assert client.state is ConnectionState.CLOSED
 
 
 def test_nobody_gets_memory_before_the_greeting():

@@ -6,7 +6,17 @@ import pytest
 
 from dfs.errors import LocalProtocolError, RemoteProtocolError, WrongVersion
 from dfs.wire import frame
-from dfs.wire.frame import CAST, DIRECT, ERROR, HEADER_SIZE, HELLO, REPLY, REQUEST, Decoder, encode
+from dfs.wire.frame import (
+    CAST,
+    DIRECT,
+    ERROR,
+    HEADER_SIZE,
+    HELLO,
+    REPLY,
+    REQUEST,
+    FrameDecoder,
+    encode,
+)
 
 GOLDEN = Path(__file__).parents[2] / "data" / "frames-v1.txt"
 FRAMES = {
@@ -42,7 +52,7 @@ def test_golden_frames():
     lines = [line.split() for line in GOLDEN.read_text().splitlines() if line[:1] not in ("", "#")]
     golden = {name: bytes.fromhex(text) for name, text in lines}
     assert golden == {name: whole(*fields) for name, fields in FRAMES.items()}
-    assert feed(Decoder(), b"".join(golden.values())) == list(FRAMES.values())
+    assert feed(FrameDecoder(), b"".join(golden.values())) == list(FRAMES.values())
 
 
 @pytest.mark.parametrize("step", [1, 7, 1000, 1 << 20])
@@ -54,16 +64,16 @@ def test_frames_of_all_sizes_in_pieces_of_all_sizes(step):
         (REQUEST, i, i % 4, 0, 5, b"m" * (i + 1), bytes([i]) * size)
         for i, size in enumerate(sizes + sizes[::-1])
     ]
-    assert feed(Decoder(), b"".join(whole(*f) for f in sent), step) == sent
+    assert feed(FrameDecoder(), b"".join(whole(*f) for f in sent), step) == sent
 
 
 def test_large_meta():
     sent = [(REPLY, 3, 0, 0, 0, b"m" * 300_000, b"")]
-    assert feed(Decoder(), whole(*sent[0]), 50_000) == sent
+    assert feed(FrameDecoder(), whole(*sent[0]), 50_000) == sent
 
 
 def test_a_large_frame_is_received_into_its_own_buffer():
-    decoder = Decoder()
+    decoder = FrameDecoder()
     raw = whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 100_000)
     decoder.next_buffer()[:50] = raw[:50]
     assert decoder.received(50) == []
@@ -78,7 +88,7 @@ def test_a_large_frame_is_received_into_its_own_buffer():
 
 
 def test_discarded_frames_keep_the_stream_in_step():
-    decoder = Decoder()
+    decoder = FrameDecoder()
     big = whole(REQUEST, 5, 2, 9, 100, b"meta", b"x" * 500_000)
     after = whole(REQUEST, 6, 0, 0, 0, b"m", b"")
     decoder.next_buffer()[:100] = big[:100]
@@ -92,10 +102,10 @@ def test_discarded_frames_keep_the_stream_in_step():
 
 
 def test_limits_are_checked_before_allocation():
-    decoder = Decoder(max_meta=100, max_data=1000)
+    decoder = FrameDecoder(max_meta=100, max_data=1000)
     feed(decoder, whole(REQUEST, 1, 0, 0, 0, b"m" * 100, b"d" * 1000))
     for meta, data in [(101, 0), (0, 1001), (2**32 - 1, 2**32 - 1)]:
-        fresh = Decoder(max_meta=100, max_data=1000)
+        fresh = FrameDecoder(max_meta=100, max_data=1000)
         raw = frame._PREFIX.pack(frame.MAGIC, 1, REQUEST, 0) + frame._REST.pack(
             0, 0, 0, 1, 0, 0, meta, data
         )
@@ -129,9 +139,9 @@ def test_broken_headers(offset, value, text):
     good = whole(*FRAMES["request"])
     bad = good[:offset] + value + good[offset + len(value) :]
     with pytest.raises(RemoteProtocolError, match=text):
-        feed(Decoder(), bad)
+        feed(FrameDecoder(), bad)
     # Frames before it still come out; then the decoder is over.
-    decoder = Decoder()
+    decoder = FrameDecoder()
     assert len(feed(decoder, good + good + bad)) == 2
     for _ in range(2):
         with pytest.raises(RemoteProtocolError, match=text):
@@ -144,15 +154,15 @@ def test_a_large_frame_is_checked_too():
     raw = bytearray(whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 100_000))
     raw[41] ^= 1
     with pytest.raises(RemoteProtocolError, match="checksum"):
-        feed(Decoder(), bytes(raw), 30_000)
+        feed(FrameDecoder(), bytes(raw), 30_000)
 
 
 def test_another_version():
     good = whole(*FRAMES["request"])
     newer = good[:2] + b"\x02" + good[3:]
     with pytest.raises(WrongVersion, match="same release"):
-        feed(Decoder(), newer)
-    decoder = Decoder()
+        feed(FrameDecoder(), newer)
+    decoder = FrameDecoder()
     feed(decoder, good)
     with pytest.raises(RemoteProtocolError):
         feed(decoder, newer)
@@ -161,7 +171,7 @@ def test_another_version():
 def test_truncation():
     raw = whole(REPLY, 1, 0, 0, 0, b"meta", b"x" * 50_000)
     for cut in (0, 1, HEADER_SIZE, 20_000, len(raw) - 1, len(raw)):
-        decoder = Decoder()
+        decoder = FrameDecoder()
         feed(decoder, raw[:cut])
         if cut in (0, len(raw)):
             decoder.eof()

@@ -6,8 +6,8 @@ from random import Random
 
 import trio
 
-from dfs.client.backup.format import Reader
-from dfs.client.backup.sending import Sender
+from dfs.client.backup.format import StreamReader
+from dfs.client.backup.sending import StreamSender
 from dfs.client.backup.source import source
 from dfs.client.backup.target import receive
 from dfs.client.chunks.client import ChunkClient
@@ -50,7 +50,7 @@ def reading(data, name="test", pause=0):
         at += len(found)
         return found
 
-    return Reader(read, name, inline)
+    return StreamReader(read, name, inline)
 
 
 def chunks_of(cluster, params):
@@ -74,7 +74,7 @@ async def send(world, volume, sink=None, **options):
     sink = Parts() if sink is None else sink
     async with registry(world, "sender") as volumes, source(volumes, volume, **options) as found:
         chunks = chunks_of(volumes.cluster, found.there.params)
-        await Sender(found.there, chunks, sink, alive=found.renew).run(found.head)
+        await StreamSender(found.there, chunks, sink, alive=found.renew).run(found.head)
     return sink
 
 

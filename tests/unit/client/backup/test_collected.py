@@ -17,9 +17,9 @@ from dfs.client.session.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import DfsError, FsError
 from dfs.ids import ROOT_INO
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
-from dfs.testing.wholecluster import make_world
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
+from dfs.testing.wholecluster import make_whole_cluster
 from tests.unit.client.backup.streams import Parts, fill, registry, send, take
 
 
@@ -33,13 +33,13 @@ def small_frames(monkeypatch):
 @contextlib.asynccontextmanager
 async def collecting(world, every=1):
     """Rounds one after the other, in which everything goes that nothing names."""
-    counts = Counts(":memory:")
+    counts = RefCounts(":memory:")
     cluster = world.connect("collector")
     reports = []
 
     async def collect():
         while True:
-            reports.append(await Round(cluster, counts, urgent=True).run())
+            reports.append(await GcCycle(cluster, counts, urgent=True).run())
             await trio.sleep(every)
 
     async with trio.open_nursery() as nursery:
@@ -86,7 +86,7 @@ async def without_history(world, volume):
 @pytest.mark.full
 @pytest.mark.parametrize("pinned", [True, False])
 async def test_what_is_sent_stays_until_it_is(pinned):
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await without_history(world, "photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=12)
@@ -113,7 +113,7 @@ async def test_what_is_sent_stays_until_it_is(pinned):
 
 @pytest.mark.full
 async def test_what_arrives_stays_however_slowly():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=12)
@@ -138,7 +138,7 @@ async def test_who_could_not_begin_keeps_nothing(monkeypatch):
         raise FsError("a part of the tree is lost", errno.EIO)
 
     monkeypatch.setattr(FixedSession, "read", read)
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         async with registry(world) as volumes:
             with pytest.raises(FsError):
@@ -149,7 +149,7 @@ async def test_who_could_not_begin_keeps_nothing(monkeypatch):
 
 @pytest.mark.full
 async def test_pins_of_the_dead_are_given_up():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         with pytest.raises(BrokenPipeError):
             await send(world, "photos", Broken())
@@ -163,7 +163,7 @@ async def test_pins_of_the_dead_are_given_up():
                 await volumes.session.transact(
                     partial(states.put_snapshot, volume_id=info.volume_id, state=state)
                 )
-            await Round(world.connect("collector"), Counts(":memory:")).run()
+            await GcCycle(world.connect("collector"), RefCounts(":memory:")).run()
             assert {s.name for s in await list_snapshots(volumes, "photos")} == {
                 pin.name,
                 other.name,
@@ -173,7 +173,7 @@ async def test_pins_of_the_dead_are_given_up():
 @pytest.mark.full
 async def test_deleted_files_that_were_open_are_no_change(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=6)

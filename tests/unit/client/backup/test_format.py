@@ -8,7 +8,7 @@ import pytest
 from dfs.chunks import format as chunks
 from dfs.client.backup import format as stream
 from dfs.client.backup.checking import check
-from dfs.client.backup.format import MAGIC, Chunk, Cut, End, Head, Writer
+from dfs.client.backup.format import MAGIC, Cut, PartEnd, StreamChunk, StreamHead, StreamWriter
 from dfs.codec import pack
 from dfs.errors import Corrupt, WrongVersion
 from dfs.volume import items
@@ -17,7 +17,7 @@ from tests.unit.client.backup.streams import reading
 GOLDEN = Path(__file__).parents[3] / "data" / "backup-v1.bin"
 SALT = b"sixteen byte id!"
 CHUNK_ID, ENCODED = chunks.encode(b"snow " * 100, SALT)
-HEAD = Head(
+HEAD = StreamHead(
     salt=SALT,
     root=b"r" * 32,
     base=b"b" * 32,
@@ -37,7 +37,7 @@ def joined(*written):
 
 
 def two_parts():
-    one, two = Writer(), Writer()
+    one, two = StreamWriter(), StreamWriter()
     return joined(
         one.head(HEAD),
         one.chunk(CHUNK_ID, b"".join(ENCODED)),
@@ -51,7 +51,7 @@ def two_parts():
 
 async def frames(data):
     reader, found = reading(data), []
-    while not (found and isinstance(found[-1], End) and found[-1].last):
+    while not (found and isinstance(found[-1], PartEnd) and found[-1].last):
         found.append(await reader.next())
     return found
 
@@ -60,7 +60,7 @@ async def test_the_golden_stream_is_written_and_read():
     assert two_parts() == GOLDEN.read_bytes()
     head, chunk, first, end, again, second, last = await frames(GOLDEN.read_bytes())
     assert head == HEAD
-    assert isinstance(chunk, Chunk)
+    assert isinstance(chunk, StreamChunk)
     assert chunks.decode(chunk.encoded, chunk.chunk_id) == b"snow " * 100
     assert (first, second) == (FIRST, SECOND)
     assert end == (False, 1, 1, FIRST[-1][0])
@@ -86,7 +86,7 @@ async def test_every_cut_is_found():
 
 
 async def test_frames_that_are_left_out_or_exchanged_are_found():
-    one = Writer()
+    one = StreamWriter()
     parts = [
         joined(one.head(HEAD)),
         joined(one.items(FIRST)),
@@ -129,12 +129,12 @@ async def test_a_newer_version_is_named():
 
 
 async def test_keys_of_a_later_head_are_ignored():
-    writer = Writer()
+    writer = StreamWriter()
     writer.head(HEAD)
     body = {"colour": "blue", "salt": SALT, "root": b""}
     writer._proof = stream._START.pack(MAGIC, stream.VERSION)
     data = joined([writer._proof], writer._frame(stream.HEAD, pack(body)))
-    assert await reading(data).head() == Head(salt=SALT, root=b"")
+    assert await reading(data).head() == StreamHead(salt=SALT, root=b"")
 
 
 @pytest.mark.parametrize(
@@ -153,7 +153,7 @@ async def test_keys_of_a_later_head_are_ignored():
     ],
 )
 async def test_items_that_no_volume_has_are_refused(changed):
-    writer = Writer()
+    writer = StreamWriter()
     data = joined(writer.head(HEAD), writer._frame(stream.ITEMS, pack(changed)))
     with pytest.raises(Corrupt, match="damaged at byte"):
         await frames(data)
@@ -173,7 +173,7 @@ async def test_items_that_no_volume_has_are_refused(changed):
 )
 async def test_heads_that_cannot_be_are_refused(head):
     with pytest.raises(Corrupt):
-        await reading(joined(Writer().head(head))).head()
+        await reading(joined(StreamWriter().head(head))).head()
 
 
 async def test_no_room_is_made_for_what_a_frame_claims():
@@ -184,13 +184,13 @@ async def test_no_room_is_made_for_what_a_frame_claims():
         return (stream._START.pack(MAGIC, 1), b"\xff\xff\xff\xff\1")[len(asked) - 1]
 
     with pytest.raises(Corrupt, match="kind 1 with 4294967295 bytes"):
-        await stream.Reader(read, "test", None).next()
+        await stream.StreamReader(read, "test", None).next()
     assert max(asked) < 100
 
 
 async def test_a_chunk_of_another_volume_is_refused():
     other, encoded = chunks.encode(b"rain", b"another salt ..!")
-    writer = Writer()
+    writer = StreamWriter()
     data = joined(writer.head(HEAD), writer.chunk(other, b"".join(encoded)))
     with pytest.raises(Corrupt, match="another volume"):
         await frames(data)
@@ -198,6 +198,6 @@ async def test_a_chunk_of_another_volume_is_refused():
 
 def test_the_end_is_found_from_the_end_of_a_file():
     data = two_parts()
-    assert End.of_tail(data[-stream.TAIL :]) == (True, 0, 2, SECOND[-1][0])
-    assert End.of_tail(data[-stream.TAIL - 1 : -1]) is None
-    assert End.of_tail(b"") is None
+    assert PartEnd.of_tail(data[-stream.TAIL :]) == (True, 0, 2, SECOND[-1][0])
+    assert PartEnd.of_tail(data[-stream.TAIL - 1 : -1]) is None
+    assert PartEnd.of_tail(b"") is None

@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from dfs.client.backup import sending
-from dfs.client.backup.format import TAIL, Cut, Writer
-from dfs.client.backup.receiving import Received
-from dfs.client.backup.source import Token
+from dfs.client.backup.format import TAIL, Cut, StreamWriter
+from dfs.client.backup.receiving import ReceiveResult
+from dfs.client.backup.source import ResumeToken
 from dfs.client.backup.target import token
 from dfs.client.fsck import fsck
 from dfs.client.paths import list_directory, resolve
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.marking import mark
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.snapshots import create_snapshot, find_snapshot, list_snapshots
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import (
@@ -27,8 +27,8 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.ids import ROOT_INO
-from dfs.metadata.home.foreign import FreeIds
-from dfs.testing.wholecluster import make_world
+from dfs.metadata.home.foreign import UnusedSessionIds
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.entries import FOREIGN, TIMELINE
 from tests.unit.client.backup.streams import Parts, fill, reading, registry, send, take
@@ -57,7 +57,7 @@ async def content(world, volume):
 
 @pytest.mark.full
 async def test_a_received_volume_is_the_one_that_was_sent():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             files = await fill(fs)
@@ -78,12 +78,14 @@ async def test_a_received_volume_is_the_one_that_was_sent():
 
 async def root_of(world, volume):
     cluster = world.connect("asker")
-    return (await mark(cluster, (await open_volume_by_name(cluster, volume)).volume_id)).root
+    return (
+        await force_checkpoint(cluster, (await open_volume_by_name(cluster, volume)).volume_id)
+    ).root
 
 
 @pytest.mark.full
 async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             files = await fill(fs)
@@ -112,7 +114,7 @@ async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
 
 @pytest.mark.full
 async def test_a_stream_that_was_cut_is_continued_from_where_it_was():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=60)
@@ -158,8 +160,8 @@ async def test_no_session_gives_out_numbers_that_a_file_from_elsewhere_has(broke
         async def is_free(*_):
             return True
 
-        monkeypatch.setattr(FreeIds, "_is_free", is_free)
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+        monkeypatch.setattr(UnusedSessionIds, "_is_free", is_free)
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         for number in range(10):  # sessions of many ids
             async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -185,7 +187,7 @@ async def owner_of(world, volume):
 
 @pytest.mark.full
 async def test_a_newer_state_is_laid_over_what_was_cut():
-    async with make_world(Random(3)) as world, make_world(Random(4)) as other:
+    async with make_whole_cluster(Random(3)) as world, make_whole_cluster(Random(4)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             files = await fill(fs, files=40)
@@ -216,7 +218,7 @@ async def test_a_newer_state_is_laid_over_what_was_cut():
 @pytest.mark.parametrize("seed", range(2))
 async def test_a_receiver_that_is_killed_at_any_moment_loses_nothing(seed):
     random = Random(seed)
-    async with make_world(Random(1)) as world, make_world(Random(seed)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(seed)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             files = await fill(fs)
@@ -238,7 +240,7 @@ async def test_a_receiver_that_is_killed_at_any_moment_loses_nothing(seed):
 
 
 async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         cluster = world.connect("writer")
         async with world.filesystem(cluster, "photos") as fs:
@@ -257,7 +259,7 @@ async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
 
 @pytest.mark.full
 async def test_two_receivers_of_one_volume_do_not_mix():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs)
@@ -273,7 +275,7 @@ async def test_two_receivers_of_one_volume_do_not_mix():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(one, "first")
             nursery.start_soon(one, "second")
-        assert sum(isinstance(outcome, Received) for outcome in outcomes) == 1
+        assert sum(isinstance(outcome, ReceiveResult) for outcome in outcomes) == 1
         assert await root_of(world, "copy") == await root_of(world, "photos")
 
 
@@ -302,7 +304,7 @@ async def roots(world, volume):
 @pytest.mark.full
 async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
-    async with make_world(Random(5)) as world, make_world(Random(6)) as other:
+    async with make_whole_cluster(Random(5)) as world, make_whole_cluster(Random(6)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=30)
@@ -340,7 +342,7 @@ async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypa
 
 @pytest.mark.full
 async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
-    async with make_world(Random(5)) as world:
+    async with make_whole_cluster(Random(5)) as world:
         await world.create_volume("photos")
         async with registry(world) as volumes:
             await create_snapshot(volumes, "photos", "monday")
@@ -357,7 +359,7 @@ async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
 
 @pytest.mark.full
 async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
-    async with make_world(Random(5)) as world, make_world(Random(6)) as other:
+    async with make_whole_cluster(Random(5)) as world, make_whole_cluster(Random(6)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=9)
@@ -382,7 +384,7 @@ async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
 
 @pytest.mark.full
 async def test_a_volume_that_comes_back_from_elsewhere_has_numbers_from_there():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=3)
@@ -402,7 +404,7 @@ async def test_a_volume_that_comes_back_from_elsewhere_has_numbers_from_there():
 
 
 async def test_who_sends_all_again_is_told_what_to_do():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         for name in ("photos", "other"):
             await world.create_volume(name)
         async with registry(world) as volumes:
@@ -420,7 +422,7 @@ async def test_a_copy_is_before_or_after_whenever_its_receiver_is_killed(monkeyp
     monkeypatch.setattr(sending, "ITEMS", 5)
     seed = 112  # kills it before and after the volume has moved
     random = Random(seed)
-    async with make_world(Random(5)) as world, make_world(Random(seed)) as other:
+    async with make_whole_cluster(Random(5)) as world, make_whole_cluster(Random(seed)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=9)
@@ -449,7 +451,7 @@ async def test_a_copy_is_before_or_after_whenever_its_receiver_is_killed(monkeyp
 
 
 async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         chosen = {"compress": False, "quota_bytes": 1 << 30, "history": "1h:1d"}
         async with registry(world) as volumes:
             await volumes.create("photos", chosen)
@@ -460,7 +462,7 @@ async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
             assert {key: params[key] for key in chosen} == chosen
             head = await reading(stream).head()
             for wrong in ({"history": "always"}, {"quota_bytes": -1}, {"compress": 1}):
-                bad = b"".join(Writer().head(replace(head, params={**head.params, **wrong})))
+                bad = b"".join(StreamWriter().head(replace(head, params={**head.params, **wrong})))
                 with pytest.raises(InvalidArgument):
                     await take(other, "bad", bad)
             assert [v.name for v in await volumes.list()] == ["copy"]
@@ -468,7 +470,7 @@ async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
 
 @pytest.mark.full
 async def test_a_receiver_goes_on_once_disks_have_room_again():
-    async with make_world(Random(1)) as world, make_world(Random(2)) as other:
+    async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             files = await fill(fs)
@@ -487,7 +489,7 @@ async def test_a_receiver_goes_on_once_disks_have_room_again():
 
 @pytest.mark.full
 async def test_nobody_finishes_a_volume_that_has_not_arrived():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
             await fill(fs, files=6)
@@ -509,8 +511,8 @@ async def test_nobody_finishes_a_volume_that_has_not_arrived():
 
 
 async def test_who_goes_on_with_a_state_that_is_gone_is_told_what_to_do():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
-        where = str(Token(b"r" * 32, b"key"))
+        where = str(ResumeToken(b"r" * 32, b"key"))
         with pytest.raises(NotFound, match=r"omit --resume, or use a new directory"):
             await send(world, "photos", resume=where)

@@ -9,17 +9,17 @@ import pytest
 import trio
 
 from dfs.buffers import PAGE, allocate, allocate_aligned
-from dfs.chunkserver.segments import StoreOptions
+from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks import shortcut
 from dfs.client.chunks.client import ChunkClient
 from dfs.clock import SystemClock
-from dfs.cluster.map import CHUNK, ClusterMap, Node, Params
+from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode, ReplicationParams
 from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.errors import InvalidArgument, NotFound
 from dfs.hashing import partition_of
-from dfs.rpc.descriptors import DescriptorServer, machine
+from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 
 pytestmark = pytest.mark.realtime
@@ -37,14 +37,16 @@ class World:
         self.random = random.Random(1)
         self.clock = SystemClock()
         nodes = tuple(
-            Node(
+            ClusterNode(
                 number=i, node_id=bytes([i]) * 16, name=f"n{i}", zone=f"z{i}", rack="r", host="h",
                 metadata_addr=f"unix://{path}/m{i}", chunk_addr=f"unix://{path}/c{i}",
                 metadata_weight=1.0, chunk_weight=1.0,
             )
             for i in range(1, count + 1)
         )  # fmt: skip
-        self.map = ClusterMap.create(ID, nodes, params=Params(n=count, w=1, r=count, pw=1))
+        self.map = ClusterMap.create(
+            ID, nodes, params=ReplicationParams(n=count, w=1, r=count, pw=1)
+        )
         self.nodes = {}
         self.scopes = {}
         self.client = None
@@ -56,7 +58,7 @@ class World:
         rpc = self.endpoint(f"n{number}")
         disk = RealDisk(self.path / f"n{number}")
         env = Env(self.clock, disk, rpc, None, self.random)
-        options = StoreOptions(
+        options = ChunkStoreOptions(
             segment_size=4 << 20, reserve=0, remember=0, full=99.9, backfill=99.8
         )
         node = self.nodes[number] = ChunkNode(env, number, lambda: self.map, options=options)
@@ -358,7 +360,7 @@ def test_buffers_have_their_size_and_place():
 
 
 def test_this_machine_is_known():
-    assert machine()
+    assert boot_id()
 
 
 def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
@@ -429,7 +431,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         async def good(*_args):
             return False
 
-        monkeypatch.setattr(shortcut.Shortcut, "_is_bad", good)
+        monkeypatch.setattr(shortcut.ShortCircuitReader, "_is_bad", good)
     wrong = []
     async with world(tmp_path, 2) as w:
         rng = random.Random(2)

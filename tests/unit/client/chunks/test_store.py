@@ -6,7 +6,7 @@ import random
 import pytest
 import trio
 
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.errors import DfsError, InvalidArgument, NoQuorum
 from dfs.testing.chunkcluster import ChunkCluster, SimClock
 from dfs.testing.network import SimNetwork
@@ -17,7 +17,7 @@ def test_a_prepared_chunk_reads_like_its_bytes(cuts):
     data = bytes(range(10))
     ends = [*cuts, len(data)]
     pieces = [data[a:b] for a, b in zip([0, *cuts], ends, strict=True)]
-    prepared = Prepared(b"i" * 32, [b"header", *pieces], pieces)
+    prepared = PreparedChunk(b"i" * 32, [b"header", *pieces], pieces)
     assert prepared.length == len(data)
     for offset in range(len(data) + 1):
         for length in range(len(data) - offset + 1):

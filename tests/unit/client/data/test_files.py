@@ -412,7 +412,7 @@ async def test_that_test_sees_a_compaction_that_does_not_look_again(monkeypatch)
         txn.extend(extents.plan_write(ino, old, new))
         return True
 
-    monkeypatch.setattr(contents.Contents, "replace", replace)
+    monkeypatch.setattr(contents.FileContents, "replace", replace)
     with violates("assert await read_file(b, ino) == bytes(whole)"):
         await test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch)
 
@@ -423,7 +423,7 @@ async def test_two_first_contents_of_a_file_conflict():
     async with filesystem(home) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.release(fh)
-        content = contents.Contents(fs.namespace, clear_privileges=True)
+        content = contents.FileContents(fs.namespace, clear_privileges=True)
 
         def publish(txn, data):
             content.publish(txn, attr.ino, [extents.inline(0, data)], 1)

@@ -2,8 +2,8 @@
 
 import trio
 
-from dfs.client.data.foresight import FIRST, Foresight
-from dfs.client.data.openfile import File
+from dfs.client.data.foresight import FIRST, SyncPredictor
+from dfs.client.data.openfile import OpenFile
 from dfs.ids import ROOT_INO
 from tests.unit.client.session.test_delegation import delegating, holder
 
@@ -21,7 +21,7 @@ def interval(foresight, file, writes):
 
 
 def test_what_was_done_twice_is_expected():
-    foresight, file = Foresight(), File(1)
+    foresight, file = SyncPredictor(), OpenFile(1)
     foresight.made(file)
     assert [interval(foresight, file, n) for n in (2, 2, 2, 2)] == [[], [], [2], [2]]
     assert interval(foresight, file, 3) == [2]  # wrongly, once
@@ -31,42 +31,42 @@ def test_what_was_done_twice_is_expected():
 
 
 def test_new_files_are_expected_to_be_like_the_last():
-    foresight = Foresight()
+    foresight = SyncPredictor()
     for number in range(FIRST):
-        file = File(number)
+        file = OpenFile(number)
         foresight.made(file)
         assert interval(foresight, file, 1) == []
         foresight.closed(file)
-    file = File(100)
+    file = OpenFile(100)
     foresight.made(file)
     assert interval(foresight, file, 1) == [1]
     assert interval(foresight, file, 1) == [1]
-    unsynced = File(101)
+    unsynced = OpenFile(101)
     foresight.made(unsynced)
     foresight.wrote(unsynced)
     foresight.closed(unsynced)
     foresight.due.clear()
-    file = File(102)
+    file = OpenFile(102)
     foresight.made(file)
     assert interval(foresight, file, 1) == []
 
 
 def test_new_files_may_have_two_intervals_in_common():
-    foresight = Foresight()
+    foresight = SyncPredictor()
     seen = []
     for number in range(FIRST + 2):
-        file = File(number)
+        file = OpenFile(number)
         foresight.made(file)
         seen.append((interval(foresight, file, 8), interval(foresight, file, 1)))
         foresight.closed(file)
     assert seen == [([], [])] * FIRST + [([8], [1])] * 2
-    file = File(100)
+    file = OpenFile(100)
     foresight.made(file)
     interval(foresight, file, 8)
     foresight.wrote(file)
     foresight.closed(file)  # this one did not sync again
     foresight.due.clear()
-    file = File(101)
+    file = OpenFile(101)
     foresight.made(file)
     assert (interval(foresight, file, 8), interval(foresight, file, 1)) == ([8], [])
 

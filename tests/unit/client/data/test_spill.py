@@ -11,7 +11,7 @@ from dfs.client.data.contents import chunks_of, scan_extents
 from dfs.client.fsck import fsck
 from dfs.cluster.map import METADATA
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from tests.unit.client.support import read_file
 
 
@@ -40,7 +40,7 @@ class Log:
 @contextlib.asynccontextmanager
 async def writing(seed=1):
     """(world, file system, its logs); they are compared by another client in the end."""
-    async with make_world(Random(seed)) as world:
+    async with make_whole_cluster(Random(seed)) as world:
         await world.create_volume("v")
         async with world.filesystem(world.connect("holder"), "v") as fs:
             logs = [await Log.make(fs, b"%d" % n) for n in range(6)]

@@ -9,7 +9,7 @@ import trio
 
 from dfs.client.chunks import client as chunkio
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.dedup import DedupChunks
+from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.data import commits, uploads
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
@@ -224,7 +224,7 @@ async def test_equal_data_of_two_files_each_with_its_own_stamp():
 
 
 async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
-    async with on_chunkservers(client_class=DedupChunks) as stand:
+    async with on_chunkservers(client_class=DedupChunkClient) as stand:
         fs, servers = stand.fs, stand.servers
         data = servers.random.randbytes(WINDOW)
         for name in (b"first", b"second"):
@@ -240,14 +240,14 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
 @pytest.mark.full
 @pytest.mark.parametrize("lie", [0, 3600 * 10**9])
 async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie, monkeypatch):
-    store = commits.Commits._store
+    store = commits.FileCommitter._store
 
     async def lying(self, buffer):
         segments, oldest = await store(self, buffer)
         await trio.sleep(1800)
         return segments, oldest + lie if lie else 0
 
-    monkeypatch.setattr(commits.Commits, "_store", lying)
+    monkeypatch.setattr(commits.FileCommitter, "_store", lying)
     found = pytest.RaisesExc(AssertionError, match="its commit says")
     with pytest.RaisesGroup(found, flatten_subgroups=True):
         async with filesystem(new_home()) as fs:

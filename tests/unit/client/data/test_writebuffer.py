@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.client.chunks.store import Prepared
+from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data import writebuffer
-from dfs.client.data.writebuffer import Upload, WriteBuffer
+from dfs.client.data.writebuffer import ChunkUpload, WriteBuffer
 from tests.pinned import violates
 
 steps = st.lists(
@@ -33,7 +33,7 @@ def check(buffer, model):
     assert buffer.end == max(model, default=-1) + 1
     loose = {}
     for s in buffer:
-        if not isinstance(s.source, Upload):
+        if not isinstance(s.source, ChunkUpload):
             window = s.start // writebuffer.WINDOW
             loose[window] = loose.get(window, 0) + s.length
     assert buffer.loose == loose
@@ -60,13 +60,13 @@ def run(todo):
             within = buffer.overlapping(start, stop)
             pieces = [piece for s in within for piece in s.read(s.start, s.length)]
             offsets = [sum(s.length for s in within[:i]) for i in range(len(within))]
-            upload = Upload(pieces)
+            upload = ChunkUpload(pieces)
             buffer.gather([(s.start, s.length) for s in within], upload, offsets)
             assert {id(s.source) for s in buffer.overlapping(start, stop)} == {id(upload)}
             for s in within:
                 model.update({k: (*model[k][:2], n) for k in range(s.start, s.end)})
         elif what == "p":
-            loose = [s for s in buffer if not isinstance(s.source, Upload)]
+            loose = [s for s in buffer if not isinstance(s.source, ChunkUpload)]
             uploads = buffer.pack()
             assert sum(upload.length for upload in uploads) == sum(s.length for s in loose)
             assert all(0 < upload.length <= writebuffer.WINDOW for upload in uploads)
@@ -116,6 +116,6 @@ def test_nothing_is_copied():
     (upload,) = buffer.pack()
     assert all(piece.obj is page for piece, page in zip(upload.pieces, pages, strict=True))
     whole = b"".join(pages)
-    upload.exchange(Prepared(b"id", [whole], [whole]))
+    upload.exchange(PreparedChunk(b"id", [whole], [whole]))
     assert len(upload.pieces) == 1
     check(buffer, {i * 10_000 + k: (i,) for i in range(100) for k in range(4096)})

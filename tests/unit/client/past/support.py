@@ -8,14 +8,14 @@ import trio
 
 from dfs.client import opening, states
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.past.kept import present
+from dfs.client.past.kept import current_state
 from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
 from dfs.client.states import State
 from dfs.ids import SYSTEM_VOLUME
 from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 
 ONLY_OURS = {"history": "none"}  # parameters of a volume of which only tests keep states
@@ -25,7 +25,7 @@ CHUNKS = partial(ChunkClient, offload=inline, machine=b"")
 async def keep(cluster, volume, name="", *, made_by=()):
     """Keep the state of now as the collector and people do: by policy, or with a name."""
     info = await open_volume_by_name(cluster, volume)
-    now = await present(cluster, info.volume_id)
+    now = await current_state(cluster, info.volume_id)
     state = State(now.seq, cluster.clock.time_ns(), now.root, name, made_by)
     put = states.put_snapshot if name else states.put_history
     async with open_session(cluster, SYSTEM_VOLUME) as session:
@@ -68,6 +68,6 @@ class Past:
 
 @contextlib.asynccontextmanager
 async def past(seed=1):
-    async with make_world(Random(seed)) as world:
+    async with make_whole_cluster(Random(seed)) as world:
         await create_volume(world.connect("operator"), "v", ONLY_OURS)
         yield Past(world)

@@ -8,20 +8,20 @@ import stat
 import pytest
 import trio
 
-from dfs.client.data.filelocks import Claim
+from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.client.past import numbers as numbers_module
 from dfs.client.past import shelf
 from dfs.client.past.browsing import TOP, BrowsingFileSystem
 from dfs.client.past.moments import parse, utc_name
-from dfs.client.past.numbers import Numbers, Place
+from dfs.client.past.numbers import HistoryInode, HistoryInodeNumbers
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.snapshots import list_snapshots
 from dfs.client.states import State, put_history
 from dfs.errors import FsError
-from dfs.ids import PAST_INO, ROOT_INO
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.ids import HISTORY_INO, ROOT_INO
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
 from tests.unit.client.past.support import past
 
 BIG = bytes(range(256)) * 1000
@@ -47,13 +47,13 @@ async def test_states_are_found_by_name_and_by_time():
         assert not await v.exists(".snapshots/release/none")
         numbers = [(await v.stat(f".snapshots/{s}/a/big")).ino for s in (time, "release", time)]
         assert numbers[0] == numbers[2] != numbers[1]
-        assert min(numbers) > PAST_INO
+        assert min(numbers) > HISTORY_INO
         found = [path async for path, attr in v.walk(".snapshots/release")]
         assert found == [f".snapshots/release{path}" for path in ("", "/a", "/a/big", "/link")]
         names = await v.fs.readdir_names(
             await v.fs.opendir((await v.stat(".snapshots/release")).ino)
         )
-        assert all(ino > PAST_INO for _, _, ino, _ in names)
+        assert all(ino > HISTORY_INO for _, _, ino, _ in names)
         fs = v.fs
         for path, above in (
             (".snapshots/release/a", ".snapshots/release"),
@@ -106,7 +106,7 @@ async def test_a_name_of_the_volume_itself_comes_first():
 
 @pytest.mark.full
 async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
-    monkeypatch.setattr(shelf, "KEPT", 2)
+    monkeypatch.setattr(shelf, "MAX_IDLE", 2)
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         for i in range(5):
             await v.write_bytes("f", BIG + b"%d" % i)
@@ -136,12 +136,12 @@ async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
         async with open_registry(p.cluster) as volumes:  # as when the state before is given up
             heir = state._replace(made_by=("somebody",))
             await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, heir))
-        await trio.sleep(shelf.NEWS + 1)
+        await trio.sleep(shelf.LIST_TTL + 1)
         assert (await v.stat(place)).ino == ino
-        counts = Counts(":memory:")
+        counts = RefCounts(":memory:")
         for _ in range(6):  # the policy asks for no history at all
             await trio.sleep(11)
-            await Round(p.cluster, counts, urgent=True).run()
+            await GcCycle(p.cluster, counts, urgent=True).run()
         assert await v.read_bytes(place) == BIG
         await trio.sleep(2 * shelf.IDLE)
         async with open_registry(p.cluster) as volumes:
@@ -162,12 +162,12 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await p.keep("one")
         assert (await listed(v.fs))[0] == {"one"}
-        await trio.sleep(shelf.NEWS + 1)
+        await trio.sleep(shelf.LIST_TTL + 1)
         for machine in p.world.machines:
             machine.crash()
         names, took = await listed(v.fs)
         assert names == {"one"}
-        assert took == pytest.approx(shelf.PATIENCE, abs=0.1)
+        assert took == pytest.approx(shelf.LIST_TIMEOUT, abs=0.1)
         assert (await listed(v.fs))[1] < 0.1  # the question is still open
         assert (await v.fs.lookup(TOP, b"one")).is_dir
         began = trio.current_time()
@@ -178,7 +178,7 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
         for machine in p.world.machines:
             await machine.start()
         await p.keep("two")
-        await trio.sleep(shelf.NEWS + 30)
+        await trio.sleep(shelf.LIST_TTL + 30)
         assert (await listed(v.fs))[0] == {"one", "two"}
 
 
@@ -187,7 +187,7 @@ async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkey
 
     @contextlib.asynccontextmanager
     async def slow(*args, **options):
-        await trio.sleep(3 * shelf.PATIENCE)
+        await trio.sleep(3 * shelf.LIST_TIMEOUT)
         async with real(*args, **options) as session:
             yield session
 
@@ -195,7 +195,7 @@ async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkey
         monkeypatch.setattr(shelf, "open_session", slow)
         await p.keep("one")
         assert (await listed(v.fs))[0] == {"one"}  # nothing was known
-        await trio.sleep(shelf.NEWS + 1)
+        await trio.sleep(shelf.LIST_TTL + 1)
         await p.keep("two")
         assert (await listed(v.fs))[0] == {"one"}
         assert (await v.fs.lookup(TOP, b"two")).is_dir
@@ -205,12 +205,12 @@ async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkey
 def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
     monkeypatch.setattr(numbers_module, "FEW", 10)
     monkeypatch.setattr(numbers_module, "hash64", lambda _, data: data[-1] // 50)  # they collide
-    numbers = Numbers(b"salt", errno.ESTALE)
+    numbers = HistoryInodeNumbers(b"salt", errno.ESTALE)
     numbers._look_at = 10
-    places = [Place(b"s", State(1, 1, b"r"), ino) for ino in range(200)]
+    places = [HistoryInode(b"s", State(1, 1, b"r"), ino) for ino in range(200)]
     given = [numbers.of(place) for place in places]
     assert len({*given}) == 200
-    assert min(given) > PAST_INO
+    assert min(given) > HISTORY_INO
     assert [numbers.resolve(number) for number in given] == places
     numbers.held = {*given[::2]}.__contains__
     numbers.prune()
@@ -239,7 +239,7 @@ async def test_a_file_of_the_past_is_locked_and_unlocked():
         ((name, _, attr),) = await fs.list(root)
         assert (name, attr.ino) == (b"file", (await v.stat(".snapshots/then/file")).ino)
         first, second = await fs.open(attr.ino), await fs.open(attr.ino)
-        await fs.lock(first, Claim(1, flock=True))
-        assert await fs.find_lock(second, Claim(2, flock=True)) is not None
-        assert fs.unlock_nowait(first, Claim(1, flock=True))
-        await fs.lock(second, Claim(2, flock=True), wait=False)
+        await fs.lock(first, LockClaim(1, flock=True))
+        assert await fs.find_lock(second, LockClaim(2, flock=True)) is not None
+        assert fs.unlock_nowait(first, LockClaim(1, flock=True))
+        await fs.lock(second, LockClaim(2, flock=True), wait=False)

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from dfs.client.past.kept import Kept, present, reference
+from dfs.client.past.kept import RestorePoints, current_state, reference
 from dfs.client.registry import open_volume_by_name
 from dfs.client.states import State
 from dfs.errors import InvalidArgument, NotFound
@@ -19,7 +19,7 @@ HISTORY = [
 ]
 NAMED = [State(7, (DAY + 30) * S, b"d", "monday"), State(10, (DAY + 70) * S, b"e", "release")]
 PIN = State(12, (DAY + 120) * S, b"c", "reading-until-20231115T221320Z-5f2c")
-KEPT = Kept("photos", HISTORY, [*NAMED, PIN])
+KEPT = RestorePoints("photos", HISTORY, [*NAMED, PIN])
 NOW = (DAY + 3600) * S
 
 
@@ -69,7 +69,7 @@ def test_what_is_not_found_says_what_there_is(when, error, told):
 
 def test_without_a_past_nothing_is_found():
     with pytest.raises(NotFound, match="it has no restore points yet"):
-        Kept("photos", [], []).find("now", NOW)
+        RestorePoints("photos", [], []).find("now", NOW)
 
 
 async def test_the_present_has_what_was_closed_under_a_delegation():
@@ -78,8 +78,8 @@ async def test_the_present_has_what_was_closed_under_a_delegation():
             await volume.write_bytes(f"file{i}", b"data")
         assert volume.fs.session.here
         info = await open_volume_by_name(p.cluster, "v")
-        now = await present(p.cluster, info.volume_id)
+        now = await current_state(p.cluster, info.volume_id)
         names = await p.names(now.root)
         assert names >= {f"file{i}".encode() for i in range(10)}
-        again = await present(p.cluster, info.volume_id)
+        again = await current_state(p.cluster, info.volume_id)
         assert (again.seq, again.root) == (now.seq, now.root)

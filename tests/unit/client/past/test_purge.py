@@ -2,11 +2,11 @@
 
 import pytest
 
-from dfs.client.past.kept import kept, present
+from dfs.client.past.kept import current_state, read_restore_points
 from dfs.client.past.purge import purge
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.errors import InUse, NotFound
-from dfs.metadata.collect.keeping import changing
+from dfs.metadata.collect.keeping import history_transaction
 from tests.unit.client.past.support import past
 
 
@@ -14,7 +14,7 @@ async def purged(p, path):
     info = await open_volume_by_name(p.cluster, "v")
     async with open_registry(p.cluster) as volumes:
         done = await purge(volumes, info, path)
-        left = await volumes.read(lambda txn: kept(txn, info))
+        left = await volumes.read(lambda txn: read_restore_points(txn, info))
     return done, left.history
 
 
@@ -64,13 +64,13 @@ async def test_a_round_that_had_looked_before_does_not_list_the_file_again():
         info = await open_volume_by_name(p.cluster, "v")
         first = await p.keep()
         await v.write_bytes("other", b"o")
-        seen = await present(p.cluster, info.volume_id)
+        seen = await current_state(p.cluster, info.volume_id)
         await v.remove("secret")
         await purged(p, b"secret")
         async with open_registry(p.cluster) as volumes:
             await volumes.session.transact(
-                changing(info.volume_id, [seen, first], [], [], lambda: True)
+                history_transaction(info.volume_id, [seen, first], [], [], lambda: True)
             )
-            left = await volumes.read(lambda txn: kept(txn, info))
+            left = await volumes.read(lambda txn: read_restore_points(txn, info))
         for state in left.history:
             assert b"secret" not in await p.names(state.root)

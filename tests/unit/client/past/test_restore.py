@@ -9,7 +9,7 @@ from dfs.client.data.quota import set_limits
 from dfs.client.fsck import fsck
 from dfs.client.past import restore as module
 from dfs.client.past.kept import reference
-from dfs.client.past.restore import Restore, Restored
+from dfs.client.past.restore import Restore, RestoreProgress
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
 from dfs.ids import ROOT_INO
 from dfs.volume import commitsize, items
@@ -62,7 +62,7 @@ def refuse(path, error):
 async def restore(p, v, state, source, target=None, *, force=False, unreadable=refuse):
     """As the command does."""
     async with p.open(at=reference(state)) as then:
-        done = Restored()
+        done = RestoreProgress()
         job = Restore(then.fs, v.fs, v.chunks, done, unreadable=unreadable)
         await job.run(await then.stat(source), (target or source).encode(), force=force)
         return done
@@ -148,7 +148,7 @@ async def test_directories_above_are_made_as_they_were():
         state = await p.keep()
         await v.remove("a", recursive=True)
         async with p.open(at=reference(state)) as old:
-            job = Restore(old.fs, v.fs, v.chunks, Restored(), unreadable=refuse)
+            job = Restore(old.fs, v.fs, v.chunks, RestoreProgress(), unreadable=refuse)
             await job.restore_parents(b"a/b/big")
             await job.run(await old.stat("a/b/big"), b"a/b/big")
         now = await v.stat("a/b")
@@ -198,11 +198,11 @@ async def test_what_fails_leaves_nothing_behind(monkeypatch):
         async def hang(*_, **__):
             await trio.sleep_forever()
 
-        monkeypatch.setattr(module, "renewed", fail)
+        monkeypatch.setattr(module, "renew_chunks", fail)
         with pytest.raises(FsError, match="a part of the data: nobody answers"):
             await restore(p, v, state, "a", "copy")
         with trio.move_on_after(0.5) as limit:
-            monkeypatch.setattr(module, "renewed", hang)
+            monkeypatch.setattr(module, "renew_chunks", hang)
             await restore(p, v, state, "a", "copy")
         assert limit.cancelled_caught
         assert await v.list() == ["a"]
@@ -312,7 +312,7 @@ async def test_volumes_that_share_no_data_are_refused():
         await p.world.create_volume("w")
         async with p.open(at=reference(state)) as then, p.open(volume="w") as v:
             with pytest.raises(InvalidArgument, match="share no data"):
-                Restore(then.fs, v.fs, v.chunks, Restored(), unreadable=refuse)
+                Restore(then.fs, v.fs, v.chunks, RestoreProgress(), unreadable=refuse)
             assert (await v.fs.getattr(ROOT_INO)).size == 0
 
 

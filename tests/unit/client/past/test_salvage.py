@@ -9,15 +9,15 @@ from tiers import tiered
 
 from dfs.client.fsck import fsck
 from dfs.client.past import salvage
-from dfs.client.past.kept import kept, present
+from dfs.client.past.kept import current_state, read_restore_points
 from dfs.client.past.versions import history_of
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.backlog import read_backlog
 from dfs.client.snapshots import list_snapshots
 from dfs.cluster.map import METADATA
 from dfs.errors import Corrupt, DfsError, FsError, InUse
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
 from dfs.volume import items, tree
 from dfs.volume.nodecache import NodeCache
 from dfs.words import local_time
@@ -29,7 +29,7 @@ NAMES = [f"d/f{number:03}" for number in range(200)]
 async def newest(p):
     """(root of the newest tree, all its nodes by id)."""
     info = await open_volume_by_name(p.cluster, "v")
-    root = (await present(p.cluster, info.volume_id)).root
+    root = (await current_state(p.cluster, info.volume_id)).root
     nodes = NodeCache(1 << 30)
     while True:
         try:
@@ -160,7 +160,7 @@ async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
         await newest(p)
         async with open_registry(p.cluster) as volumes:
             info = await volumes.find("v")
-            states = (await volumes.read(lambda txn: kept(txn, info))).by_time()
+            states = (await volumes.read(lambda txn: read_restore_points(txn, info))).by_time()
         history = await history_of(await p.session(), (b"d", b"f060"), states)
         assert [(version.state, version.what) for version in history.versions] == [
             (state, ("oldest",))
@@ -254,9 +254,9 @@ async def test_a_lost_root_gives_all_that_a_past_state_and_the_journal_have():
             for path in after.keys() - {"d", ""}:
                 assert after[path] == (then[path] if path == "d/f060" else now[path])
         assert await snapshots(p) == []
-        counts = Counts(":memory:")
+        counts = RefCounts(":memory:")
         for _ in range(5):  # nobody keeps what the volume was made of
-            assert not [x for x in (await Round(p.cluster, counts).run()).held_up if "tree" in x]
+            assert not [x for x in (await GcCycle(p.cluster, counts).run()).held_up if "tree" in x]
         assert (await fsck(p.cluster, "v")).status == 0
 
 

@@ -14,8 +14,8 @@ NAMED = [(USER_OBJ, 7, 0), (USER, 6, 4001), (GROUP_OBJ, 5, 0), (MASK, 6, 0), (OT
 
 
 def test_bits_of_a_list_have_the_mask_for_the_group():
-    assert acl.bits(PLAIN) == 0o644
-    assert acl.bits(NAMED) == 0o761
+    assert acl.mode_bits(PLAIN) == 0o644
+    assert acl.mode_bits(NAMED) == 0o761
     assert acl.is_minimal(PLAIN)
     assert not acl.is_minimal(NAMED)
 
@@ -39,9 +39,9 @@ def test_nonsense_is_refused(value):
 
 
 def test_chmod_decides_and_creation_only_takes_away():
-    assert acl.bits(acl.limited(NAMED, 0o077, keep=False)) == 0o077
-    assert acl.bits(acl.limited(NAMED, 0o077, keep=True)) == 0o061
-    kept = acl.limited(NAMED, 0o000, keep=True)
+    assert acl.mode_bits(acl.apply_mode(NAMED, 0o077, keep=False)) == 0o077
+    assert acl.mode_bits(acl.apply_mode(NAMED, 0o077, keep=True)) == 0o061
+    kept = acl.apply_mode(NAMED, 0o000, keep=True)
     assert (USER, 6, 4001) in kept
     assert (GROUP_OBJ, 5, 0) in kept  # the mask stands for the group's bits
 
@@ -56,7 +56,7 @@ async def test_lists_come_and_go_with_their_files():
         attr, fh = await fs.create(d, b"f", 0o660)
         await fs.release(fh)
         assert attr.mode == 0o660
-        assert acl.bits(acl.decode(await fs.getxattr(attr.ino, ACCESS))) == 0o660
+        assert acl.mode_bits(acl.decode(await fs.getxattr(attr.ino, ACCESS))) == 0o660
         await fs.setxattr(attr.ino, ACCESS, acl.encode(PLAIN))
         assert (await fs.getattr(attr.ino)).mode == 0o644
         assert await fs.listxattr(attr.ino) == []

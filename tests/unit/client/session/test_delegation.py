@@ -6,7 +6,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.delegation import LEASE
+from dfs.client.session.delegation import LEASE_SECONDS
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
@@ -214,7 +214,7 @@ async def test_a_commit_that_waits_does_not_outlive_the_delegation(early):
         fs.rpc.down = {1, 2, 3}
         if early:
             await fs.write(handle, 0, b"by the holder")
-        await trio.sleep(LEASE + 1)  # as if it had been stopped
+        await trio.sleep(LEASE_SECONDS + 1)  # as if it had been stopped
         if not early:
             await fs.write(handle, 0, b"by the holder")
         errors = []
@@ -239,7 +239,7 @@ async def test_the_lease_ends_without_answers():
     home = delegating()
     async with holder(home, deadline=5.0, flush=False) as fs:
         fs.rpc.down = {1, 2, 3}
-        await trio.sleep(LEASE - 2)
+        await trio.sleep(LEASE_SECONDS - 2)
         await fs.mkdir(ROOT_INO, b"within", 0o755)
         await trio.sleep(3)
         assert not fs.session.here

@@ -5,8 +5,8 @@ import errno
 import pytest
 import trio
 
-from dfs.client.data.orphans import Orphans
-from dfs.client.session.delegation import LEASE
+from dfs.client.data.orphans import OrphanPurger
+from dfs.client.session.delegation import LEASE_SECONDS
 from dfs.errors import FsError, Unreachable
 from dfs.ids import ROOT_INO
 from dfs.testing.holder_mutants import broken
@@ -106,7 +106,7 @@ async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing()
                 return await call(to, method, *args, **options)
             await fs.write(handle, 0, b"not synced")
             fs.rpc.call, fs.rpc.down = call, {1, 2, 3}
-            await trio.sleep(LEASE)
+            await trio.sleep(LEASE_SECONDS)
             home.revoke(VOLUME)
             async with filesystem(home, seed=2) as other:
                 await write_back(other, attr.ino, b"the other's")
@@ -115,7 +115,7 @@ async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing()
 
         fs.rpc.call = stopped
         home.recall(VOLUME)
-        await trio.sleep(LEASE)
+        await trio.sleep(LEASE_SECONDS)
         await trio.sleep(5)
         with pytest.raises(FsError) as e:
             await fs.fsync(handle)
@@ -272,7 +272,7 @@ async def test_what_a_silent_session_may_have_open_is_not_purged():
         handle = await silent.open(ino)
         await silent.unlink(ROOT_INO, b"f")
         await fs.session.refresh()
-        orphans = Orphans(fs.session, fs.namespace, fs.files)
+        orphans = OrphanPurger(fs.session, fs.namespace, fs.files)
         fs.session._delegation.epoch = 1  # granted, because the other one is silent
         assert fs.session.alone
         assert await orphans.purge() == 0
@@ -338,10 +338,10 @@ async def served(home):
 
 
 async def test_a_lease_counts_from_the_question():
-    assert LEASE - 0.1 < await served(delegating()) < LEASE + 0.1
+    assert LEASE_SECONDS - 0.1 < await served(delegating()) < LEASE_SECONDS + 0.1
 
 
 @pytest.mark.parametrize("mutant", ["old_lease", "past_lease"])
 async def test_a_lease_that_is_too_long_is_found(mutant):
     with broken(mutant):
-        assert await served(delegating()) > LEASE + 0.5
+        assert await served(delegating()) > LEASE_SECONDS + 0.5

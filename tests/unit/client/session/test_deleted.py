@@ -5,7 +5,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.ending import end_volume
+from dfs.client.session.ending import mark_volume_deleted
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
 from tests.unit.client.support import VOLUME, filesystem, new_home
@@ -34,7 +34,9 @@ async def test_nothing_is_acknowledged_any_more(mode, delegate):
         _, clean = await fs.create(ROOT_INO, b"clean", 0o644)
         await fs.write(clean, 0, b"x")
         await fs.fsync(clean)
-        await end_volume(home.client(seed=9), VOLUME, by="somebody", force=True, deadline=5.0)
+        await mark_volume_deleted(
+            home.client(seed=9), VOLUME, by="somebody", force=True, deadline=5.0
+        )
         await fs.write(dirty, 0, bytes(100_000))
         await trio.sleep(SOON)
         with trio.fail_after(0.1):

@@ -5,7 +5,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.homes import ALIVE
+from dfs.client.session.homes import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
 from dfs.ids import COUNTER_BITS, ROOT_INO
@@ -43,7 +43,7 @@ async def test_who_is_kept_out_by_a_session_that_lives_is_told_soon(there, asked
     async with filesystem(home, seed=1, mode=there):
         start = trio.current_time()
         assert "has the volume" in await refusal(home, asked)
-        assert ALIVE < trio.current_time() - start < ALIVE + 1
+        assert ALIVE_MARGIN < trio.current_time() - start < ALIVE_MARGIN + 1
 
 
 async def test_readers_are_let_in():

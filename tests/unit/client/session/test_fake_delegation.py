@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.errors import Busy, Fenced
-from dfs.testing.fakehome import FakeHome
+from dfs.testing.fakehome import FakeLeader
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
@@ -18,7 +18,7 @@ def txn(ino):
 
 async def holding():
     """(fake home, sid of the holder, a way to ask)."""
-    home = FakeHome()
+    home = FakeLeader()
     home.create(VOLUME, {"salt": b"s" * 16})
 
     async def ask(method, *args):

@@ -13,14 +13,14 @@ from dfs.client.session.session import Session, open_session
 from dfs.client.snapshots import clone_volume, create_snapshot, flush_volume
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.test_snapshots import read
 
 
 @contextlib.asynccontextmanager
 async def volume(seed):
-    async with make_world(Random(seed)) as world:
+    async with make_whole_cluster(Random(seed)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
             yield world, volumes

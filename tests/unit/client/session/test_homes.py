@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.session.homes import HomeSelector
+from dfs.client.session.homes import VolumeRouter
 from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, Fenced, NoQuorum, Unreachable
-from dfs.rpc.silence import AVOIDED, silence_of
+from dfs.rpc.silence import AVOIDED, unresponsive_nodes_of
 
 NODES = (1, 2, 3)
 
@@ -75,32 +75,32 @@ async def ask(homes, times=1):
 async def test_a_silent_home_is_asked_last_by_all_sessions_for_a_while():
     cluster = Cluster()
     cluster.failing = {1: Unreachable("stopped")}
-    assert await ask(HomeSelector(cluster, bytes(16)), 2) == "answer"
-    assert await ask(HomeSelector(cluster, bytes(16))) == "answer"
+    assert await ask(VolumeRouter(cluster, bytes(16)), 2) == "answer"
+    assert await ask(VolumeRouter(cluster, bytes(16))) == "answer"
     assert cluster.asked == [1, 2, 2]
     await trio.sleep(AVOIDED + 0.1)
-    await ask(HomeSelector(cluster, bytes(16)), 2)
+    await ask(VolumeRouter(cluster, bytes(16)), 2)
     assert cluster.asked[3:] == [1, 2]
 
 
 async def test_a_home_that_answered_is_not_silent():
     cluster = Cluster()
     cluster.failing = {1: NoQuorum("an answer, if no good one")}
-    await ask(HomeSelector(cluster, bytes(16)), 2)
-    assert not silence_of(cluster, cluster.clock)
+    await ask(VolumeRouter(cluster, bytes(16)), 2)
+    assert not unresponsive_nodes_of(cluster, cluster.clock)
 
 
 @pytest.mark.parametrize("known", [None, 1])
 async def test_all_are_asked_when_all_are_silent(known):
     cluster = Cluster()
     cluster.failing = {n: Unreachable("stopped") for n in NODES}
-    homes = HomeSelector(cluster, bytes(16))
+    homes = VolumeRouter(cluster, bytes(16))
     homes.note_leader(known)
     assert await ask(homes, 6) is None
     assert cluster.asked[:3] == [1, 2, 3]
     cluster.failing = {}
     assert await ask(homes) == "answer"
-    avoids = silence_of(cluster, cluster.clock).avoids
+    avoids = unresponsive_nodes_of(cluster, cluster.clock).avoids
     assert not all(avoids(METADATA, node) for node in NODES)
 
 
@@ -108,16 +108,16 @@ async def test_who_waits_for_an_hour_asks_twice_a_second():
     cluster = Cluster()
     cluster.random = Random(1)
     began = trio.current_time()
-    await HomeSelector(cluster, b"v" * 16).back_off(10_000)
+    await VolumeRouter(cluster, b"v" * 16).back_off(10_000)
     assert 0.25 <= trio.current_time() - began <= 0.5
 
 
 async def test_a_home_that_hangs_costs_a_moment():
     cluster = Cluster()
     cluster.hanging = {1}
-    assert await HomeSelector(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
+    assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
     assert trio.current_time() < 1
-    assert await HomeSelector(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
+    assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
     assert trio.current_time() < 1, "who was silent is asked last"
     assert cluster.asked == [1, 2, 2]
 
@@ -125,7 +125,7 @@ async def test_a_home_that_hangs_costs_a_moment():
 async def test_a_slow_home_is_still_listened_to_when_the_others_hang():
     cluster = Cluster()
     cluster.hanging, cluster.slow = {2, 3}, {1: 2.0}
-    assert await HomeSelector(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
+    assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
     assert trio.current_time() == pytest.approx(2.0)
     assert cluster.asked == [1, 2, 3]
 
@@ -134,5 +134,5 @@ async def test_what_a_home_refuses_is_an_answer_and_that_it_is_silent_is_none():
     cluster = Cluster()
     cluster.slow, cluster.failing = {1: 0.7, 2: 0.4}, {1: Unreachable("at last"), 2: Fenced("over")}
     with pytest.raises(Fenced):
-        await HomeSelector(cluster, bytes(16)).ask_any("vol.watch", (), timeout=6)
+        await VolumeRouter(cluster, bytes(16)).ask_any("vol.watch", (), timeout=6)
     assert trio.current_time() == pytest.approx(0.9)

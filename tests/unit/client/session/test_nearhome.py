@@ -8,7 +8,7 @@ import trio
 
 from dfs.errors import FsError
 from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 
 
 def owners(world, volume):
@@ -50,7 +50,7 @@ async def until(fs, what, seconds=30):
 @pytest.mark.full
 @pytest.mark.parametrize(("machine", "mode"), [(1, "rw"), (2, "rw"), (3, "rw"), (3, "rwx")])
 async def test_the_home_comes_to_its_only_writer(machine, mode):
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, machine, mode=mode) as fs:
             await until(fs, lambda: fs.session.here)
@@ -61,7 +61,7 @@ async def test_the_home_comes_to_its_only_writer(machine, mode):
 
 @pytest.mark.full
 async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 3) as fs:
             await until(fs, lambda: fs.session.here)
@@ -76,7 +76,7 @@ async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
 
 @pytest.mark.full
 async def test_the_home_comes_back_when_its_machine_does():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 3) as fs:
             volume = fs.session.volume
@@ -89,7 +89,7 @@ async def test_the_home_comes_back_when_its_machine_does():
 
 @pytest.mark.full
 async def test_it_stays_while_several_write():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 2) as one, mounted(world, 3, "other") as other:
             volume = one.session.volume

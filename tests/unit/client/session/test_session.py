@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.client.session.committer import Committer
-from dfs.client.session.freshness import FRESH
+from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
 from dfs.ids import ROOT_INO
@@ -141,7 +141,7 @@ async def test_a_view_that_is_not_fresh_answers_nothing_and_gives_up_with_eio():
         await s.transact(increment(7))
         s.cluster.rpc.down = {1, 2, 3}
         assert await s.read(size_of(7)) == 1
-        await trio.sleep(FRESH + 0.1)
+        await trio.sleep(FRESH_SECONDS + 0.1)
         began = trio.current_time()
         with pytest.raises(
             FsError, match=r"no quorum for volume .*\(node1, node2, node3\)"
@@ -303,7 +303,7 @@ async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_o
 async def test_a_look_that_took_long_leaves_a_view_that_can_be_read():
     home = new_home()
     async with filesystem(home, flush=False) as fs:
-        handle, slow = home.handle, trio.current_time() + 2 * FRESH
+        handle, slow = home.handle, trio.current_time() + 2 * FRESH_SECONDS
 
         async def stalled(method, args):
             if method == "vol.watch":  # as while another home takes over; watches get no answer
@@ -311,7 +311,7 @@ async def test_a_look_that_took_long_leaves_a_view_that_can_be_read():
             return await handle(method, args)
 
         home.handle = stalled
-        await trio.sleep(FRESH / 2)
+        await trio.sleep(FRESH_SECONDS / 2)
         await fs.session.refresh()
         await fs.getattr(ROOT_INO)
         assert trio.current_time() < slow + 0.3

@@ -5,7 +5,7 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.freshness import FRESH
+from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
 from dfs.errors import FsError
 from tests.unit.client.session.test_session import increment, size_of
@@ -34,10 +34,10 @@ async def test_a_slow_read_has_all_that_was_committed_before_it_began():
         slow.cluster.rpc.delay = 2.0
         for count in range(1, 6):
             await quick.transact(increment(7))
-            await trio.sleep(FRESH + 0.01)
+            await trio.sleep(FRESH_SECONDS + 0.01)
             assert await slow.read(size_of(7)) == count
         slow.cluster.rpc.down = {1, 2, 3}
-        await trio.sleep(FRESH + 0.01)
+        await trio.sleep(FRESH_SECONDS + 0.01)
         with pytest.raises(FsError) as failed:
             await slow.read(size_of(7))
         assert failed.value.errno == errno.EIO

@@ -3,14 +3,14 @@
 import trio
 
 from dfs.client.session.session import Session
-from dfs.client.session.succession import Succession
+from dfs.client.session.succession import SessionRecovery
 from dfs.errors import UnknownMethod
 from dfs.ids import ROOT_INO
-from dfs.testing.fakehome import FakeHome
+from dfs.testing.fakehome import FakeLeader
 from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 
-class Heir(Succession):
+class Heir(SessionRecovery):
     def __init__(self, *before):
         self.predecessors = before
         self.asked = []
@@ -48,7 +48,7 @@ async def test_a_home_of_an_older_version_is_asked_as_before(monkeypatch):
     async def unknown(*_):
         raise UnknownMethod("vol.succeed")
 
-    monkeypatch.setattr(FakeHome, "_succeed", unknown)
+    monkeypatch.setattr(FakeLeader, "_succeed", unknown)
     home = new_home()
     home.heard_ago = None
     heir = Heir(await dead(home, "rwx"))

@@ -8,7 +8,7 @@ import trio
 
 from dfs.client.posix.attributes import get_inode, patch_inode
 from dfs.client.session.session import Session
-from dfs.client.session.warmup import PATIENCE, SHARE, UNSEEN
+from dfs.client.session.warmup import CACHE_DIVISOR, DROP_UNUSED_AFTER, WARMUP_TIMEOUT
 from dfs.errors import Corrupt, FsError
 from dfs.volume import effects as fx
 from dfs.volume import items
@@ -95,7 +95,7 @@ async def test_nodes_that_nobody_looks_at_are_dropped_after_a_while():
     async with opened(home) as session:
         await gets(home, session, sizes(1000, 100))
         held = len(session.nodes)
-        await trio.sleep(UNSEEN + 1)
+        await trio.sleep(DROP_UNUSED_AFTER + 1)
         assert 10 < len(session.nodes) < held / 2
         assert session.nodes.used == sum(
             session.nodes.get(name).cost for name in home.blobs.stored if name in session.nodes
@@ -138,7 +138,7 @@ async def test_what_there_is_no_room_for_is_fetched_when_it_is_needed():
     home = await filled(4 * COUNT)
     budget = len(b"".join(home.blobs.stored.values())) // 2
     async with opened(home, budget=budget) as session:
-        assert budget / SHARE / 2 < session.nodes.used < budget
+        assert budget / CACHE_DIVISOR / 2 < session.nodes.used < budget
         assert (await gets(home, session, sizes(1000 + 4 * COUNT - 20, 20)))[1] == 0  # the newest
         found, asked = await gets(home, session, sizes(1000, 60))
         assert found == {3}
@@ -170,10 +170,10 @@ async def test_a_view_moves_over_at_last_when_the_new_nodes_cannot_be_had():
 
         home.blobs.get_many = hang
         home.checkpoint(VOLUME)
-        await trio.sleep(PATIENCE / 2)
+        await trio.sleep(WARMUP_TIMEOUT / 2)
         assert session.view.root != home.volumes[VOLUME].root
         assert await session.read(sizes(1000)) == {4}  # of the old tree, and what came since
-        await trio.sleep(PATIENCE)
+        await trio.sleep(WARMUP_TIMEOUT)
         home.blobs.get_many = real
         assert session.view.root == home.volumes[VOLUME].root
         assert await session.read(sizes(1000)) == {4}
@@ -183,7 +183,7 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
     home = await filled()
     async with opened(home) as session:
         roots = []
-        for n in range(round(PATIENCE / 0.2) + 5):
+        for n in range(round(WARMUP_TIMEOUT / 0.2) + 5):
             await session.transact(fill(1000 + n, count=1, size=4))
             if n in (0, 10):
                 home.checkpoint(VOLUME)
@@ -203,7 +203,7 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("pause", "every"),  # seconds between changes, and between checkpoints
-    [(0.2, 1.5 * PATIENCE), (1, 1.5 * PATIENCE), (0.2, PATIENCE / 5)],
+    [(0.2, 1.5 * WARMUP_TIMEOUT), (1, 1.5 * WARMUP_TIMEOUT), (0.2, WARMUP_TIMEOUT / 5)],
 )
 async def test_nodes_of_former_trees_do_not_stay(pause, every):
     """However long a volume is changed and read here and there: the memory of a mount is flat."""
@@ -220,7 +220,7 @@ async def test_nodes_of_former_trees_do_not_stay(pause, every):
             held.append(session.nodes.used)
         assert max(held) < 2 * held[0]
         if (
-            every < PATIENCE
+            every < WARMUP_TIMEOUT
         ):  # reads meet the journal, and the next tree is there before they do not
             assert held[-1] < held[0] / 10
 

@@ -13,8 +13,8 @@ from dfs.errors import DiskFull, UnknownMethod, Unreachable
 from dfs.grants import PREFIX, Grants
 from dfs.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.metadata.collect.accounts import settle
+from dfs.metadata.collect.counts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
 from dfs.metadata.collect.counts import CHUNK as CHUNK_TABLE
-from dfs.metadata.collect.counts import HOMES, NODE, Counts, Reference, Waiting
 from dfs.testing.chunkcluster import inline
 from tests.unit.metadata.collect.test_round import standing
 
@@ -25,7 +25,7 @@ DISK = 24 * MIB
 @contextlib.asynccontextmanager
 async def small_disks(monkeypatch):
     """A stand whose disks have 24 MiB, of which a user may always have one."""
-    monkeypatch.setattr(accounts, "ALWAYS", MIB)
+    monkeypatch.setattr(accounts, "MIN_LIMIT", MIB)
     async with standing() as stand:
         for machine in stand.world.machines:
             machine.disks[CHUNK].capacity = DISK
@@ -116,10 +116,10 @@ async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
 async def test_what_is_on_accounts_and_whether_it_is_named():
     """Pages are asked for until there is none; the last ones named are told with the last."""
     owed, told = [b"%d" % n * 32 for n in range(3)], []
-    counts = Counts(":memory:")
+    counts = RefCounts(":memory:")
     counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")
     counts.add_garbage(
-        Waiting(kind, i, HOMES, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed
+        Garbage(kind, i, AT_REPLICAS, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed
     )
 
     async def ask(number, args):
@@ -132,9 +132,9 @@ async def test_what_is_on_accounts_and_whether_it_is_named():
 
     assert [*await settle(counts, (1, 2, 3), ask, believe=False)] == [3]
     assert told == owed[:1]
-    since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", HOMES), 9)}
+    since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", AT_REPLICAS), 9)}
     assert since == {owed[0]: 7, owed[1]: 0, owed[2]: 7}
-    assert all(row.since for row in counts.garbage(NODE, (b"", HOMES), 9))
+    assert all(row.since for row in counts.garbage(NODE, (b"", AT_REPLICAS), 9))
     told.clear()
     await settle(counts, (1,), ask, believe=True)
     assert told == owed

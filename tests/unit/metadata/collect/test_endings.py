@@ -11,8 +11,8 @@ from dfs.client.session.session import open_session
 from dfs.errors import DfsError, VolumeDeleted, VolumeNotFound
 from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.collect import endings
-from dfs.metadata.collect.counts import NO_ORPHANS, Counts
-from dfs.testing.wholecluster import make_world
+from dfs.metadata.collect.counts import NO_ORPHANS, RefCounts
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume.items import volume_key
 
 
@@ -37,7 +37,7 @@ async def delete(world, name, **options):
 
 
 async def test_homes_forget_what_is_deleted_and_nothing_else():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         kept, gone = await make(world, "kept"), await make(world, "gone")
         assert await collect(world) == 0
         await delete(world, "gone")
@@ -52,7 +52,7 @@ async def test_homes_forget_what_is_deleted_and_nothing_else():
 
 
 async def test_a_creation_that_comes_late_is_told_of_the_end():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         info = await create_volume(world.connect("operator"), "v")
         await delete(world, "v")
         assert await collect(world) == 1
@@ -64,7 +64,7 @@ async def test_a_creation_that_comes_late_is_told_of_the_end():
 
 async def test_a_volume_that_has_ended_is_kept_while_it_has_a_name():
     """Whoever deletes it died in between, and somebody will go on."""
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         volume = await make(world, "v")
         await world.connect("operator").rpc.call(
             world.map.address("metadata", 1), "vol.delete", (volume, False, "me"), timeout=5
@@ -78,7 +78,7 @@ async def test_a_volume_that_has_ended_is_kept_while_it_has_a_name():
 @pytest.mark.full
 async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
     """As one that was deleted by force while its homes were away."""
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         info = await create_volume(world.connect("operator"), "v")
         async with open_registry(world.connect("operator")) as registry:
             key = volume_key(b"v")
@@ -93,7 +93,7 @@ async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
 @pytest.mark.parametrize("alone", [False, True])
 async def test_who_was_away_forgets_when_it_is_back(alone):
     """It asks the others for what it missed; if none of them answers, the collector tells it."""
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
         away = world.machines[2]
         away.crash()
@@ -110,7 +110,7 @@ async def test_who_was_away_forgets_when_it_is_back(alone):
 
 
 async def test_an_end_in_doubt_after_a_power_cut_is_decided():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
         await delete(world, "v")
         for machine in world.machines:
@@ -126,7 +126,7 @@ async def test_an_end_in_doubt_after_a_power_cut_is_decided():
 
 
 async def test_nothing_is_forgotten_while_a_node_is_of_an_older_version():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
         await delete(world, "v")
         address = world.map.address("metadata", 2)
@@ -139,7 +139,7 @@ async def test_nothing_is_forgotten_while_a_node_is_of_an_older_version():
 
 
 def test_the_collector_keeps_no_notes_of_volumes_that_are_gone():
-    counts = Counts(":memory:")
+    counts = RefCounts(":memory:")
     gone, kept = b"\xab" * 16, b"\xcd" * 16
     for volume in (gone, kept):
         counts.put_note(f"{NO_ORPHANS}{volume.hex()}", 7)

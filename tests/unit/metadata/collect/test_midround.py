@@ -10,12 +10,12 @@ from dfs.client.fsck import fsck
 from dfs.client.registry import Registry, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot, find_snapshot
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.round import GcCycle
 from tests.unit.metadata.collect.test_round import standing
 
 
-class Interrupted(Round):
+class Interrupted(GcCycle):
     """A round in which something happens after the newest trees were looked at."""
 
     def __init__(self, *args, then):
@@ -87,7 +87,7 @@ async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeyp
             await create_snapshot(volumes, "v", "s")
             made.set()
 
-        class Slow(Round):
+        class Slow(GcCycle):
             async def _mark_all(self, infos, number):
                 if not asked.is_set():
                     nursery.start_soon(snapshot)
@@ -127,7 +127,7 @@ async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collect
                 await volumes.session.transact(give_up)
 
             sleeper = stand.world.connect("sleeper")
-            await Interrupted(sleeper, Counts(":memory:"), then=then).run()
+            await Interrupted(sleeper, RefCounts(":memory:"), then=then).run()
         assert await volumes.read(history) == []
         await stand.round(2)
         assert len(await volumes.read(history)) == 1
@@ -157,7 +157,7 @@ async def test_a_collector_goes_on_after_others_while_a_node_is_down():
         for i in range(4):
             await stand.write(fs, b"f%d" % i)
         await stand.round(2)
-        earlier, stand.counts = stand.counts, Counts(":memory:")
+        earlier, stand.counts = stand.counts, RefCounts(":memory:")
         await stand.remove(fs, b"f0", b"f1")
         stand.world.machines[0].crash()
         await stand.round(6, urgent=True)

@@ -2,18 +2,18 @@
 
 import pytest
 
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.round import GcCycle
 from tests.unit.metadata.collect.test_round import standing
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("known", "survives"), [(Round.KNOWN, True), (1 << 30, False)])
+@pytest.mark.parametrize(("known", "survives"), [(GcCycle.KNOWN, True), (1 << 30, False)])
 @pytest.mark.parametrize("overtaken", [False, True])
 async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
     monkeypatch, overtaken, known, survives
 ):
     """`overtaken`: another collector told the server of a later round first."""
-    monkeypatch.setattr(Round, "KNOWN", known)
+    monkeypatch.setattr(GcCycle, "KNOWN", known)
     async with standing() as stand:
         await stand.round(2)
         server = stand.world.nodes("chunk")[0]

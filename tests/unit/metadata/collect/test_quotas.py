@@ -14,7 +14,7 @@ from dfs.errors import FsError
 from dfs.grants import PREFIX, Grants
 from dfs.ids import CLUSTER_SPACE, ROOT_INO, with_copies
 from dfs.metadata.collect import quotas
-from dfs.metadata.collect.counts import Counts
+from dfs.metadata.collect.counts import RefCounts
 from dfs.metadata.collect.sizes import Size, measure
 from dfs.volume import items
 from dfs.volume.effects import SET
@@ -194,4 +194,4 @@ async def test_what_a_tree_holds_is_found_by_reading_what_is_new():
 
 
 async def test_an_empty_tree_holds_nothing():
-    assert await measure(Counts(":memory:"), None, b"", 3) == Size()
+    assert await measure(RefCounts(":memory:"), None, b"", 3) == Size()

@@ -10,7 +10,7 @@ from dfs.client.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
 from dfs.metadata.collect import retentionclock
-from dfs.metadata.collect.job import run_round
+from dfs.metadata.collect.job import run_cycle
 from dfs.metadata.collect.retentionclock import Reading
 from dfs.testing.chunkcluster import SimClock
 from tests.unit.metadata.collect.test_round import standing
@@ -49,7 +49,7 @@ class Wrong(SimClock):
 
 
 async def one_round(stand):
-    report = await run_round(stand.cluster, stand.counts, urgent=False, dry=False)
+    report = await run_cycle(stand.cluster, stand.counts, urgent=False, dry=False)
     await trio.sleep(5)
     return report
 

@@ -18,8 +18,8 @@ from dfs.client.registry import (
     open_registry,
     open_volume_by_name,
 )
-from dfs.client.session.ending import end_volume
-from dfs.client.session.marking import mark
+from dfs.client.session.ending import mark_volume_deleted
+from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.client.states import State
@@ -27,12 +27,12 @@ from dfs.cluster.absence import with_out
 from dfs.cluster.map import ClusterMap
 from dfs.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.metadata.collect import round as round_module
-from dfs.metadata.collect.counts import Counts
-from dfs.metadata.collect.keeping import inheriting
-from dfs.metadata.collect.round import Round
+from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.collect.keeping import inherit_writers
+from dfs.metadata.collect.round import GcCycle
 from dfs.metadata.home import service
 from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_world
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import entries
 from dfs.volume.items import REG
 from dfs.volume.nodecache import NodeCache
@@ -45,13 +45,13 @@ class Stand:
 
     def __init__(self, world):
         self.world = world
-        self.counts = Counts(":memory:")
+        self.counts = RefCounts(":memory:")
         self.cluster = world.connect("collector")
         self.data = {}
 
     async def round(self, times=1, **options):
         for _ in range(times):
-            report = await Round(self.cluster, self.counts, **options).run()
+            report = await GcCycle(self.cluster, self.counts, **options).run()
             await trio.sleep(5)
         return report
 
@@ -88,7 +88,7 @@ async def listed(fs):
 
 @contextlib.asynccontextmanager
 async def standing(seed=1, history="none"):
-    async with make_world(Random(seed)) as world:
+    async with make_whole_cluster(Random(seed)) as world:
         stand = Stand(world)
         await create_volume(world.connect("operator"), "v", {"history": history})
         yield stand
@@ -177,7 +177,7 @@ async def test_a_volume_whose_deletion_was_interrupted_is_whole_until_it_goes_on
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
             await stand.write(fs, b"a")
         info = await open_volume_by_name(stand.cluster, "v")
-        await end_volume(stand.cluster, info.volume_id, by="", force=False, deadline=5)
+        await mark_volume_deleted(stand.cluster, info.volume_id, by="", force=False, deadline=5)
         await stand.round(6, urgent=True)
         async with open_registry(stand.world.connect("o")) as volumes:
             await clone_volume(volumes, "v", "rescued")
@@ -272,7 +272,7 @@ async def test_a_node_that_was_away_is_judged_anew():
 
 @pytest.mark.full
 async def test_who_is_out_deletes_what_it_has_kept():
-    async with make_world(Random(1), machines=4) as world:
+    async with make_whole_cluster(Random(1), machines=4) as world:
         stand = Stand(world)
         await create_volume(world.connect("operator"), "v", {"history": "none"})
         async with world.filesystem(world.connect("c"), "v") as fs:
@@ -291,7 +291,7 @@ async def test_who_is_out_deletes_what_it_has_kept():
 
 @pytest.mark.full
 async def test_a_volume_without_a_majority_keeps_no_other_waiting():
-    async with make_world(Random(1), machines=5) as world:
+    async with make_whole_cluster(Random(1), machines=5) as world:
         stand = Stand(world)
         names = [f"v{i}" for i in range(8)]
         homes = {}
@@ -322,7 +322,7 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
 @pytest.mark.full
 async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
     async with standing() as stand:
-        monkeypatch.setattr(entries, "TELLS_LOCKS", b"")  # with which programs of today begin
+        monkeypatch.setattr(entries, "REPORTS_LOCKS", b"")  # with which programs of today begin
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
             await stand.write(fs, b"a")
             await stand.remove(fs, b"a")
@@ -370,7 +370,7 @@ async def test_states_tell_who_wrote_though_they_have_gone(looked):
             ):
                 await writer.transact(partial(make_file, info.params["salt"], name.encode()))
         if looked:  # as `dfs log` does: what was written has a tree before the round
-            await mark(stand.cluster, info.volume_id)
+            await force_checkpoint(stand.cluster, info.volume_id)
         await stand.round()
         async with open_session(stand.cluster, SYSTEM_VOLUME, mode="ro") as system:
             kept = await system.read(lambda txn: states.history(txn, info.volume_id))
@@ -384,9 +384,9 @@ def make_file(salt, name, txn):
 
 def test_names_of_writers_pass_on_to_the_next_state():
     kept = [State(seq, seq, b"", made_by=(name,)) for seq, name in enumerate("abcab")]
-    assert inheriting(kept, ()) == []
-    assert inheriting(kept, {1, 2}) == [kept[3]._replace(made_by=("b", "c", "a"))]
-    assert inheriting(kept, {0, 3, 4}) == [kept[1]._replace(made_by=("a", "b"))]
+    assert inherit_writers(kept, ()) == []
+    assert inherit_writers(kept, {1, 2}) == [kept[3]._replace(made_by=("b", "c", "a"))]
+    assert inherit_writers(kept, {0, 3, 4}) == [kept[1]._replace(made_by=("a", "b"))]
 
 
 @pytest.mark.full

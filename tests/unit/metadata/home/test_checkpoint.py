@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from dfs.clock import SystemClock
-from dfs.cluster.map import ClusterMap, Node
+from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import NoQuorum, NotFound
 from dfs.hashing import digest
 from dfs.metadata.home import checkpoint
-from dfs.metadata.home.checkpoint import estimate, fold, process_folder
+from dfs.metadata.home.checkpoint import build_tree, estimate, process_builder
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.processes import WorkerProcesses
@@ -95,7 +95,7 @@ async def test_a_fold_is_the_tree_of_what_the_entries_leave(seed):
         batch = [[effect(r) for _ in range(r.randrange(1, 40))] for _ in range(10)]
         for effects in batch:
             apply(target, effects)
-        root, size = await fold(blobs, root, SALT, [data(effects) for effects in batch])
+        root, size = await build_tree(blobs, root, SALT, [data(effects) for effects in batch])
         assert root == tree.build(sorted(target.items()), SALT)[0]
         stored = sum(len(k) + len(v) for k, v in target.items())
         assert stored / 3 < size < stored * 3
@@ -107,16 +107,16 @@ async def test_a_fold_is_the_tree_of_what_the_entries_leave(seed):
 async def test_twice_the_same_fold_is_the_same_root():
     r, blobs = Random(1), FakeBlobs()
     batch = [data([effect(r) for _ in range(50)])]
-    first = await fold(blobs, b"", SALT, batch)
+    first = await build_tree(blobs, b"", SALT, batch)
     stored = dict(blobs.stored)
-    assert await fold(blobs, b"", SALT, batch) == first
+    assert await build_tree(blobs, b"", SALT, batch) == first
     assert blobs.stored == stored
 
 
 async def test_nodes_come_level_by_level():
     r, blobs = Random(1), FakeBlobs()
-    root, _ = await fold(blobs, b"", SALT, [data([effect(r) for _ in range(3000)])])
-    await fold(blobs, root, SALT, [data([effect(r) for _ in range(200)])])
+    root, _ = await build_tree(blobs, b"", SALT, [data([effect(r) for _ in range(3000)])])
+    await build_tree(blobs, root, SALT, [data([effect(r) for _ in range(200)])])
     assert 1 <= blobs.gets <= 4
 
 
@@ -124,14 +124,14 @@ async def test_nodes_come_level_by_level():
 async def test_a_slice_that_needs_more_room_gets_it(monkeypatch):
     r, blobs = Random(1), FakeBlobs()
     effects = [(PUT, extent_key(7, n), encode_inline(bytes(200))) for n in range(3000)]
-    root, _ = await fold(blobs, b"", SALT, [data(effects)])
+    root, _ = await build_tree(blobs, b"", SALT, [data(effects)])
     monkeypatch.setattr(checkpoint, "CACHE_BYTES", 100_000)
     everything = (DELETE_RANGE, group(7, EXTENT), group_end(group(7, EXTENT)))
-    emptied, _ = await fold(blobs, root, SALT, [data([everything, effect(r)])])
+    emptied, _ = await build_tree(blobs, root, SALT, [data([everything, effect(r)])])
     assert emptied != root
     monkeypatch.setattr(checkpoint, "ROUNDS", 1 << 30)  # a mutant: it gets none
     with pytest.raises(AssertionError, match="again and again"):
-        await fold(blobs, root, SALT, [data([everything])])
+        await build_tree(blobs, root, SALT, [data([everything])])
 
 
 @pytest.mark.full
@@ -144,7 +144,7 @@ async def test_nodes_that_are_not_stored_yet_outlast_the_cache(monkeypatch, seed
         numbers = [(r.randrange(3), r.randrange(1500)) for _ in range(2500)]
         effects = [(PUT, extent_key(i + 7, n), encode_inline(r.randbytes(300))) for i, n in numbers]
         apply(target, effects)
-        root, _ = await fold(blobs, root, SALT, [data(effects)])
+        root, _ = await build_tree(blobs, root, SALT, [data(effects)])
         assert root == tree.build(sorted(target.items()), SALT)[0]
     cache = NodeCache()
     cache.add(blobs.stored)
@@ -155,13 +155,15 @@ async def test_a_root_is_only_returned_when_its_nodes_are_stored():
     blobs = FakeBlobs()
     blobs.broken = True
     with pytest.raises(NoQuorum):
-        await fold(blobs, b"", SALT, [data([effect(Random(1))])])
+        await build_tree(blobs, b"", SALT, [data([effect(Random(1))])])
 
 
 async def test_what_is_deleted_leaves_the_empty_tree():
     blobs = FakeBlobs()
-    root, _ = await fold(blobs, b"", SALT, [data([(PUT, inode_key(5), Inode(DIR, 0).encode())])])
-    assert await fold(blobs, root, SALT, [data([(DELETE, inode_key(5))])]) == (b"", 0)
+    root, _ = await build_tree(
+        blobs, b"", SALT, [data([(PUT, inode_key(5), Inode(DIR, 0).encode())])]
+    )
+    assert await build_tree(blobs, root, SALT, [data([(DELETE, inode_key(5))])]) == (b"", 0)
     assert estimate(NodeCache().get, b"") == 0
 
 
@@ -194,10 +196,10 @@ async def test_a_worker_process_folds_over_the_network_what_is_worth_it():
                 await server.serve("tcp://127.0.0.1:0", handlers, started=task_status.started)
 
             address = await nursery.start(serve)
-            node = Node(1, b"n" * 16, "node1", "z", "r", "h", address, "tcp://127.0.0.1:9")
+            node = ClusterNode(1, b"n" * 16, "node1", "z", "r", "h", address, "tcp://127.0.0.1:9")
             cluster = ClusterMap.create(cluster_id, [node])
             blobs = BlobClient(server, lambda: cluster, SystemClock())
-            folder = process_folder(processes, lambda: cluster, blobs)
+            folder = process_builder(processes, lambda: cluster, blobs)
             r, target = Random(2), Target()
             first, second = ([effect(r) for _ in range(500)] for _ in range(2))
             root, _ = await folder(b"", SALT, [data(first)])
@@ -215,7 +217,7 @@ async def test_a_worker_process_folds_over_the_network_what_is_worth_it():
 async def test_nodes_are_stored_a_little_at_a_time():
     blobs = FakeBlobs()
     items = {extent_key(2, i << 12): encode_inline(bytes(4096)) for i in range(1000)}
-    root, _ = await fold(blobs, b"", SALT, [data((PUT, *item) for item in items.items())])
+    root, _ = await build_tree(blobs, b"", SALT, [data((PUT, *item) for item in items.items())])
     assert blobs.largest_put < 1 << 20
     cache = NodeCache()
     cache.add(blobs.stored)

@@ -7,7 +7,7 @@ import trio
 
 from dfs.errors import NoQuorum
 from dfs.metadata.home import checkpointer, pace
-from dfs.testing.homecluster import SALT, HomeClient, nonce
+from dfs.testing.homecluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from dfs.volume.items import inode_key
 from tests.unit.metadata.home.test_routing import VOLUME, cluster, homes, opened, put, txn
@@ -28,7 +28,7 @@ async def test_a_checkpoint_covers_entries_and_a_take_over_starts_from_it(monkey
         assert len(checkpoints) >= 2
         base = c.nodes[1].node.journals.get(VOLUME).base
         assert 0 < base <= checkpoints[0].body[0]
-        late = HomeClient(c, "late")
+        late = RawVolumeClient(c, "late")
         answer = await late.ask("vol.open", VOLUME, "rw", nonce("late"), "late")
         _, seq, covered, root, tail, _, params = answer
         assert covered == checkpoints[-1].body[0]
@@ -85,7 +85,7 @@ async def test_a_volume_that_nobody_has_open_is_folded_soon_if_it_is_worth_it(mo
         assert await journal_checkpoints(c) == []  # it was, just now
         await trio.sleep(3)
         (checkpoint,) = await journal_checkpoints(c)
-        late = HomeClient(c, "late")
+        late = RawVolumeClient(c, "late")
         _, seq, covered, *_ = await late.ask("vol.open", VOLUME, "rw", nonce("late"), "late")
         assert covered == checkpoint.body[0] >= seq - 3
 
@@ -114,7 +114,7 @@ async def test_a_fold_that_fails_is_tried_again(monkeypatch):
 async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 2000)
     if mutant:  # nothing slows them
-        monkeypatch.setattr(pace, "BEHIND", 1 << 30)
+        monkeypatch.setattr(pace, "STALL_AT", 1 << 30)
     may_fold = trio.Event()
 
     async def folder(root, salt, data):
@@ -146,7 +146,7 @@ async def test_commits_come_as_fast_as_they_are_folded(monkeypatch, mutant):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 3000)
     monkeypatch.setattr(checkpointer, "READ_BYTES", 500)
     if mutant:  # nothing is slowed before the end
-        monkeypatch.setattr(pace, "EASY", pace.BEHIND - 0.001)
+        monkeypatch.setattr(pace, "THROTTLE_AT", pace.STALL_AT - 0.001)
 
     async def folder(root, salt, data):
         await trio.sleep(1)

@@ -1,10 +1,10 @@
-"""`HomeCore`: judging, batches, control state."""
+"""`LeaderCore`: judging, batches, control state."""
 
 import pytest
 
 from dfs.errors import Busy, Corrupt, Fenced, InvalidArgument, RemoteProtocolError
 from dfs.metadata.home import control, core
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Checkpoint, Close, Commit, Open
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE_RANGE, LAST, PATCH, PUT, SET
@@ -37,7 +37,7 @@ class Journal:
 
     def __init__(self, sessions=2):
         self.log = []
-        self.core = HomeCore()
+        self.core = LeaderCore()
         self.learn(GENESIS)
         for sid in range(1, sessions + 1):
             assert self.run(Open(sid, "rw", b"%d" % sid, "")) == sid
@@ -60,7 +60,7 @@ class Journal:
         return answers.get(request)
 
     def again(self, start=0):
-        core = HomeCore(start)
+        core = LeaderCore(start)
         for seq in range(start + 1, len(self.log) + 1):
             core.absorb(seq, self.log[seq - 1])
         return core
@@ -190,7 +190,7 @@ def test_outcomes_survive_take_overs_and_checkpoints():
         assert isinstance(j.run(commit(2, 0, 3, txn(put(5)))), InvalidArgument)
         assert j.run(commit(1, 2, 3, txn(put(9), keys=[inode_key(99)]))) == (6, (False,))
     assert not j.again(5).complete
-    assert HomeCore(3).complete is False
+    assert LeaderCore(3).complete is False
 
 
 def test_a_checkpoint_that_covers_less_changes_nothing():
@@ -319,7 +319,7 @@ def test_entries_that_are_not_understood_stop_the_home(entry):
 
 
 def test_entries_come_in_order():
-    core = HomeCore()
+    core = LeaderCore()
     with pytest.raises(Corrupt, match="follows"):
         core.absorb(2, GENESIS)
 

@@ -1,11 +1,19 @@
-"""The delegation in `HomeCore`, and the times at which it is given and taken."""
+"""The delegation in `LeaderCore`, and the times at which it is given and taken."""
 
 import pytest
 
 from dfs.errors import Busy, Fenced
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.delegation import Delegated, Standing
-from dfs.metadata.home.requests import Checkpoint, Close, Commit, Delegate, Open, Return, Revoke
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.delegation import Delegated, LeaseTimers
+from dfs.metadata.home.requests import (
+    Checkpoint,
+    Close,
+    Commit,
+    GrantLease,
+    Open,
+    ReturnLease,
+    RevokeLease,
+)
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
@@ -26,7 +34,7 @@ class Journal:
 
     def __init__(self, sessions=2):
         self.log = []
-        self.core = HomeCore()
+        self.core = LeaderCore()
         self.learn(GENESIS)
         for sid in range(1, sessions + 1):
             assert self.ask(Open(sid, "rw", b"%d" % sid, "")) == sid
@@ -58,7 +66,7 @@ class Journal:
         return self.ask(Commit(sid, no, base, txns, 0, epoch))
 
     def again(self, start=0):
-        core = HomeCore(start)
+        core = LeaderCore(start)
         for seq in range(start + 1, len(self.log) + 1):
             core.apply_entry(seq, self.log[seq - 1])
         return core
@@ -66,12 +74,12 @@ class Journal:
 
 def test_each_change_is_an_entry_of_the_next_epoch():
     j = Journal()
-    assert j.ask(Delegate(1)) == 1
+    assert j.ask(GrantLease(1)) == 1
     assert j.state == (1, 1)
-    assert j.ask(Return(1, 1)) == 2
+    assert j.ask(ReturnLease(1, 1)) == 2
     assert j.state == (2, 0)
-    assert j.ask(Delegate(2)) == 3
-    assert j.ask(Revoke(3)) == 4
+    assert j.ask(GrantLease(2)) == 3
+    assert j.ask(RevokeLease(3)) == 4
     assert j.state == (4, 0)
     assert list(j.core.sessions) == [1]
     bodies = [e.body for e in map(entries.decode, j.log) if e.kind == entries.DELEGATION]
@@ -79,28 +87,30 @@ def test_each_change_is_an_entry_of_the_next_epoch():
     assert j.again().control(0) == j.core.control_state(0)
 
 
-@pytest.mark.parametrize("request_", [Return(1, 1), Return(2, 3), Revoke(1), Revoke(4)])
+@pytest.mark.parametrize(
+    "request_", [ReturnLease(1, 1), ReturnLease(2, 3), RevokeLease(1), RevokeLease(4)]
+)
 def test_changes_of_another_epoch_do_nothing(request_):
     j = Journal()
-    j.ask(Delegate(1))
-    j.ask(Return(1, 1))
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
+    j.ask(ReturnLease(1, 1))
+    j.ask(GrantLease(1))
     assert j.ask(request_) == 3
     assert j.state == (3, 1)
 
 
 def test_it_has_one_holder_at_most():
     j = Journal()
-    j.ask(Delegate(1))
-    answer = j.ask(Delegate(2))
+    j.ask(GrantLease(1))
+    answer = j.ask(GrantLease(2))
     assert isinstance(answer, Busy)
-    assert isinstance(j.ask(Delegate(7)), Busy)
+    assert isinstance(j.ask(GrantLease(7)), Busy)
     assert j.state == (1, 1)
 
 
 def test_closing_its_holder_ends_it_in_the_same_entry():
     j = Journal()
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     j.ask(Close((2,)))
     assert j.state == (1, 1)
     j.ask(Close((1,)))
@@ -110,7 +120,7 @@ def test_closing_its_holder_ends_it_in_the_same_entry():
 
 def test_a_checkpoint_carries_it():
     j = Journal()
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     j.ask(Checkpoint(3, b"", 0))
     other = j.again(3)
     assert (other.epoch, other.holder) == (1, 1)
@@ -120,7 +130,7 @@ def test_the_holders_commits_are_not_judged():
     j = Journal()
     old = j.core.seq
     j.commit(2, 1, old, txn(put(5)))
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     key = inode_key(5)
     assert j.commit(1, 1, old, txn(put(6), keys=[key]), epoch=1)[1] == (True,)
     assert j.commit(1, 2, old, txn(put(7), keys=[key]), epoch=0)[1] == (False,)
@@ -131,18 +141,18 @@ def test_the_holders_commits_are_not_judged():
 
 def test_a_commit_with_an_old_epoch_is_fenced():
     j = Journal()
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     first = j.commit(1, 1, 3, txn(put(5)), epoch=1)
-    j.ask(Return(1, 1))
+    j.ask(ReturnLease(1, 1))
     assert isinstance(j.commit(1, 2, 3, txn(put(6)), epoch=1), Fenced)
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     assert isinstance(j.commit(1, 2, 3, txn(put(6)), epoch=1), Fenced)
     assert j.commit(1, 1, 3, txn(put(5)), epoch=1) == first  # it was accepted then
 
 
 def test_an_epoch_this_home_does_not_know_needs_a_confirm():
     j = Journal()
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     request = Commit(1, 1, 3, (txn(put(5)),), 0, 2)
     j.core.submit(request)
     formed = j.core.form_batch(1)
@@ -153,7 +163,7 @@ def test_an_epoch_this_home_does_not_know_needs_a_confirm():
 def test_others_wait():
     j = Journal(3)
     known = j.commit(2, 1, 3, txn(put(5)))
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     assert isinstance(j.commit(2, 2, 3, txn(put(6))), Delegated)
     assert isinstance(j.commit(2, 2, 3, txn(keys=[inode_key(6)])), Delegated)
     assert isinstance(j.ask(Open(9, "ro", b"9", "")), Delegated)
@@ -161,14 +171,14 @@ def test_others_wait():
     assert j.ask(Open(9, "rw", b"1", "")) == 1  # the holder's own nonce
     assert j.commit(2, 1, 3, txn(put(5))) == known  # it is known for ever
     assert j.ask(Close((3,))) == ()
-    j.ask(Return(1, 1))
+    j.ask(ReturnLease(1, 1))
     assert j.commit(2, 2, 3, txn(put(6)))[1] == (True,)
 
 
 def test_what_was_confirmed_meanwhile_waits_for_a_grant():
     j = Journal()
     reading, opening = Commit(2, 1, 3, (txn(keys=[inode_key(6)]),)), Open(9, "rw", b"2", "")
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     assert isinstance(j.core.answer_confirmed(reading), Delegated)
     assert isinstance(j.core.answer_confirmed(opening), Delegated)
 
@@ -176,13 +186,13 @@ def test_what_was_confirmed_meanwhile_waits_for_a_grant():
 def test_who_claims_it_and_who_is_losing_it():
     j = Journal()
     core = j.core
-    core.submit(Delegate(1))
+    core.submit(GrantLease(1))
     assert (core.claimant, core.holder) == (1, 0)
     formed = core.form_batch(1)
     assert (core.claimant, core.holder) == (1, 0)
     j.learn(formed.payload)
     assert core.claimant == core.holder == 1
-    for taking in (Revoke(1), Close((2, 1))):
+    for taking in (RevokeLease(1), Close((2, 1))):
         assert not core.is_being_fenced(1)
         core.submit(taking)
         assert core.is_being_fenced(1)
@@ -191,8 +201,8 @@ def test_who_claims_it_and_who_is_losing_it():
         core.take_pending()  # whoever asked was told that it is not known
         assert core.is_being_fenced(1)
         core.retract()
-    core.submit(Revoke(7))
-    core.submit(Return(1, 1))
+    core.submit(RevokeLease(7))
+    core.submit(ReturnLease(1, 1))
     core.submit(Close((2,)))
     assert not core.is_being_fenced(1)
 
@@ -201,7 +211,7 @@ def test_who_claims_it_and_who_is_losing_it():
 
 
 def test_others_must_be_silent_for_a_grant():
-    s = Standing(100.0)
+    s = LeaseTimers(100.0)
     assert s.grant_delay(1, (1,), 100.0) == 0  # nobody else: at once
     assert s.grant_delay(1, (1, 2), 100.0) == 15.0  # what the owner before heard is not known
     assert s.grant_delay(1, (1, 2), 115.0) == 0
@@ -213,7 +223,7 @@ def test_others_must_be_silent_for_a_grant():
 
 
 def test_a_silent_holder_is_revoked_after_a_lease():
-    s = Standing(100.0)
+    s = LeaseTimers(100.0)
     s.touch(1, 101.0)
     s.begin_recall(0, 102.0)
     assert s.revoke_delay(1, 0, 102.0) == 14.0
@@ -223,14 +233,14 @@ def test_a_silent_holder_is_revoked_after_a_lease():
 
 
 def test_a_take_over_gives_the_holder_a_whole_lease():
-    s = Standing(100.0)
+    s = LeaseTimers(100.0)
     s.begin_recall(0, 100.0)
     assert s.revoke_delay(1, 0, 114.9) > 0
     assert s.revoke_delay(1, 0, 115.0) == 0
 
 
 def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
-    s = Standing(0.0)
+    s = LeaseTimers(0.0)
     s.begin_recall(7, 1000.0)
     for now in range(1000, 1030):
         s.touch(1, now)
@@ -247,7 +257,7 @@ def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
 
 
 def test_it_is_kept_back_ever_longer_after_recalls():
-    s = Standing(0.0)
+    s = LeaseTimers(0.0)
     now, kept = 100.0, []
     for _ in range(8):
         s.begin_recall(0, now)
@@ -264,7 +274,7 @@ def test_it_is_kept_back_ever_longer_after_recalls():
 
 
 def test_beats_of_sessions_that_ended_are_forgotten():
-    s = Standing(0.0)
+    s = LeaseTimers(0.0)
     s.touch(1, 50.0)
     s.touch(2, 50.0)
     assert s.expired((1, 3), 40.0, 60.0) == (3,)

@@ -1,4 +1,4 @@
-"""The end of a volume: in `HomeCore`, and on three real metadata nodes."""
+"""The end of a volume: in `LeaderCore`, and on three real metadata nodes."""
 
 import pytest
 import trio
@@ -6,7 +6,7 @@ import trio
 from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
 from dfs.metadata.home import delegation, service
 from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delegate, Delete, Open
+from dfs.metadata.home.requests import Checkpoint, Close, Delete, GrantLease, Open
 from tests.unit.metadata.home.test_delegation import Journal
 from tests.unit.metadata.home.test_recall import Client, cluster, homes, txn
 
@@ -53,7 +53,7 @@ def test_a_deletion_is_for_ever():
 
 def test_a_forced_deletion_asks_for_no_delegation():
     j = Journal(1)
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     assert isinstance(j.ask(Delete(2, "me")), Excluded)
     assert j.ask(Delete(2, "me", force=True)) == 2
     assert isinstance(j.ask(Open(3, "ro", b"3", "")), VolumeDeleted)
@@ -110,7 +110,7 @@ async def test_a_crashed_client_keeps_a_volume_for_a_moment_only():
                 break
             except InUse:
                 await trio.sleep(0.2)
-        assert trio.current_time() - began < delegation.SILENCE + 2
+        assert trio.current_time() - began < delegation.SESSION_TIMEOUT + 2
 
 
 async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):

@@ -1,4 +1,4 @@
-"""Exclusive sessions: in `HomeCore`, and by the clock on three real metadata nodes."""
+"""Exclusive sessions: in `LeaderCore`, and by the clock on three real metadata nodes."""
 
 import pytest
 import trio
@@ -6,8 +6,8 @@ import trio
 from dfs.errors import Busy, DfsError, Fenced, InUse, InvalidArgument
 from dfs.metadata.home import delegation
 from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delegate, Open
-from dfs.metadata.home.sessions import Control
+from dfs.metadata.home.requests import Checkpoint, Close, GrantLease, Open
+from dfs.metadata.home.sessions import ControlState
 from dfs.volume import entries
 from tests.unit.metadata.home.test_delegation import Journal
 from tests.unit.metadata.home.test_delegation import txn as core_txn
@@ -52,14 +52,14 @@ def test_the_end_of_an_exclusive_session_lets_others_in():
 def test_an_exclusive_session_commits_and_may_have_the_delegation():
     j = Journal(0)
     j.ask(Open(1, "rwx", b"1", ""))
-    assert j.ask(Delegate(1)) == 1
+    assert j.ask(GrantLease(1)) == 1
     assert j.commit(1, 1, 0, core_txn(), epoch=1)[1] == (True,)
 
 
 def test_who_is_kept_out_does_not_recall_the_delegation():
     j = Journal(0)
     j.ask(Open(1, "rwx", b"1", ""))
-    j.ask(Delegate(1))
+    j.ask(GrantLease(1))
     assert isinstance(j.ask(Open(2, "rw", b"2", "")), Excluded)
     assert isinstance(j.ask(Open(3, "rwx", b"3", "")), Excluded)
     assert isinstance(j.ask(Open(4, "ro", b"4", "")), delegation.Delegated)
@@ -70,7 +70,7 @@ def test_a_checkpoint_carries_that_a_session_is_exclusive():
     j.ask(Open(1, "rwx", b"1", "db"))
     covered = j.core.seq
     j.ask(Checkpoint(covered, b"r", 0))
-    (session,) = Control.decode(entries.decode(j.log[-1]).body[2]).sessions
+    (session,) = ControlState.decode(entries.decode(j.log[-1]).body[2]).sessions
     assert (session.mode, session.writes) == ("rwx", True)
     j.core = j.again(covered)
     assert isinstance(j.ask(Open(2, "rw", b"2", "")), Excluded)
@@ -124,7 +124,7 @@ async def test_a_silent_session_makes_way_and_is_fenced(there, holds):
             await a.hold()
         b = Client(c, "b")
         waited = await until_open(b, "rwx")
-        assert delegation.SILENCE - 0.5 < waited < delegation.SILENCE + 2
+        assert delegation.SESSION_TIMEOUT - 0.5 < waited < delegation.SESSION_TIMEOUT + 2
         with pytest.raises(Fenced):
             await a.watch(wait=0)
         with pytest.raises(Fenced):
@@ -148,7 +148,7 @@ async def test_a_session_that_beats_keeps_others_out():
 async def test_a_new_owner_gives_the_holder_its_time():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
-        await trio.sleep(delegation.SILENCE - 2)
+        await trio.sleep(delegation.SESSION_TIMEOUT - 2)
         c.nodes[homes(c)[0]].crash()
         b = Client(c, "b")
         start = trio.current_time()
@@ -165,7 +165,7 @@ async def test_a_new_owner_gives_the_holder_its_time():
             else:
                 break
         assert answer[0] != a.sid
-        assert trio.current_time() - start > delegation.SILENCE
+        assert trio.current_time() - start > delegation.SESSION_TIMEOUT
 
 
 async def test_who_is_about_to_end_is_told_nothing():

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dfs.ids import first_ino, session_id
-from dfs.metadata.home.foreign import FreeIds
+from dfs.metadata.home.foreign import UnusedSessionIds
 from dfs.volume import items, tree
 from dfs.volume.entries import FOREIGN, TIMELINE
 
@@ -45,12 +45,12 @@ def home_of(sessions, **params):
 async def test_ids_that_files_begin_with_are_left_out(param):
     taken = [1, 2, 4, *range(6, 500), 501]
     home, blobs = home_of(taken, **{param: 1})
-    free = FreeIds(Ids(), blobs)
+    free = UnusedSessionIds(Ids(), blobs)
     minted = [await free.mint(home) - session_id(1, 1) + 1 for _ in range(5)]
     assert minted == [3, 5, 500, 502, 503]
 
 
 async def test_other_volumes_are_not_looked_at():
     home, blobs = home_of([1, 2, 3])
-    assert await FreeIds(Ids(), blobs).mint(home) == session_id(1, 1)
+    assert await UnusedSessionIds(Ids(), blobs).mint(home) == session_id(1, 1)
     assert blobs.asked == 0

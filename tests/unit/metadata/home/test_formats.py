@@ -6,18 +6,18 @@ import pytest
 
 from dfs.codec import unpack
 from dfs.errors import Corrupt
-from dfs.metadata.home.sessions import Control, Session
+from dfs.metadata.home.sessions import ControlState, SessionRecord
 from dfs.metadata.home.tail import kind_of
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
 
 GOLDEN = Path(__file__).parents[3] / "data" / "home-entries-v1.txt"
 
-CONTROL = Control(
+CONTROL = ControlState(
     {"salt": b"s" * 16, "n": 3, "w": 2, "compress": True, "class": "strict", "name": "home"},
     [
-        Session((3 << 26) + 1, "rw", b"n" * 16, "host:1", 12, 345, (True, False)),
-        Session((3 << 26) + 2, "ro", b"m" * 16, ""),
+        SessionRecord((3 << 26) + 1, "rw", b"n" * 16, "host:1", 12, 345, (True, False)),
+        SessionRecord((3 << 26) + 2, "ro", b"m" * 16, ""),
     ],
     2,
     (3 << 26) + 1,
@@ -61,7 +61,7 @@ def test_entries_are_encoded_as_ever(name):
 
 def test_control_state_is_read_back():
     body = entries.decode(bytes.fromhex(golden()["checkpoint"])).body
-    control = Control.decode(body[2])
+    control = ControlState.decode(body[2])
     assert control.encode() == CONTROL.encode()
     assert [s.sid for s in control.sessions] == [s.sid for s in CONTROL.sessions]
 
@@ -71,7 +71,7 @@ def test_control_state_is_read_back():
 )
 def test_control_state_of_another_shape_is_refused(value):
     with pytest.raises(Corrupt):
-        Control.decode(value)
+        ControlState.decode(value)
 
 
 def test_what_is_no_entry_has_no_kind():

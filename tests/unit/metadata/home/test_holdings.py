@@ -2,29 +2,31 @@
 
 import pytest
 
-from dfs.metadata.home.holdings import SILENT, SPARE, Held, Holdings
+from dfs.metadata.home.holdings import REPORT_TIMEOUT, SPARE, OpenOrphanReports, OrphanUsage
 from dfs.metadata.home.requests import Open
-from dfs.metadata.home.sessions import Session
+from dfs.metadata.home.sessions import SessionRecord
 from dfs.volume import entries, items
 from tests.unit.metadata.home.test_core import Journal, commit, put, txn
 
-NEW, OLD = entries.TELLS_HELD, entries.TELLS_ROUNDS
+NEW, OLD = entries.REPORTS_ORPHANS, entries.REPORTS_GC_CYCLE
 
 
 def sessions(*kinds):
-    return [Session(n, mode, start + b"%d" % n, "") for n, (mode, start) in enumerate(kinds, 1)]
+    return [
+        SessionRecord(n, mode, start + b"%d" % n, "") for n, (mode, start) in enumerate(kinds, 1)
+    ]
 
 
 def judge(holdings, seq, found, silent=()):
-    return holdings.usage(seq, found, lambda sid: SILENT + 1 if sid in silent else 1.0)
+    return holdings.usage(seq, found, lambda sid: REPORT_TIMEOUT + 1 if sid in silent else 1.0)
 
 
 def test_everybody_has_to_have_read_of_it():
-    found, holdings = sessions(("rw", NEW), ("ro", NEW)), Holdings()
+    found, holdings = sessions(("rw", NEW), ("ro", NEW)), OpenOrphanReports()
     assert not judge(holdings, 5, found).read
     holdings.report(1, 5, (7,), {1, 2})
     assert not judge(holdings, 5, found).read
-    assert judge(holdings, 5, found, silent={2}) == Held(read=True, told=True, inos=(7,))
+    assert judge(holdings, 5, found, silent={2}) == OrphanUsage(read=True, told=True, inos=(7,))
     holdings.report(2, 6, (7, 8), {1, 2})
     assert judge(holdings, 5, found).inos == (7, 8)
     assert not judge(holdings, 6, found).read
@@ -35,13 +37,13 @@ def test_everybody_has_to_have_read_of_it():
 
 @pytest.mark.parametrize(("mode", "told"), [("rw", False), ("ro", True)])
 def test_older_programs_are_not_waited_for(mode, told):
-    holdings = Holdings()
+    holdings = OpenOrphanReports()
     holdings.report(1, 5, (), {1, 2})
-    assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == Held(True, told, ())
+    assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, told, ())
 
 
 def test_it_remembers_no_more_than_there_are():
-    holdings = Holdings()
+    holdings = OpenOrphanReports()
     for sid in range(1000):
         holdings.report(sid, 5, (sid,), {sid})
         assert len(holdings._told) <= SPARE + 2

@@ -18,16 +18,16 @@ from dfs.errors import (
     NoQuorum,
     NotHome,
 )
-from dfs.metadata.home.lockbook import LockBook
-from dfs.metadata.home.sessions import Session
-from dfs.metadata.home.term import Term
-from dfs.testing.homecluster import HomeClient, HomeCluster
+from dfs.metadata.home.lockbook import LeaderLockTable
+from dfs.metadata.home.sessions import SessionRecord
+from dfs.metadata.home.term import LeaderTerm
+from dfs.testing.homecluster import MetadataCluster, RawVolumeClient
 from dfs.testing.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
-from dfs.volume.lockasks import DONE, ELSEWHERE, FREE, HAVE, LEAVE, QUEUED, TAKE, TEST, WAIT
-from dfs.volume.locks import END, EXCLUSIVE, SHARED, Lock, Place
+from dfs.volume.lockasks import DONE, FREE, HAVE, LEAVE, OTHER_SESSION, QUEUED, TAKE, TEST, WAIT
+from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 VOLUME = b"v" * 16
 
@@ -36,7 +36,7 @@ VOLUME = b"v" * 16
 async def cluster():
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        made = HomeCluster(1, network, nursery)
+        made = MetadataCluster(1, network, nursery)
         await made.start()
         await made.create(VOLUME)
         yield made
@@ -47,13 +47,13 @@ class Client:
     """A session that locks one file, or does not know of locks."""
 
     def __init__(self, cluster, name, *, tells=True):
-        self.raw = HomeClient(cluster, name)
+        self.raw = RawVolumeClient(cluster, name)
         self.name = name
         self.tells = tells
         self.no = self.ticket = 0
 
     async def open(self):
-        kind = entries.TELLS_LOCKS if self.tells else entries.TELLS_ROUNDS
+        kind = entries.REPORTS_LOCKS if self.tells else entries.REPORTS_GC_CYCLE
         nonce = (kind + self.name.encode()).ljust(16, b".")
         self.sid, self.seq, *_ = await self.raw.ask("vol.open", VOLUME, "rw", nonce, self.name)
         return self
@@ -102,8 +102,8 @@ async def test_a_lock_excludes_others_until_it_is_given_up():
         assert await a.one(TAKE, start=10, end=19) == DONE
         assert await b.one(TAKE, start=0, end=9) == DONE
         assert await b.one(TAKE, SHARED, start=15) == errno.EAGAIN
-        assert await b.one(TEST, start=15) == (10, 19, EXCLUSIVE, ELSEWHERE)
-        assert await a.one(TEST, owner=2) == (0, 9, EXCLUSIVE, ELSEWHERE)
+        assert await b.one(TEST, start=15) == (10, 19, EXCLUSIVE, OTHER_SESSION)
+        assert await a.one(TEST, owner=2) == (0, 9, EXCLUSIVE, OTHER_SESSION)
         assert await b.one(WAIT) == QUEUED
         ticket = b.ticket
         assert (await b.granted(ticket, wait=0.1))[0] == ()
@@ -190,7 +190,7 @@ async def test_an_owner_that_is_cut_off_grants_nothing(mutant, monkeypatch):
         others = [node.name for node in c.nodes.values() if node.number != owner]
         c.network.partition([[c.nodes[owner].name], others])
         if mutant:
-            monkeypatch.setattr(Term, "confirm_leadership", believe)
+            monkeypatch.setattr(LeaderTerm, "confirm_leadership", believe)
         args = (VOLUME, a.sid, 2, a.seq, 0, (a.asked(TAKE),))
         if mutant:
             assert (await a.raw.call(owner, "vol.lock", *args, timeout=5))[0] == (DONE,)
@@ -247,8 +247,8 @@ async def test_who_waits_already_gets_what_the_dead_had_locked_from_an_heir_with
         await a.one(TAKE)
         assert await b.one(WAIT) == QUEUED
         heir = Client(c, "heir")
-        nonce = entries.TELLS_LOCKS.ljust(16, b"h")
-        before = (entries.TELLS_LOCKS + b"a").ljust(16, b".")
+        nonce = entries.REPORTS_LOCKS.ljust(16, b"h")
+        before = (entries.REPORTS_LOCKS + b"a").ljust(16, b".")
         args = VOLUME, "rw", nonce, "heir", (before,)
         heir.sid, heir.seq, *_ = await heir.raw.ask("vol.succeed", *args)
         nursery.start_soon(heir.live)
@@ -297,17 +297,21 @@ async def test_what_is_no_lock_is_refused():
 
 def test_nobody_waits_for_the_locks_of_an_exclusive_session():
     """It might be closed for them, and with it the mount of a database."""
-    nonce = entries.TELLS_LOCKS.ljust(16)
-    assert [Session(1, mode, nonce, "").reports_locks for mode in ("rw", "ro", "rwx")] == [1, 1, 0]
+    nonce = entries.REPORTS_LOCKS.ljust(16)
+    assert [SessionRecord(1, mode, nonce, "").reports_locks for mode in ("rw", "ro", "rwx")] == [
+        1,
+        1,
+        0,
+    ]
 
 
 def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
     """Nobody gets in between; and who tells no locks has none."""
-    place, lock = Place(5, False), Lock(0, 9, EXCLUSIVE, (1, 77))
+    place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
     for tells in (True, False):
-        book = LockBook(())
+        book = LeaderLockTable(())
         book.table.take(place, lock)
-        book.table.wait((2, 1), place, Lock(3, 3, SHARED, (2, 1)))
+        book.table.wait((2, 1), place, RangeLock(3, 3, SHARED, (2, 1)))
         book.succeed(1, 3, tells=tells)
         assert book.has_reported(3) != tells
         assert book.table.decided == ({} if tells else {(2, 1): True})
@@ -319,10 +323,10 @@ def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
 
 def test_who_succeeds_two_sessions_has_the_locks_of_both():
     """A process that was killed before it had told anything leaves a session without locks."""
-    place, lock = Place(5, False), Lock(0, 9, EXCLUSIVE, (1, 77))
-    book = LockBook(())
+    place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
+    book = LeaderLockTable(())
     book.table.take(place, lock)
-    book.table.wait((9, 1), place, Lock(3, 3, SHARED, (9, 1)))
+    book.table.wait((9, 1), place, RangeLock(3, 3, SHARED, (9, 1)))
     for old in (1, 2):
         book.succeed(old, 3, tells=True)
     assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]

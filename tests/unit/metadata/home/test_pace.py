@@ -2,32 +2,32 @@
 
 import pytest
 
-from dfs.metadata.home.pace import BEHIND, EASY, RETRY, Pace
+from dfs.metadata.home.pace import RETRY, STALL_AT, THROTTLE_AT, CommitThrottle
 
 FOLD = 16 << 20
 
 
 def test_nothing_waits_before_a_fold_was_timed():
-    pace = Pace()
-    assert pace.unthrottled(int(EASY * FOLD), FOLD)
-    assert not pace.unthrottled(int(EASY * FOLD) + 1, FOLD)
-    assert pace.delay(5000, int(BEHIND * FOLD), FOLD) == 0
-    assert not pace.stalled(int(BEHIND * FOLD), FOLD)
-    assert pace.stalled(int(BEHIND * FOLD) + 1, FOLD)
+    pace = CommitThrottle()
+    assert pace.unthrottled(int(THROTTLE_AT * FOLD), FOLD)
+    assert not pace.unthrottled(int(THROTTLE_AT * FOLD) + 1, FOLD)
+    assert pace.delay(5000, int(STALL_AT * FOLD), FOLD) == 0
+    assert not pace.stalled(int(STALL_AT * FOLD), FOLD)
+    assert pace.stalled(int(STALL_AT * FOLD) + 1, FOLD)
 
 
 def test_half_way_commits_come_as_fast_as_they_are_folded():
-    pace = Pace()
+    pace = CommitThrottle()
     pace.checkpoint_done(FOLD, 4.0)
-    assert pace.delay(5000, int(EASY * FOLD), FOLD) == 0
-    half = int((EASY + BEHIND) / 2 * FOLD)
+    assert pace.delay(5000, int(THROTTLE_AT * FOLD), FOLD) == 0
+    half = int((THROTTLE_AT + STALL_AT) / 2 * FOLD)
     assert pace.delay(FOLD, half, FOLD) == pytest.approx(4.0)
     assert pace.delay(FOLD // 2, half, FOLD) == pytest.approx(2.0)
-    assert pace.delay(FOLD, int(BEHIND * FOLD), FOLD) == pytest.approx(8.0)
+    assert pace.delay(FOLD, int(STALL_AT * FOLD), FOLD) == pytest.approx(8.0)
 
 
 def test_the_rate_follows_the_last_folds():
-    pace = Pace()
+    pace = CommitThrottle()
     pace.checkpoint_done(100, 1.0)
     assert pace.rate == 100
     pace.checkpoint_done(300, 1.0)
@@ -38,7 +38,7 @@ def test_the_rate_follows_the_last_folds():
 
 
 def test_a_fold_that_failed_waits_longer_each_time_until_one_succeeds():
-    pace = Pace()
+    pace = CommitThrottle()
     assert pace.retry_at == 0
     assert [pace.checkpoint_failed(100.0) for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
     assert pace.retry_at == 100 + RETRY[1]

@@ -18,12 +18,12 @@ from dfs.errors import (
     NotHome,
 )
 from dfs.metadata.home import delegation, service, term
-from dfs.metadata.home.core import HomeCore
-from dfs.metadata.home.requests import Close, Revoke
+from dfs.metadata.home.core import LeaderCore
+from dfs.metadata.home.requests import Close, RevokeLease
 from dfs.metadata.home.tail import kind_of
-from dfs.metadata.home.term import Term
-from dfs.metadata.journal.host import Journal
-from dfs.testing.homecluster import HomeClient, HomeCluster, nonce
+from dfs.metadata.home.term import LeaderTerm
+from dfs.metadata.journal.host import JournalHandle
+from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
 from dfs.testing.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
@@ -37,7 +37,7 @@ VOLUME = b"v" * 16
 async def cluster():
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        made = HomeCluster(1, network, nursery)
+        made = MetadataCluster(1, network, nursery)
         await made.start()
         await made.create(VOLUME)
         yield made
@@ -54,7 +54,7 @@ class Client:
 
     def __init__(self, cluster, name):
         self.cluster = cluster
-        self.raw = HomeClient(cluster, name)
+        self.raw = RawVolumeClient(cluster, name)
         self.name = name
         self.no = 0
 
@@ -355,7 +355,7 @@ class Slow:
     def __init__(self, monkeypatch):
         self.kinds, self.error = set(), None
         self.go, self.waits = trio.Event(), trio.Event()
-        launch = Journal.propose_with_callback
+        launch = JournalHandle.propose_with_callback
 
         async def held(journal, payload, timeout, then):
             self.waits.set()
@@ -372,7 +372,7 @@ class Slow:
             else:
                 launch(journal, payload, timeout, then)
 
-        monkeypatch.setattr(Journal, "propose_with_callback", launched)
+        monkeypatch.setattr(JournalHandle, "propose_with_callback", launched)
 
 
 @pytest.mark.parametrize("request_", ["watch", "delegate"])
@@ -414,7 +414,7 @@ async def test_no_beat_is_answered_while_a_revocation_is_under_way(request_, rev
             assert got[0][:2] == (epoch, a.sid)
 
 
-@pytest.mark.parametrize("end", [Revoke, Close])
+@pytest.mark.parametrize("end", [RevokeLease, Close])
 async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, monkeypatch):
     slow = Slow(monkeypatch)
     async with cluster() as c:
@@ -430,7 +430,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
 
             nursery.start_soon(commit)
             await slow.waits.wait()
-            ending = Revoke(epoch) if end is Revoke else Close((a.sid,))
+            ending = RevokeLease(epoch) if end is RevokeLease else Close((a.sid,))
             nursery.start_soon(home.current_term().run, ending)
             await trio.sleep(0.1)
             slow.go.set()
@@ -526,17 +526,17 @@ async def _unconfirmed(_self):
 
 BROKEN = {
     "a holder is revoked after 10 s": (
-        (delegation, "SILENCE", 10.0),
+        (delegation, "SESSION_TIMEOUT", 10.0),
         lambda _: test_a_silent_holder_is_revoked_when_somebody_wants_it(),
         "assert 9.9 < took < 10.3",
     ),
     "a new owner knows of silence before it took over": (
-        (delegation.Standing, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
+        (delegation.LeaseTimers, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
         lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
         "assert 15.0 < trio.current_time() - start",
     ),
     "a new owner grants at once": (
-        (delegation.Standing, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
+        (delegation.LeaseTimers, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
         lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
         "assert epoch == 0",
     ),
@@ -561,27 +561,27 @@ BROKEN = {
         "assert limit <= trio.current_time() - start",
     ),
     "a beat is answered while a revocation is under way": (
-        (HomeCore, "losing", lambda _self, _sid: False),
+        (LeaderCore, "losing", lambda _self, _sid: False),
         lambda m: test_no_beat_is_answered_while_a_revocation_is_under_way("watch", True, m),
         "DID NOT RAISE Busy",
     ),
     "a commit is a beat while a revocation is under way": (
-        (HomeCore, "losing", lambda _self, _sid: False),
-        lambda m: test_a_commit_in_flight_before_a_revocation_is_answered_after_it(Revoke, m),
+        (LeaderCore, "losing", lambda _self, _sid: False),
+        lambda m: test_a_commit_in_flight_before_a_revocation_is_answered_after_it(RevokeLease, m),
         "== (epoch + 1, 0, False)",
     ),
     "a grant that is not chosen yet does not count": (
-        (HomeCore, "claimant", property(lambda self: self.holder)),
+        (LeaderCore, "claimant", property(lambda self: self.holder)),
         lambda m: test_a_grant_under_way_is_not_told_past(m),
         "DID NOT RAISE Busy",
     ),
     "what was in flight proves a beat": (
-        (HomeCore, "launched", property(lambda self: self.count - self.flying, _launched)),
+        (LeaderCore, "launched", property(lambda self: self.count - self.flying, _launched)),
         lambda m: test_a_beat_is_proved_by_what_was_proposed_after_it(True, m),
         "assert len(confirms) == flying",
     ),
     "an outcome from memory is a beat": (
-        (Term, "confirm", _unconfirmed),
+        (LeaderTerm, "confirm", _unconfirmed),
         lambda _: test_the_holders_resend_is_no_beat_at_an_owner_cut_off(),
         "DID NOT RAISE any of (NoQuorum",
     ),

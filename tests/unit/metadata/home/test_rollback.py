@@ -1,4 +1,4 @@
-"""Rollbacks: in `HomeCore`, and on three real metadata nodes."""
+"""Rollbacks: in `LeaderCore`, and on three real metadata nodes."""
 
 from types import SimpleNamespace
 
@@ -8,8 +8,8 @@ import trio
 from dfs.errors import Fenced, InUse, InvalidArgument
 from dfs.metadata.home import checkpointer
 from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delegate, Open, Rollback
-from dfs.testing.homecluster import SALT, HomeClient, nonce
+from dfs.metadata.home.requests import Checkpoint, Close, GrantLease, Open, Rollback
+from dfs.testing.homecluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from tests.unit.metadata.home.test_core import Journal, commit
 from tests.unit.metadata.home.test_core import put as put_core
@@ -66,7 +66,7 @@ def test_only_an_exclusive_session_that_is_alone_rolls_back():
     assert isinstance(refused, Excluded)
     assert [s.name for s in refused.rivals] == ["reader"]
     j.run(Close((3,)))
-    j.run(Delegate(2))
+    j.run(GrantLease(2))
     assert isinstance(j.run(Rollback(2, OLD)), InvalidArgument)
 
 
@@ -103,7 +103,7 @@ async def test_a_fold_that_is_under_way_does_not_bring_back_what_was_rolled_back
 
     async with cluster() as c:
         a = await opened(c, mode="rwx")
-        late = HomeClient(c, "late")
+        late = RawVolumeClient(c, "late")
         await write(a, 5)
         then = await kept(late)
         await write(a, *range(10, 20))
@@ -120,7 +120,7 @@ async def test_a_fold_that_is_under_way_does_not_bring_back_what_was_rolled_back
 
 async def test_force_ends_sessions_that_live_and_the_next_owner_knows_the_timeline():
     async with cluster() as c:
-        a, operator = await opened(c, "a"), HomeClient(c, "operator")
+        a, operator = await opened(c, "a"), RawVolumeClient(c, "operator")
         await write(a, 5)
         then = await kept(operator)
         await write(a, 6)

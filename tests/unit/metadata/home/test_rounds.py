@@ -3,10 +3,10 @@
 import pytest
 
 from dfs.errors import Outdated
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Checkpoint, Close, Mark, Open
-from dfs.rounds import stamp_of
-from dfs.testing.homecluster import HomeClient, nonce
+from dfs.rounds import gc_epoch_of
+from dfs.testing.homecluster import RawVolumeClient, nonce
 from dfs.volume import entries, items, tree
 from tests.unit.metadata.home.test_core import Journal, commit, put, txn
 from tests.unit.metadata.home.test_routing import VOLUME, cluster, homes, opened
@@ -18,11 +18,13 @@ def test_commits_of_rounds_that_are_over_are_refused_for_good():
     j = Journal()
     for number in (4, 5):
         assert j.run(Mark(number)) == number
-    old = commit(1, 1, j.core.seq, txn(put(5)), oldest=stamp_of(3))
+    old = commit(1, 1, j.core.seq, txn(put(5)), oldest=gc_epoch_of(3))
     refusal = j.run(old)
     assert isinstance(refusal, Outdated)
     assert refusal.details == (4,)
-    again = commit(1, 1, j.core.seq, txn(put(5)), oldest=stamp_of(4))  # touched: the same request
+    again = commit(
+        1, 1, j.core.seq, txn(put(5)), oldest=gc_epoch_of(4)
+    )  # touched: the same request
     assert j.run(again)[1] == (True,)
     assert j.again().round == 5
 
@@ -30,7 +32,7 @@ def test_commits_of_rounds_that_are_over_are_refused_for_good():
 @pytest.mark.parametrize("stamp", [500, -500])  # by the wall clock, or an age
 def test_what_was_put_before_the_first_round_is_of_round_0(stamp):
     j = Journal(1)
-    j.run(Open(7, "rw", entries.TELLS_ROUNDS + b"7", ""))
+    j.run(Open(7, "rw", entries.REPORTS_GC_CYCLE + b"7", ""))
     j.run(Mark(1))
     assert j.run(commit(7, 1, j.core.seq, txn(put(5)), oldest=stamp))[1] == (True,)
     j.run(Mark(2))
@@ -57,7 +59,7 @@ def test_a_round_outlives_the_entry_that_began_it():
     j.run(Mark(7))
     j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
     start = len(j.log) - 1
-    core = HomeCore(start)
+    core = LeaderCore(start)
     core.apply_entry(start + 1, j.log[start])
     assert (core.gc_cycle, core.params["round"]) == (7, 7)
 
@@ -95,7 +97,7 @@ def test_whoever_read_the_round_conflicts_with_the_next_at_every_home():
     j.run(Mark(4))
     j.run(Checkpoint(covered, b"r" * 32, 1, j.core.gc_cycle))
     after = commit(2, 1, j.core.seq, txn(put(7), groups=[items.ROUND_KEY]))
-    taken_over = HomeCore(covered)  # it finds the MARK before it knows the control state
+    taken_over = LeaderCore(covered)  # it finds the MARK before it knows the control state
     for seq in range(covered + 1, len(j.log) + 1):
         taken_over.apply_entry(seq, j.log[seq - 1])
     for core in (j.core, taken_over):
@@ -157,7 +159,7 @@ async def test_the_state_at_a_mark_is_folded_at_once():
     async with cluster() as c:
         a = await opened(c)
         await a.commit(txn_raw([put_raw(5)]))
-        late = HomeClient(c, "collector")
+        late = RawVolumeClient(c, "collector")
         number, marked, covered, *_ = await late.ask("vol.mark", VOLUME, 1)
         assert (number, covered) == (1, marked)
         await a.commit(txn_raw([put_raw(6)]))  # after the mark: not in the state
@@ -174,8 +176,8 @@ async def test_the_state_at_a_mark_is_folded_at_once():
 @pytest.mark.parametrize("tells", [True, False])
 async def test_sessions_say_whether_their_commits_tell_rounds(tells):
     async with cluster() as c:
-        a = HomeClient(c, "new")
-        mine = (entries.TELLS_ROUNDS if tells else b"") + nonce("new")
+        a = RawVolumeClient(c, "new")
+        mine = (entries.REPORTS_GC_CYCLE if tells else b"") + nonce("new")
         await a.ask("vol.open", VOLUME, "rw", mine[:16], "new")
         *_, writers, _ = await a.ask("vol.mark", VOLUME, 1)
         assert writers == (("new", tells),)

@@ -20,9 +20,9 @@ from dfs.errors import (
     VolumeNotFound,
 )
 from dfs.metadata.home import control, requests, service
-from dfs.metadata.home.delegation import SILENCE
-from dfs.metadata.home.volume import VolumeHome
-from dfs.testing.homecluster import HomeClient, HomeCluster, nonce
+from dfs.metadata.home.delegation import SESSION_TIMEOUT
+from dfs.metadata.home.volume import VolumeReplica
+from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
 from dfs.testing.network import SimNetwork
 from dfs.volume import entries, items
 from dfs.volume.effects import ADD, PATCH, PUT, SET
@@ -35,7 +35,7 @@ VOLUME = b"v" * 16
 async def cluster(nodes=3, seed=1, **kw):
     network = SimNetwork(Random(seed), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        made = HomeCluster(seed, network, nursery, nodes=nodes, **kw)
+        made = MetadataCluster(seed, network, nursery, nodes=nodes, **kw)
         await made.start()
         await made.create(VOLUME)
         yield made
@@ -54,7 +54,7 @@ class Session:
     """A client with one open session that remembers its last number and seq."""
 
     def __init__(self, cluster, name="c"):
-        self.client = HomeClient(cluster, name)
+        self.client = RawVolumeClient(cluster, name)
         self.name = name
         self.no = 0
 
@@ -94,7 +94,7 @@ def homes(cluster):
 @pytest.mark.full
 async def test_open_commit_watch_close():
     async with cluster() as c:
-        client = HomeClient(c, "c")
+        client = RawVolumeClient(c, "c")
         sid, seq, covered, root, tail, owner, params = await client.ask(
             "vol.open", VOLUME, "rw", nonce(1), "me"
         )
@@ -268,7 +268,7 @@ async def test_homes_forward_to_the_owner():
 @pytest.mark.full
 async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch):
     """However long its journal is, which takes a second to read here."""
-    read = VolumeHome._read
+    read = VolumeReplica._read
 
     async def slow(self, begun=None):
         if begun is None:
@@ -293,7 +293,7 @@ async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch
             for number, session in enumerate(sessions):
                 nursery.start_soon(write, session, number)
             await trio.sleep(0.05)
-            monkeypatch.setattr(VolumeHome, "_read", slow)
+            monkeypatch.setattr(VolumeReplica, "_read", slow)
             assert await sessions[0].client.call(other, "vol.lead", VOLUME) == (other,)
         assert c.owners(VOLUME) == [other]
         assert max(took) < 0.2
@@ -372,7 +372,7 @@ async def test_who_returns_a_delegation_that_was_revoked_is_told_so():
             await a.client.ask("vol.return", VOLUME, a.sid, epoch)
         epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
         assert epoch == 3
-        await trio.sleep(SILENCE)
+        await trio.sleep(SESSION_TIMEOUT)
         await opened(c, "b")
         with pytest.raises(Fenced):
             await a.client.ask("vol.return", VOLUME, a.sid, epoch)
@@ -539,7 +539,7 @@ async def test_the_number_of_sessions_is_limited(monkeypatch):
     monkeypatch.setattr(control, "MAX_SESSIONS", 3)
     async with cluster() as c:
         held = [await opened(c, f"c{i}") for i in range(3)]
-        late = HomeClient(c, "late")
+        late = RawVolumeClient(c, "late")
         with pytest.raises(Busy, match="open sessions"):
             await late.call(homes(c)[0], "vol.open", VOLUME, "rw", nonce("late"), "")
         await held[0].client.ask("vol.close", VOLUME, held[0].sid)
@@ -565,7 +565,7 @@ async def test_silent_sessions_end_and_beating_ones_do_not(monkeypatch):
 
 async def test_who_is_no_home_says_who_is():
     async with cluster(nodes=5) as c:
-        client = HomeClient(c, "c")
+        client = RawVolumeClient(c, "c")
         outsider = next(n for n in c.nodes if n not in homes(c))
         with pytest.raises(NotHome) as e:
             await client.call(outsider, "vol.sync", VOLUME)
@@ -574,7 +574,7 @@ async def test_who_is_no_home_says_who_is():
 
 async def test_a_volume_that_does_not_exist_is_not_found():
     async with cluster() as c:
-        client = HomeClient(c, "c")
+        client = RawVolumeClient(c, "c")
         with pytest.raises(VolumeNotFound):
             await client.call(1, "vol.sync", b"w" * 16)
         c.nodes[2].crash()
@@ -588,13 +588,13 @@ async def test_a_volume_that_does_not_exist_is_not_found():
 async def test_a_home_that_missed_the_creation_passes_requests_on():
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
-        c = HomeCluster(1, network, nursery)
+        c = MetadataCluster(1, network, nursery)
         await c.start()
         blank = homes(c)[0]
         c.nodes[blank].crash()
         await c.create(VOLUME)
         await c.nodes[blank].start()
-        client = HomeClient(c, "c")
+        client = RawVolumeClient(c, "c")
         seq, owner = await client.call(blank, "vol.sync", VOLUME, timeout=5.0)
         assert (seq, owner in homes(c)[1:]) == (1, True)
         nursery.cancel_scope.cancel()
@@ -633,13 +633,13 @@ async def test_a_long_take_over_is_not_taken_for_a_dead_owner(monkeypatch):
         await a.commit(txn([put(5)]))
         c.nodes[owner].crash()
         await c.nodes[owner].start()
-        rebuild = VolumeHome._rebuild
+        rebuild = VolumeReplica._rebuild
 
         async def slow(self, begun):
             await trio.sleep(6)
             return await rebuild(self, begun)
 
-        monkeypatch.setattr(VolumeHome, "_rebuild", slow)
+        monkeypatch.setattr(VolumeReplica, "_rebuild", slow)
         busy = 0
         for _ in range(100):
             try:

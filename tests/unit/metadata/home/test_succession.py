@@ -1,4 +1,4 @@
-"""Sessions that take the place of others: in `HomeCore`, and on three real metadata nodes."""
+"""Sessions that take the place of others: in `LeaderCore`, and on three real metadata nodes."""
 
 import pytest
 import trio
@@ -6,7 +6,7 @@ import trio
 from dfs.errors import Fenced, InUse, InvalidArgument
 from dfs.metadata.home.delegation import Delegated
 from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delegate, Delete, Open, Succeed
+from dfs.metadata.home.requests import Checkpoint, Close, Delete, GrantLease, Open, Succeed
 from dfs.metadata.home.sessions import REMEMBERED
 from dfs.testing.homecluster import nonce
 from dfs.volume import entries
@@ -26,7 +26,7 @@ def heir(sid, *before, mode="rw"):
 def test_one_entry_ends_a_session_and_gives_its_heir_what_it_had(holds):
     j = Journal(1)
     if holds:
-        j.ask(Delegate(1))
+        j.ask(GrantLease(1))
     j.commit(1, 5, 0, core_txn(put(7)), epoch=int(holds))
     written = j.core.seq
     moved = []
@@ -49,7 +49,7 @@ def test_homes_that_know_no_heirs_read_the_same_in_these_entries():
     j = Journal(1)
     j.ask(heir(2, b"1"))
     j.ask(Succeed(2, b"1"))
-    j.ask(Delegate(2))
+    j.ask(GrantLease(2))
     j.ask(heir(3, b"2"))
     j.ask(Succeed(3, b"2"))
     close, revocation = (entries.decode(j.log[i]) for i in (-4, -1))
@@ -74,7 +74,7 @@ def test_others_keep_out_a_successor_as_anybody():
     assert isinstance(j.ask(heir(2, b"?")), Excluded)
     assert j.ask(heir(3, b"?", b"1", mode="rwx")) == 3
     j.ask(Succeed(3, b"1"))
-    j.ask(Delegate(3))
+    j.ask(GrantLease(3))
     assert isinstance(j.ask(heir(4, b"1", mode="ro")), Delegated)
     assert j.ask(heir(5, b"3", mode="ro")) == 5
     assert j.ask(Succeed(5, b"3"))

@@ -1,7 +1,7 @@
 """Entries kept in memory and what a checkpoint would cover."""
 
 from dfs.metadata.home import tail as module
-from dfs.metadata.home.tail import Tail
+from dfs.metadata.home.tail import JournalTail
 from dfs.volume import entries
 
 DATA = entries.encode(entries.DATA, 1, ())
@@ -9,7 +9,7 @@ CHECKPOINT = entries.encode(entries.CHECKPOINT, 1, 2, b"", ())
 
 
 def test_answers_hold_exactly_what_is_asked_for():
-    tail = Tail()
+    tail = JournalTail()
     for seq in range(5, 11):
         tail.append(seq, DATA)
     assert [n for n, _ in tail.between(6, 9)] == [7, 8, 9]
@@ -18,13 +18,13 @@ def test_answers_hold_exactly_what_is_asked_for():
     assert tail.between(10, 10) == tail.between(12, 11) == ()
     assert tail.between(3, 10) is None
     assert tail.between(9, 11) is None
-    assert Tail().between(0, 1) is None
+    assert JournalTail().between(0, 1) is None
     assert tail.between(9, 10)[0][1] is DATA
 
 
 def test_answers_are_bounded(monkeypatch):
     monkeypatch.setattr(module, "ANSWER_BYTES", 3 * len(DATA))
-    tail = Tail()
+    tail = JournalTail()
     for seq in range(1, 10):
         tail.append(seq, DATA)
     assert [n for n, _ in tail.between(0, 9)] == [1, 2, 3]
@@ -34,7 +34,7 @@ def test_answers_are_bounded(monkeypatch):
 
 def test_memory_is_bounded_and_gaps_forget(monkeypatch):
     monkeypatch.setattr(module, "TAIL_BYTES", 3 * len(DATA))
-    tail = Tail()
+    tail = JournalTail()
     for seq in range(1, 10):
         tail.append(seq, DATA)
     assert len(tail) == 3
@@ -44,7 +44,7 @@ def test_memory_is_bounded_and_gaps_forget(monkeypatch):
 
 
 def test_checkpoints_cover_entries_but_not_each_other():
-    tail = Tail()
+    tail = JournalTail()
     for seq in range(1, 5):
         tail.append(seq, DATA)
     tail.append(5, CHECKPOINT)

@@ -1,4 +1,4 @@
-"""`Term` on a journal that does what the test says."""
+"""`LeaderTerm` on a journal that does what the test says."""
 
 import contextlib
 from functools import partial
@@ -8,9 +8,9 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.errors import DiskFull, NoQuorum, NotHome
-from dfs.metadata.home.core import HomeCore
+from dfs.metadata.home.core import LeaderCore
 from dfs.metadata.home.requests import Open
-from dfs.metadata.home.term import OwnershipLost, Term
+from dfs.metadata.home.term import LeaderTerm, OwnershipLost
 from dfs.volume import entries
 
 
@@ -35,11 +35,11 @@ class Journal:
 @contextlib.asynccontextmanager
 async def term():
     """(a term, its journal, what it called when it was over)"""
-    core, journal, ended = HomeCore(), Journal(), []
+    core, journal, ended = LeaderCore(), Journal(), []
     core.apply_entry(1, entries.encode(entries.GENESIS, 1, {}, 1, journal.members))
     async with trio.open_nursery() as nursery:
         over = partial(ended.append, "over")
-        made = Term(b"v" * 16, core, journal, SystemClock(), nursery, print, over, seal=None)
+        made = LeaderTerm(b"v" * 16, core, journal, SystemClock(), nursery, print, over, seal=None)
         yield made, journal, ended
         nursery.cancel_scope.cancel()
 

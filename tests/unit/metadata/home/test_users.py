@@ -13,8 +13,8 @@ from dfs.grants import Grants
 from dfs.ids import ROOT_INO
 from dfs.metadata.home import users
 from dfs.metadata.home.users import check_user
-from dfs.testing.homecluster import HomeClient, nonce
-from dfs.testing.wholecluster import make_world
+from dfs.testing.homecluster import RawVolumeClient, nonce
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, SET
 from dfs.volume.items import REG
@@ -25,7 +25,7 @@ QUOTA = PUT, items.QUOTA_KEY, items.encode_quota(0, 0)
 
 
 def alice_at(made, name="alice"):
-    client = HomeClient(made, name)
+    client = RawVolumeClient(made, name)
     client.endpoint.grants = ALICE
     return client
 
@@ -69,7 +69,7 @@ def test_what_makes_no_sense_is_refused_in_words(txns):
 
 def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
     monkeypatch.setattr(users, "REMOVALS", 2)
-    key, closed = items.inode_key(5), users.Closed("it is full")
+    key, closed = items.inode_key(5), users.DeleteOnlyVolume("it is full")
     extents = items.group(5, items.EXTENT)
     removed = PUT, items.orphan_key(5), items.ORPHAN_VALUE
     used = PATCH, items.USAGE_KEY, ((2, ADD, -1),)
@@ -95,7 +95,7 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
 
 async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
     async with cluster() as c:
-        alice, operator = alice_at(c), HomeClient(c, "operator")
+        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
         for home in c.map().volume_replicas(VOLUME):  # one serves, the others forward
             name = f"s{home}"
             sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
@@ -107,7 +107,7 @@ async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
 
 async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
     async with cluster() as c:
-        alice, operator = alice_at(c), HomeClient(c, "operator")
+        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
         homes = c.map().volume_replicas(VOLUME)
         sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce("a"), "a")
 
@@ -128,7 +128,7 @@ async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
 
 
 async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         alice = world.connect("alice")
         async with world.filesystem(alice, "v") as fs:
@@ -145,7 +145,7 @@ async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
 
 
 async def test_dfs_volume_set_tells_a_user_why_not():
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         operator, alice = world.connect("operator"), world.connect("alice")
         async with world.filesystem(operator, "v") as fs:

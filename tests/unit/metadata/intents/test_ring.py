@@ -12,8 +12,8 @@ from dfs.disk import RealDisk
 from dfs.errors import Busy, DiskFull, StoreFailed
 from dfs.metadata.home.replay import Intent
 from dfs.metadata.intents import format as frames
-from dfs.metadata.intents.ring import MADE, RING, Ring
-from dfs.rpc.mapkeeper import awaited
+from dfs.metadata.intents.ring import MADE, RING, IntentRing
+from dfs.rpc.mapkeeper import await_reply
 from dfs.testing.disk import SimDisk
 
 DATA = Path(__file__).parents[3] / "data"
@@ -46,11 +46,11 @@ def new_disk(seed=0, *, quick=True, **options):
 
 async def three_frames(disk, size=SIZE):
     """Behind the empty one that a ring is made with; the first is not needed any more."""
-    async with running(Ring.make(disk, size, SALT)) as ring:
-        await awaited(ring.append(A, intent(1)))
-        await awaited(ring.append(B, intent(7, 5000)))
+    async with running(IntentRing.make(disk, size, SALT)) as ring:
+        await await_reply(ring.append(A, intent(1)))
+        await await_reply(ring.append(B, intent(7, 5000)))
         ring.forget(A, lambda _: True)
-        await awaited(ring.append(A, intent(2)))
+        await await_reply(ring.append(A, intent(2)))
 
 
 async def test_the_format_is_what_it_was():
@@ -62,15 +62,15 @@ async def test_the_format_is_what_it_was():
     disk = new_disk()
     disk.write_atomic(MADE, golden[: len(made)])
     disk.write_atomic(RING, golden[len(made) :])
-    assert held(Ring.open(disk)) == {A: [intent(2)], B: [intent(7, 5000)]}
+    assert held(IntentRing.open(disk)) == {A: [intent(2)], B: [intent(7, 5000)]}
 
 
 @pytest.mark.realtime
 async def test_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path)
-    assert Ring.open(disk) is None
+    assert IntentRing.open(disk) is None
     await three_frames(disk)
-    assert held(Ring.open(disk)) == {A: [intent(2)], B: [intent(7, 5000)]}
+    assert held(IntentRing.open(disk)) == {A: [intent(2)], B: [intent(7, 5000)]}
     disk.close()
 
 
@@ -78,7 +78,7 @@ async def test_on_a_real_disk(tmp_path):
 @pytest.mark.parametrize("seed", range(30))
 async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
     random, disk = Random(seed), new_disk(seed, quick=seed % 2 == 0)
-    ring, acked, number = Ring.make(disk, SIZE, SALT), {A: set(), B: set()}, 0
+    ring, acked, number = IntentRing.make(disk, SIZE, SALT), {A: set(), B: set()}, 0
 
     async def log(volume):
         nonlocal number
@@ -86,7 +86,7 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
             number += 1
             mine = intent(number, random.choice([10, 10, 5000, 30000]))
             with contextlib.suppress(Busy):
-                await awaited(ring.append(volume, mine))
+                await await_reply(ring.append(volume, mine))
                 if any(kept.intent == mine for kept in ring.intents.get(volume, ())):
                     acked[volume].add(mine)
             if random.random() < (0.3 if volume == A else 0.01):
@@ -103,7 +103,7 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
                     nursery.start_soon(log, volume)
         disk.heal()
         random.choice([disk.crash, disk.kill])()
-        ring = Ring.open(disk)
+        ring = IntentRing.open(disk)
         for volume, its in acked.items():
             assert its <= set(held(ring).get(volume, ()))
             ring.forget(volume, lambda old, its=its: old not in its)
@@ -113,17 +113,17 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
 
 async def test_an_intent_that_nobody_takes_back_keeps_no_other_volume_waiting():
     disk = new_disk()
-    async with running(Ring.make(disk, SIZE, SALT)) as ring:
+    async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
         ring.append(B, intent(1))
         for number in range(1, 500):
             ring.forget(A, lambda _: True)
             assert ring.append(A, intent(number, 5000)) == ((), b"")  # at once
     disk.crash()
-    assert held(Ring.open(disk))[B] == [intent(1)]
+    assert held(IntentRing.open(disk))[B] == [intent(1)]
 
 
 async def test_no_more_is_held_than_there_is_room_for():
-    async with running(Ring.make(new_disk(), SIZE, SALT)) as ring:
+    async with running(IntentRing.make(new_disk(), SIZE, SALT)) as ring:
         ring.append(A, intent(1, SIZE // 5))
         with pytest.raises(Busy, match="no journal has"):
             ring.append(B, intent(1, SIZE // 5))
@@ -133,10 +133,10 @@ async def test_no_more_is_held_than_there_is_room_for():
 
 
 async def test_on_a_slow_disk_those_that_came_meanwhile_share_a_frame():
-    async with running(Ring.make(new_disk(quick=False), SIZE, SALT)) as ring:
+    async with running(IntentRing.make(new_disk(quick=False), SIZE, SALT)) as ring:
         before = ring.frames
         for later in [ring.append(A, intent(number)) for number in range(1, 9)]:
-            await awaited(later)
+            await await_reply(later)
         assert ring.frames == before + 2
 
 
@@ -145,23 +145,23 @@ async def test_damage_counts_where_a_frame_is_needed_and_nowhere_else():
     await three_frames(disk)
     for page in (0, 1, 9):
         disk.flip(RING, page * PAGE + 50)
-    assert len(held(Ring.open(disk))) == 2
+    assert len(held(IntentRing.open(disk))) == 2
     disk.flip(RING, 3 * PAGE + 50)
     with pytest.raises(
         StoreFailed, match=rf"{RING} at offset {2 * PAGE}.*damaged.*replace the node"
     ):
-        Ring.open(disk)
+        IntentRing.open(disk)
 
 
 async def test_the_last_frame_is_known_to_be_damaged_once_it_is_marked():
     disk = new_disk()
-    async with running(Ring.make(disk, SIZE, SALT)) as ring:
+    async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
         ring.append(A, intent(1))
         ring.mark()
         await trio.sleep(1)
     disk.flip(RING, PAGE + 50)
     with pytest.raises(StoreFailed, match="damaged"):
-        Ring.open(disk)
+        IntentRing.open(disk)
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ async def test_a_ring_that_was_lost_is_not_begun_anew(harm, said):
     await three_frames(disk)
     harm(disk)
     with pytest.raises(StoreFailed, match=said):
-        Ring.open(disk)
+        IntentRing.open(disk)
 
 
 async def test_what_a_client_has_written_does_not_pass_for_a_frame():
@@ -186,14 +186,14 @@ async def test_what_a_client_has_written_does_not_pass_for_a_frame():
     _, forged = frames.encode(b"not the real one", [(B, *intent(9))], at, 0, at, SIZE)
     _, head = frames.encode(SALT, [(A, *intent(1, 2 * PAGE))], PAGE, 0, PAGE, SIZE)
     padding = bytes(PAGE - (len(head) - 2 * PAGE))
-    async with running(Ring.make(disk, SIZE, SALT)) as ring:
+    async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
         ring.append(A, intent(1)._replace(effects=(padding + forged).ljust(2 * PAGE)))
     assert disk.open(RING).pread(len(forged), 2 * PAGE) == forged
-    assert list(held(Ring.open(disk))) == [A]
+    assert list(held(IntentRing.open(disk))) == [A]
 
 
 def test_a_disk_without_room_is_left_as_it_was():
     disk = new_disk(capacity=SIZE // 2)
     with pytest.raises(DiskFull):
-        Ring.make(disk, SIZE, SALT)
+        IntentRing.make(disk, SIZE, SALT)
     assert disk.listdir() == []

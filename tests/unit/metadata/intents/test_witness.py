@@ -15,12 +15,12 @@ from dfs.codec import pack
 from dfs.errors import Busy, DfsError, DiskFull, Forbidden, FsError, InvalidArgument, UnknownMethod
 from dfs.grants import Grants
 from dfs.ids import ROOT_INO
-from dfs.metadata.home.generations import Generations
-from dfs.metadata.home.replay import Intent, lacking, pieces
+from dfs.metadata.home.generations import IntentGenerations
+from dfs.metadata.home.replay import Intent, group_into_commits, missing_intents
 from dfs.metadata.intents.ring import RING
 from dfs.metadata.intents.witness import Witness
-from dfs.rounds import stamp_of
-from dfs.testing.wholecluster import make_world
+from dfs.rounds import gc_epoch_of
+from dfs.testing.wholecluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.validation import MAX_EFFECTS
@@ -80,7 +80,7 @@ class Stage:
 
 @contextlib.asynccontextmanager
 async def stage(*, warm=True):
-    async with make_world(Random(1)) as world:
+    async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         with trio.CancelScope() as crash:
             async with world.filesystem(world.connect("holder"), "v") as fs:
@@ -197,7 +197,7 @@ async def test_a_home_that_was_deposed_gives_no_permit():
 
 
 def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
-    core, made = SimpleNamespace(holder=7, epoch=3, seq=10, controlling=False), Generations()
+    core, made = SimpleNamespace(holder=7, epoch=3, seq=10, controlling=False), IntentGenerations()
     made.inherit(core)
     with pytest.raises(Busy, match="not committed an entry yet"):
         made.permit(core, 3)
@@ -246,8 +246,8 @@ async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
         for number in (1, 2, 3):
             await s.ask(s.owner, "vol.mark", number)
         await s.warm()
-        assert await s.sync(oldest=stamp_of(2))
-        await s.session.transact(lambda txn: txn.delete(KEY), oldest=stamp_of(2))
+        assert await s.sync(oldest=gc_epoch_of(2))
+        await s.session.transact(lambda txn: txn.delete(KEY), oldest=gc_epoch_of(2))
         s.session._standing.note_gc_cycle(4)
         assert not await s.sync()
         assert await s.sync()
@@ -339,13 +339,13 @@ def intent(after, upto, epoch=1):
 
 def test_a_replay_takes_what_follows_the_journal_without_a_gap():
     found = [intent(9, 10), intent(2, 5), intent(5, 8), intent(1, 2), intent(8, 9, epoch=2)]
-    assert [i.upto for i, _ in lacking([*found, *found], 1, 3, system=False)] == [5, 8]
+    assert [i.upto for i, _ in missing_intents([*found, *found], 1, 3, system=False)] == [5, 8]
 
 
 @pytest.mark.parametrize("bad", [b"\xc1", pack(5), pack([(PUT, b"no key", b"")])])
 def test_a_replay_does_without_what_no_home_would_take(bad, caplog):
     def replayed(*found):
-        return list(pieces(lacking(found, 1, 0, system=False)))
+        return list(group_into_commits(missing_intents(found, 1, 0, system=False)))
 
     refused = intent(1, 3)._replace(effects=bad)
     assert replayed(intent(0, 1), refused, intent(3, 4)) == [(1, effects_of(1))]

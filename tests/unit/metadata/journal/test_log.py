@@ -12,7 +12,7 @@ from dfs.metadata.journal import format as journalformat
 from dfs.metadata.journal.format import MARK_SIZE, encode, header, mark, parse
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.state import BASE, ENTRY, NO_HASH, PROMISED, chain, replay
-from dfs.rpc.turn import Turn
+from dfs.rpc.turn import MessageBatch
 from dfs.testing.disk import SimDisk
 from dfs.testing.journal_cores import genesis, operation
 
@@ -317,7 +317,7 @@ async def in_turns(disk, nursery, **options):
     """A log whose task waits, on a quick disk, and the turn in which its records arrive."""
     disk.quick = True
     log, _ = await running(disk, **options)
-    turn = Turn()
+    turn = MessageBatch()
     log.later = turn.later
     nursery.start_soon(log.run)
     await trio.testing.wait_all_tasks_blocked()

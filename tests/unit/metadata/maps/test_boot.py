@@ -9,8 +9,8 @@ import trio
 from dfs.clock import SystemClock
 from dfs.errors import ConfigError, DfsError
 from dfs.metadata.maps import boot as module
-from dfs.metadata.maps.boot import Boot
-from dfs.metadata.maps.lineage import Lineage
+from dfs.metadata.maps.boot import BootGuard
+from dfs.metadata.maps.lineage import DirectoryLineage
 from dfs.testing.mapcluster import MapCluster, member
 from dfs.testing.network import SimNetwork
 
@@ -18,7 +18,7 @@ from dfs.testing.network import SimNetwork
 @pytest.fixture(autouse=True)
 def _without_lineage(monkeypatch):
     """Boot numbers must hold by themselves, as they do beside nodes of older releases."""
-    monkeypatch.setattr(Lineage, "rule_reverted_at", lambda _self, _seen: None)
+    monkeypatch.setattr(DirectoryLineage, "rule_reverted_at", lambda _self, _seen: None)
 
 
 async def run_cluster(body, nodes=3):
@@ -60,7 +60,7 @@ async def test_a_whole_cluster_starts_and_one_dead_peer_does_not_matter():
 
 
 def test_a_majority_of_the_metadata_nodes_must_know():
-    assert [Boot.rule_needed(None, n) for n in (1, 2, 3, 4, 5)] == [1, 2, 2, 3, 3]
+    assert [BootGuard.rule_needed(None, n) for n in (1, 2, 3, 4, 5)] == [1, 2, 2, 3, 3]
 
 
 @pytest.mark.full
@@ -88,8 +88,8 @@ async def test_an_older_copy_of_a_directory_refuses_to_start(checked, monkeypatc
         assert "dfs cluster node replace" in str(refusal(machine))
 
     if not checked:
-        monkeypatch.setattr(Boot, "rule_later", lambda _self, _seen, _told: False)
-        monkeypatch.setattr(Boot, "rule_needed", lambda _self, _count: 1)
+        monkeypatch.setattr(BootGuard, "rule_later", lambda _self, _seen, _told: False)
+        monkeypatch.setattr(BootGuard, "rule_needed", lambda _self, _count: 1)
     await run_cluster(body)
 
 
@@ -126,7 +126,7 @@ async def test_a_copy_is_refused_however_often_it_is_started(repeated, monkeypat
             assert not machine.up, "the copy is taken for the node, and the node for a copy"
 
     if not repeated:
-        monkeypatch.setattr(Boot, "rule_repeated", lambda _self: False)
+        monkeypatch.setattr(BootGuard, "rule_repeated", lambda _self: False)
     await run_cluster(body)
 
 
@@ -138,8 +138,8 @@ async def test_a_start_that_was_cut_short_does_not_lock_the_node_out(monkeypatch
         real(self, number)
         taken.set()
 
-    real = Boot._take
-    monkeypatch.setattr(Boot, "_take", take)
+    real = BootGuard._take
+    monkeypatch.setattr(BootGuard, "_take", take)
 
     async def body(cluster):
         nonlocal taken
@@ -249,5 +249,5 @@ async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, m
         assert (2 in boot.noted) != told
 
     if not told:
-        monkeypatch.setattr(Boot, "rule_outdated", lambda _self, _theirs, _here: False)
+        monkeypatch.setattr(BootGuard, "rule_outdated", lambda _self, _theirs, _here: False)
     await run_cluster(body)

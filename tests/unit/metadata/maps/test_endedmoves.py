@@ -7,7 +7,7 @@ import trio
 
 from dfs.cluster.map import METADATA
 from dfs.errors import VolumeDeleted
-from dfs.metadata.maps.endedmoves import EndedMoves
+from dfs.metadata.maps.endedmoves import DeletedVolumeMoves
 from dfs.testing.mapcluster import member
 from dfs.volume import entries
 from tests.unit.metadata.maps.test_agreement import partition, propose, run_cluster
@@ -76,8 +76,8 @@ async def _nothing(_):
 @pytest.mark.full
 async def test_without_being_told_they_would_not(monkeypatch):
     """The mutant: nobody is told, nor waits for it."""
-    monkeypatch.setattr(EndedMoves, "complete", lambda _: True)
-    monkeypatch.setattr(EndedMoves, "run", _nothing)
+    monkeypatch.setattr(DeletedVolumeMoves, "complete", lambda _: True)
+    monkeypatch.setattr(DeletedVolumeMoves, "run", _nothing)
 
     async def body(cluster, client):
         volumes = await ended_and_moved(cluster, client)

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from dfs.clock import SystemClock
-from dfs.cluster.joint import ChunkProgress, Progress, bitmap
-from dfs.cluster.settings import Settings
+from dfs.cluster.joint import ChunkProgress, MetadataProgress, bitmap
+from dfs.cluster.settings import ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
 from dfs.codec import pack, unpack
 from dfs.env import Env
 from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.metadata.maps import rebalance
 from dfs.metadata.maps.agreement import decode_entry, encode_entry, genesis_of
-from dfs.metadata.maps.boot import FILE, Boot, _decode
+from dfs.metadata.maps.boot import FILE, BootGuard, _decode
 from dfs.metadata.maps.rebalance import Rebalance
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.disk import SimDisk
@@ -22,7 +22,7 @@ from dfs.testing.mapcluster import first_map, member
 
 FIRST = first_map(3)
 MOVING = FIRST.begin([*FIRST.nodes, member(4)])
-PROGRESS = Progress(2, {4: bitmap([0, 9, 4095])}, ((b"v" * 16, (1, 2, 4), 3, True),), True)
+PROGRESS = MetadataProgress(2, {4: bitmap([0, 9, 4095])}, ((b"v" * 16, (1, 2, 4), 3, True),), True)
 CHUNKS = ChunkProgress(2, bitmap([7]))
 
 
@@ -35,7 +35,7 @@ def golden():
         "map entry": encode_entry(1_700_000_000_000_000_000, "a note", b"an encoded map"),
         "progress": pack(PROGRESS.fields()),
         "chunk progress": pack(CHUNKS.fields()),
-        "settings": Settings(60.0, {"later": 1}).encode(),
+        "settings": ClusterSettings(60.0, {"later": 1}).encode(),
     }
 
 
@@ -53,9 +53,9 @@ def test_what_was_written_is_read():
     data = stored()
     assert _decode(data["life"], "life") == (7, b"n" * 16)
     assert _decode(data["boot row"], "row") == (300, b"m" * 16)
-    assert Progress.from_fields(unpack(data["progress"])) == PROGRESS
+    assert MetadataProgress.from_fields(unpack(data["progress"])) == PROGRESS
     assert ChunkProgress.from_fields(unpack(data["chunk progress"])) == CHUNKS
-    assert decode_settings([data["settings"]]) == Settings(60.0, {"later": 1})
+    assert decode_settings([data["settings"]]) == ClusterSettings(60.0, {"later": 1})
     assert unpack(data["map entry"])[1:3] == (1_700_000_000_000_000_000, "a note")
     entry = encode_entry(5, "n", MOVING.encode())
     assert decode_entry(entry) == (5, "n", MOVING)
@@ -76,7 +76,7 @@ class Rows(dict):
 async def test_the_file_life_is_written_like_that():
     disk = SimDisk(random.Random(1))
     disk.write_atomic(FILE, stored()["life"])
-    boot = Boot(env(disk), 1, FIRST.node(1), MapKeeper(FIRST), Rows())
+    boot = BootGuard(env(disk), 1, FIRST.node(1), MapKeeper(FIRST), Rows())
     boot.begin()
     assert boot.boot == 8
     boot._take(boot.boot)
@@ -117,4 +117,4 @@ def test_malformed_reports_are_refused(value):
     with pytest.raises(RemoteProtocolError):
         ChunkProgress.from_fields(value)
     with pytest.raises(RemoteProtocolError):
-        Progress.from_fields(value)
+        MetadataProgress.from_fields(value)

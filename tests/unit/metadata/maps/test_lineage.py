@@ -14,7 +14,7 @@ from dfs.cluster.recovery import recovered
 from dfs.codec import pack
 from dfs.errors import Corrupt, NoQuorum, leaves
 from dfs.metadata.maps import lineage
-from dfs.metadata.maps.lineage import Lineage
+from dfs.metadata.maps.lineage import DirectoryLineage
 from dfs.testing.mapcluster import SALT, MapCluster
 from dfs.testing.network import SimNetwork
 from dfs.volume import entries
@@ -197,7 +197,7 @@ async def test_a_genesis_left_by_a_failed_creation_is_no_fork():
 @pytest.mark.full
 @pytest.mark.parametrize("writes", [1, 3])
 async def test_different_entries_are_a_fork_and_neither_side_is_overwritten(writes, monkeypatch):
-    monkeypatch.setattr(Lineage, "rule_reverted_at", lambda _self, _seen: None)
+    monkeypatch.setattr(DirectoryLineage, "rule_reverted_at", lambda _self, _seen: None)
     async with reverted() as (one, two, three):
         await start(two, three)
         for _ in range(writes):

@@ -12,7 +12,7 @@ from dfs.env import Env
 from dfs.errors import Unreachable
 from dfs.hashing import PARTITIONS
 from dfs.metadata.maps.rebalance import BATCH, Rebalance
-from dfs.metadata.sync.exchange import Outcome
+from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.mapcluster import MapCluster, first_map, member
 from dfs.testing.network import SimNetwork
@@ -46,7 +46,7 @@ class Peer:
         self.broken.difference_update(failed)
         self.held.setdefault(to, set()).update(set(partitions) - set(failed))
         await rest(10 * len(partitions), 0)
-        return Outcome(failed=failed, errors=[f"partition {p}: damaged" for p in failed])
+        return ExchangeResult(failed=failed, errors=[f"partition {p}: damaged" for p in failed])
 
 
 def worker(keeper, push, rows):

@@ -7,9 +7,9 @@ import trio
 
 from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ROLES
-from dfs.cluster.settings import Settings
+from dfs.cluster.settings import ClusterSettings
 from dfs.cluster.swim import member_key
-from dfs.cluster.swimeffects import Snapshot
+from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env
 from dfs.errors import NoQuorum, Unreachable
 from dfs.metadata.maps.redundancy import PATIENCE, Redundancy
@@ -28,7 +28,7 @@ class Cluster:
         self.keeper = MapKeeper(FIVE)
         self.owner = owner
         self.gone = {}  # (number, role) -> since when
-        self.settings = Settings(60.0).encode()
+        self.settings = ClusterSettings(60.0).encode()
         self.free = 500 * GIB
         self.asked = []
         self.notes = []
@@ -43,7 +43,7 @@ class Cluster:
         for node in FIVE.nodes:
             for role in ROLES:
                 since = self.gone.get((node.number, role))
-                yield Snapshot(
+                yield MemberSnapshot(
                     member_key(node.number, role), node.number, role, node.node_id, "",
                     "alive" if since is None else "dead", 1, 0, since or 0.0, None,
                 )  # fmt: skip
@@ -140,7 +140,7 @@ async def test_settings_that_cannot_be_read_are_those_that_were_known():
     await trio.sleep(60)
     with pytest.raises(NoQuorum):
         await cluster.worker.run_once()
-    cluster.settings = Settings(70.0).encode()
+    cluster.settings = ClusterSettings(70.0).encode()
     assert await cluster.worker.run_once() == 0
     cluster.settings = None
     await trio.sleep(10)

@@ -4,7 +4,7 @@ import pytest
 from smallkv import Dict, KeepsHints, make_map, member
 
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.node import Params
+from dfs.cluster.node import ReplicationParams
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -15,19 +15,19 @@ from dfs.errors import (
     TooManySiblings,
     Unreachable,
 )
-from dfs.metadata.digests import Digests
+from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.coordinator import DONE, OFFER, SEND, Coordinator
-from dfs.metadata.registers.quorum import DEFAULTS, Options
-from dfs.metadata.registers.rows import HINT, MERGE, MINT, Registers, partition_of_row, row_of
+from dfs.metadata.registers.coordinator import DONE, OFFER, SEND, KvCoordinator
+from dfs.metadata.registers.quorum import DEFAULTS, QuorumOptions
+from dfs.metadata.registers.rows import HINT, MERGE, MINT, KvReplica, partition_of_row, row_of
 
 
 class Replica:
     def __init__(self, number, cluster_map):
         self.table = Dict()
         self.hints = KeepsHints()
-        self.registers = Registers(
-            self.table, number, cluster_map, digests=Digests(self.table), hints=self.hints
+        self.registers = KvReplica(
+            self.table, number, cluster_map, digests=PartitionDigests(self.table), hints=self.hints
         )
         self.fault = None  # a DfsError to answer everything with, or "silent"
         self.seen = []
@@ -69,7 +69,7 @@ class Bench:
 
     def restart(self, number, cluster_map):
         self.me = number
-        self.core = Coordinator(number, cluster_map, is_up=lambda n: n not in self.down)
+        self.core = KvCoordinator(number, cluster_map, is_up=lambda n: n not in self.down)
         return self.core
 
     def run(self, effects):
@@ -102,7 +102,7 @@ class Bench:
         self.now = end
 
     def options(self, given):
-        return Options(given) if given else DEFAULTS
+        return QuorumOptions(given) if given else DEFAULTS
 
     def put(self, value, context=b"", **options):
         self.token += 1
@@ -473,7 +473,7 @@ def test_levels(level, down, reads, writes):
 
 def test_local_quorum_and_each_zone():
     zones = ["east", "east", "east", "west", "west", "west"]
-    params = Params(5, 3, 3, 3)
+    params = ReplicationParams(5, 3, 3, 3)
     b = Bench(make_map(6, zones=zones, params=params))
     of_zone = {z: [n for n in b.homes if zones[n] == z] for z in ("east", "west")}
     mine = zones[b.me]
@@ -654,8 +654,8 @@ def test_what_a_read_wanted_to_ask_again_is_not_sent_the_mint():
 
 def test_a_put_that_ran_out_of_time_while_it_was_minted_is_not_minted_again():
     cluster = make_map(3)
-    core = Coordinator(0, cluster)
-    row, options = row_of(0, b"key"), Options({"request": b"r" * 16})
+    core = KvCoordinator(0, cluster)
+    row, options = row_of(0, b"key"), QuorumOptions({"request": b"r" * 16})
     ((_, _, _, _, ticket),) = core.start_put(0.0, 1, row, b"", b"v", options, 1.0)
     assert [e[0] for e in core.tick(1.1)] == [DONE]
     core.tick(1.2)
@@ -670,8 +670,8 @@ def test_a_put_that_ran_out_of_time_while_it_was_minted_is_not_minted_again():
 
 
 def test_a_put_whose_late_mint_failed_is_tried_anew():
-    core = Coordinator(0, make_map(3))
-    row, options = row_of(0, b"key"), Options({"request": b"r" * 16})
+    core = KvCoordinator(0, make_map(3))
+    row, options = row_of(0, b"key"), QuorumOptions({"request": b"r" * 16})
     ((_, _, _, _, ticket),) = core.start_put(0.0, 1, row, b"", b"v", options, 1.0)
     core.tick(1.1)
     assert core.on_reply(1.3, ticket, DiskFull("no room")) == []
@@ -680,5 +680,5 @@ def test_a_put_whose_late_mint_failed_is_tried_anew():
 
 
 def superseding_put():
-    core = Coordinator(0, make_map(3))
+    core = KvCoordinator(0, make_map(3))
     return core, core.start_put(0.0, 1, row_of(0, b"key"), None, b"v", DEFAULTS, 5.0)

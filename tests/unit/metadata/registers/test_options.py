@@ -3,21 +3,21 @@
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.metadata.registers.quorum import DEFAULTS, Options
+from dfs.metadata.registers.quorum import DEFAULTS, QuorumOptions
 from dfs.metadata.registers.service import _options
 
 
 def fields(options):
-    return {name: getattr(options, name) for name in Options.__slots__}
+    return {name: getattr(options, name) for name in QuorumOptions.__slots__}
 
 
 def test_a_lone_request_id_is_what_the_constructor_makes_of_it():
     request = bytes(range(16))
-    assert fields(_options({"request": request})) == fields(Options({"request": request}))
+    assert fields(_options({"request": request})) == fields(QuorumOptions({"request": request}))
     assert _options({}) is DEFAULTS
     assert _options(None) is DEFAULTS
     assert fields(_options({"request": request, "w": 3})) == fields(
-        Options({"request": request, "w": 3})
+        QuorumOptions({"request": request, "w": 3})
     )
 
 

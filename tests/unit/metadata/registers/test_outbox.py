@@ -10,7 +10,7 @@ from dfs.cluster.address import is_nowhere
 from dfs.errors import Busy, DeadlineExceeded, Unreachable
 from dfs.metadata.registers.outbox import ATTEMPT, BATCH_BYTES, Outbox
 from dfs.metadata.registers.rows import GET, HINT, MERGE
-from dfs.rpc.budget import InFlight
+from dfs.rpc.budget import WriteBudget
 from dfs.testing.chunkcluster import SimClock
 from dfs.testing.sync_maps import first_map
 
@@ -36,7 +36,7 @@ class World:
     def __init__(self, outbox_class=Outbox, **limits):
         self.rpc = Rpc()
         self.replies = []
-        self.inflight = InFlight(**limits)
+        self.inflight = WriteBudget(**limits)
         self.outbox = outbox_class(
             self.rpc,
             SimClock(),

@@ -8,7 +8,7 @@ from smallkv import Dict, KeepsHints, make_map, member
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, Corrupt, InvalidArgument, StaleEpoch
 from dfs.hashing import digest
-from dfs.metadata.digests import REGISTERS, Digests, recompute
+from dfs.metadata.digests import REGISTERS, PartitionDigests, recompute
 from dfs.metadata.registers import versions
 from dfs.metadata.registers.actors import ACTORS_ROW, CEILING_ROW, MAX_AHEAD
 from dfs.metadata.registers.rows import (
@@ -18,7 +18,7 @@ from dfs.metadata.registers.rows import (
     MINT,
     PURGE,
     RAW,
-    Registers,
+    KvReplica,
     partition_of_row,
     row_of,
 )
@@ -39,10 +39,10 @@ class Node:
         self.start()
 
     def start(self):
-        self.digests = Digests(self.table)
+        self.digests = PartitionDigests(self.table)
         self.digests.load()
         self.hints = KeepsHints()
-        self.registers = Registers(
+        self.registers = KvReplica(
             self.table, self.number, self.map, digests=self.digests, hints=self.hints
         )
 

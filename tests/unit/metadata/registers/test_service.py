@@ -10,9 +10,9 @@ from smallkv import make_map, member
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
-from dfs.metadata.digests import Digests
+from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.registers.rows import RAW, partition_of_row, row_of
-from dfs.metadata.registers.service import KV
+from dfs.metadata.registers.service import KvService
 from dfs.metadata.registers.writer import GATHER, SIBLINGS
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
@@ -52,9 +52,9 @@ class World:
             cluster_map, rpc=env.rpc, clock=env.clock, random=env.random
         )
         self.stores[number] = store = await Store.open(env)
-        digests = Digests(store)
+        digests = PartitionDigests(store)
         digests.load()
-        kv = self.kvs[number] = KV(env, number, keeper, store, digests=digests, **given)
+        kv = self.kvs[number] = KvService(env, number, keeper, store, digests=digests, **given)
 
         async def life(*, task_status):
             with trio.CancelScope() as self.scopes[number]:

@@ -14,11 +14,11 @@ from dfs.env import Env
 from dfs.metadata.store import bloom
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.filters import MAX_BITS, MIN_BITS, allocate
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-SMALL = StoreOptions(memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3)
+SMALL = LsmOptions(memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3)
 
 
 def make_env(seed=1):
@@ -45,7 +45,7 @@ async def load(store, count, *, size=200, seed=1, each=20):
 
 @pytest.mark.full
 async def test_memory_stays_within_the_budget_whatever_the_size():
-    options = StoreOptions(
+    options = LsmOptions(
         memtable_bytes=100_000,
         block_bytes=2000,
         table_bytes=200_000,
@@ -95,7 +95,7 @@ async def test_memory_stays_within_the_budget_whatever_the_size():
 async def test_space_of_deleted_blobs_comes_back_beside_many_small_rows(reopened):
     """They are one entry in ten and most of the bytes."""
     env = make_env()
-    options = StoreOptions(
+    options = LsmOptions(
         memtable_bytes=400_000, block_bytes=4000, table_bytes=300_000, compression=0
     )
     store = await Store.open(env, options=options)
@@ -124,7 +124,7 @@ async def test_space_of_deleted_blobs_comes_back_beside_many_small_rows(reopened
 
 @pytest.mark.full
 async def test_an_iterator_needs_a_block_per_run_not_the_range():
-    options = StoreOptions(memtable_bytes=1 << 20, table_bytes=1 << 20, compression=0)
+    options = LsmOptions(memtable_bytes=1 << 20, table_bytes=1 << 20, compression=0)
     store = await Store.open(make_env(), options=options)
     keys = await load(store, 12_000, size=1000)
     count = 0
@@ -144,7 +144,7 @@ async def test_an_iterator_needs_a_block_per_run_not_the_range():
 @pytest.mark.full
 async def test_large_values_are_iterated_one_at_a_time():
     env = make_env()
-    store = await Store.open(env, options=StoreOptions(memtable_bytes=4 << 20, compression=0))
+    store = await Store.open(env, options=LsmOptions(memtable_bytes=4 << 20, compression=0))
     for i in range(24):
         await store.batch([(b"%02d" % i, env.random.randbytes(1 << 20))])
     await store.compact()
@@ -159,7 +159,7 @@ async def test_large_values_are_iterated_one_at_a_time():
 
 @pytest.mark.full
 async def test_a_merge_needs_little_disk_and_is_committed_in_steps():
-    options = StoreOptions(memtable_bytes=60_000, table_bytes=40_000, compression=0, fanout=4)
+    options = LsmOptions(memtable_bytes=60_000, table_bytes=40_000, compression=0, fanout=4)
     env = make_env()
     store = await Store.open(env, options=options)
     await load(store, 6000)
@@ -208,7 +208,7 @@ def test_memory_of_filters_is_bounded():
 
 @pytest.mark.full
 async def test_young_levels_have_more_bits_and_fewer_false_positives():
-    options = StoreOptions(
+    options = LsmOptions(
         memtable_bytes=30_000, table_bytes=1 << 20, fanout=4, compression=0, cache_bytes=4000
     )
     store = await Store.open(make_env(), options=options)

@@ -9,12 +9,12 @@ from dfs.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
-from dfs.metadata.store.reader import Run
+from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.reader import SortedRun
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-SMALL = StoreOptions(memtable_bytes=8000, block_bytes=500, table_bytes=6000, fanout=3)
+SMALL = LsmOptions(memtable_bytes=8000, block_bytes=500, table_bytes=6000, fanout=3)
 
 
 def make_env(seed=1):
@@ -223,7 +223,7 @@ async def test_verify_of_a_table_in_use_in_part():
     table = run.tables[-1]
     table.load()
     cut = table.cut(table.range_of(2)[0])
-    store._state.runs = [Run(run.level, [*run.tables[:-1], cut], ())]
+    store._state.runs = [SortedRun(run.level, [*run.tables[:-1], cut], ())]
     env.disk.flip(f"lsm/{table.meta.name}", 20)
     assert await store.verify() == []
     assert store.lost() == []
@@ -273,7 +273,7 @@ async def test_any_flipped_bit(seed):
 async def test_a_writer_that_must_merge_first_is_not_refused_for_damage():
     """It does what the background is too slow for, and meets what it would have met."""
     env = make_env()
-    options = StoreOptions(memtable_bytes=3000, block_bytes=500, fanout=3, max_runs=4, max_frozen=1)
+    options = LsmOptions(memtable_bytes=3000, block_bytes=500, fanout=3, max_runs=4, max_frozen=1)
     store = await Store.open(env, options=options)  # and no background
     model = {}
 

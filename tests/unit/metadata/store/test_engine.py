@@ -10,14 +10,14 @@ from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.errors import ConfigError, Corrupt, DfsError, DiskFull, InvalidArgument, StoreFailed
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, StoreOptions
-from dfs.metadata.store.policy import Plan, Share, pick
+from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, LsmOptions
+from dfs.metadata.store.policy import KeyShare, MergePlan, pick
 from dfs.metadata.store.snapshot import prefix_end
 from dfs.rpc.processes import WorkerProcesses
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-SMALL = StoreOptions(
+SMALL = LsmOptions(
     memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3, cache_bytes=20000
 )
 
@@ -160,7 +160,7 @@ async def test_snapshot_stays_what_it_was():
 @pytest.mark.full
 async def test_large_values_and_many_indexes():
     random = Random(1)
-    options = StoreOptions(memtable_bytes=1 << 20, index_bytes=2000, cache_bytes=1 << 20)
+    options = LsmOptions(memtable_bytes=1 << 20, index_bytes=2000, cache_bytes=1 << 20)
     store = await Store.open(make_env(), options=options)
     model = {b"%d" % i: random.randbytes(1 << 20) for i in range(6)}
     for item in model.items():
@@ -186,7 +186,7 @@ async def test_refusals():
         await store.batch([(b"%d" % i, bytes(MAX_VALUE)) for i in range(4)])
     assert store.scan(b"") == []
     with pytest.raises(ConfigError):
-        StoreOptions(fanout=1)
+        LsmOptions(fanout=1)
     store.close()
     with pytest.raises(StoreFailed):
         await store.batch([(b"a", b"")])
@@ -334,7 +334,7 @@ def test_prefix_end():
 
 class Size:
     def __init__(self, level, *shares):
-        self.level, self.shares = level, [Share(*s) for s in shares]
+        self.level, self.shares = level, [KeyShare(*s) for s in shares]
 
 
 @pytest.mark.parametrize(
@@ -342,9 +342,9 @@ class Size:
     [
         ([], None),
         ([0, 0, 0], None),
-        ([0, 0, 0, 0], Plan(0, 4, 1)),
-        ([0, 0, 0, 0, 0, 1], Plan(0, 5, 1)),
-        ([0, 1, 1, 1, 1, 2], Plan(1, 5, 2)),
+        ([0, 0, 0, 0], MergePlan(0, 4, 1)),
+        ([0, 0, 0, 0, 0, 1], MergePlan(0, 5, 1)),
+        ([0, 1, 1, 1, 1, 2], MergePlan(1, 5, 2)),
         ([0, 2, 2, 2], None),
     ],
 )
@@ -360,7 +360,7 @@ def test_policy_on_deletions():
     def with_deletions(kind, count):
         return [Size(0, (kind, 0, 0, count)), old]
 
-    merge = Plan(0, 2, 3)
+    merge = MergePlan(0, 2, 3)
     assert pick(with_deletions(blobs, 2600), 4) is None
     assert pick(with_deletions(blobs, 2800), 4) == merge
     assert pick(with_deletions(blobs, 1200), 4, need=True) == merge

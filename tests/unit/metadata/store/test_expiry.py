@@ -10,11 +10,11 @@ from dfs.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-SMALL = StoreOptions(
+SMALL = LsmOptions(
     memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3, expiry_grace=100
 )
 
@@ -188,7 +188,7 @@ async def test_a_snapshot_ignores_the_clock():
 
 async def test_snapshots_of_the_same_state_share_memory_and_all_are_bounded():
     env = make_env()
-    options = StoreOptions(memtable_bytes=20_000, snapshot_bytes=50_000)
+    options = LsmOptions(memtable_bytes=20_000, snapshot_bytes=50_000)
     store = await Store.open(env, options=options)
     await store.batch([(b"%d" % i, b"x" * 100) for i in range(50)])
     same = [store.snapshot() for _ in range(1000)]

@@ -15,7 +15,7 @@ from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.manifest import Manifest, RunMeta
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.table import FOOTER_SIZE, MISSING, Meta, Table
+from dfs.metadata.store.table import FOOTER_SIZE, MISSING, SSTable, TableMeta
 from dfs.metadata.store.tablewriter import write_table
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
@@ -51,7 +51,7 @@ def content(disk, name="d/t.sst"):
 def read_all(disk, meta):
     return [
         pair
-        for keys, values in Table(disk, "d", meta, 1).scan(b"")
+        for keys, values in SSTable(disk, "d", meta, 1).scan(b"")
         for pair in zip(keys, values, strict=True)
     ]
 
@@ -63,7 +63,7 @@ def test_golden_table():
     disk, meta = make_table()
     assert content(disk) == golden("store-table-1.sst", content(disk))
     plain = sum(len(k) + len(v or b"") for k, v in ITEMS)
-    assert meta == Meta("t.sst", len(content(disk)), 40, 6, plain, b"key000", b"key039")
+    assert meta == TableMeta("t.sst", len(content(disk)), 40, 6, plain, b"key000", b"key039")
 
 
 def test_golden_table_of_values_that_expire():
@@ -84,7 +84,7 @@ def test_golden_table_of_several_kinds():
     size = 6 * len(values) + sum(map(len, values))
     assert meta.shares == ((97, 9, 54, 0), (98, 0, 0, 5), (107, 34, size, 6))
     assert read_all(disk, meta) == [*items, *ITEMS]
-    table = Table(disk, "d", meta._replace(shares=()), 1)
+    table = SSTable(disk, "d", meta._replace(shares=()), 1)
     table.learn()
     assert table.meta == meta
 
@@ -120,7 +120,7 @@ def test_golden_segment(version, batches):
 
 
 def test_golden_manifest():
-    meta = Meta("00000001-0badcafe.sst", 1234, 10, 2, 999, b"a", b"z\xff", 3, 1_900_000_000)
+    meta = TableMeta("00000001-0badcafe.sst", 1234, 10, 2, 999, b"a", b"z\xff", 3, 1_900_000_000)
     lost = ((b"k", b"l", "00000000-1.sst"),)
     value = Manifest(
         12, 5, 77, (RunMeta(0, (meta,), ()), RunMeta(2, (), lost)), ("00000000-1.sst",)
@@ -132,7 +132,7 @@ def test_golden_manifest():
 
 def test_manifest_of_version_1_is_read():
     """Its tables have seven fields, its losses no table."""
-    meta = Meta("00000001-0badcafe.sst", 1234, 10, 2, 999, b"a", b"z\xff")
+    meta = TableMeta("00000001-0badcafe.sst", 1234, 10, 2, 999, b"a", b"z\xff")
     runs = RunMeta(0, (meta,), ()), RunMeta(2, (), ((b"k", b"l", ""),))
     data = (DATA / "store-manifest-1").read_bytes()
     assert manifest.decode(data, "M") == Manifest(12, 5, 77, runs, ("00000000-1.sst",))
@@ -203,7 +203,7 @@ def test_table_round_trip(compression, block_bytes):
     items[250] = (keys[250], random.randbytes(1 << 20))
     disk, meta = make_table(items, compression, block_bytes)
     assert read_all(disk, meta) == items
-    table, cache = Table(disk, "d", meta, 1), BlockCache(1 << 16)
+    table, cache = SSTable(disk, "d", meta, 1), BlockCache(1 << 16)
     for key, value in items:
         assert table.find(key, [], cache) == value
         absent = key + b"\0"
@@ -241,7 +241,7 @@ def test_every_flipped_bit_of_a_table_is_noticed_or_harmless(compression):
     size = meta.size
     for offset in range(0, size, 3):
         disk.flip("d/t.sst", offset, offset % 8)
-        table, cache = Table(disk, "d", meta, 1), BlockCache(1 << 20)
+        table, cache = SSTable(disk, "d", meta, 1), BlockCache(1 << 20)
         for key in (*expected, b"key0005", b"z"):
             try:
                 value = table.find(key, [], cache)
@@ -255,7 +255,7 @@ def test_every_flipped_bit_of_a_table_is_noticed_or_harmless(compression):
 
 def test_a_block_elsewhere_is_damage():
     disk, meta = make_table()
-    table = Table(disk, "d", meta, 1)
+    table = SSTable(disk, "d", meta, 1)
     offsets = table.load().offsets
     file = disk.open("d/t.sst")
     for i in range(1, len(offsets) - 1):
@@ -276,7 +276,7 @@ def test_another_version_is_refused():
     data[-FOOTER_SIZE:] = footer + wal.crc32(footer).to_bytes(4, "little")
     disk.open("d/t.sst", truncate=True).append([data])
     with pytest.raises(Corrupt, match="version 3"):
-        Table(disk, "d", meta, 1).load()
+        SSTable(disk, "d", meta, 1).load()
 
 
 # --------------------------------------------------------------------------------- manifest

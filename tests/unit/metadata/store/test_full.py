@@ -14,14 +14,14 @@ from dfs.disk import RealDisk
 from dfs.env import Env
 from dfs.errors import DiskFull
 from dfs.metadata.store.engine import Store
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reserve import Reserve
 from dfs.rpc.processes import WorkerProcesses
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
 RESERVE = 100_000
-SMALL = StoreOptions(
+SMALL = LsmOptions(
     memtable_bytes=20_000,
     block_bytes=1000,
     table_bytes=15_000,
@@ -175,7 +175,7 @@ async def test_a_failed_job_holds_no_table_while_it_waits():
 async def test_without_a_reserve_deletes_on_a_full_disk_fail():
     """What the reserve is for: this is the test above with it switched off."""
     env = make_env(capacity=1_000_000)
-    store = await Store.open(env, options=StoreOptions(memtable_bytes=20_000, compression=0))
+    store = await Store.open(env, options=LsmOptions(memtable_bytes=20_000, compression=0))
     keys = await fill_up(store)
     with pytest.raises(DiskFull):
         await delete_all(store, keys)
@@ -332,7 +332,7 @@ def small_disk(tmp_path):
 @pytest.mark.full
 @pytest.mark.mount
 async def test_on_a_real_full_file_system(small_disk):
-    options = StoreOptions(
+    options = LsmOptions(
         memtable_bytes=500_000,
         table_bytes=1 << 20,
         compression=0,

@@ -12,14 +12,14 @@ from dfs.errors import ConfigError, Corrupt, DiskFull
 from dfs.metadata.store import own, state
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.maintenance import Maintenance
-from dfs.metadata.store.options import StoreOptions
-from dfs.metadata.store.wal import Log
+from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.wal import WriteAheadLog
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 from dfs.testing.seeded import run_seeded
 from tests.pinned import expect_violation
 
-OLDER = StoreOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
+OLDER = LsmOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
 OWN = replace(OLDER, own=b"ns")
 MARK = b"nkept"
 
@@ -177,17 +177,17 @@ async def test_a_disk_that_is_full_when_a_memtable_begins_changes_nothing(monkey
     store = await Store.open(env, options=OWN)
     await store.batch([(b"nold", b"old")])
     await fill(store, 20)
-    append = Log.append
+    append = WriteAheadLog.append
     with monkeypatch.context() as patched:
 
         def full(self, payload):
             raise DiskFull("no room")
 
-        patched.setattr(Log, "append", full)
+        patched.setattr(WriteAheadLog, "append", full)
         with pytest.raises(DiskFull):
             await store.flush()
         assert store.statistics()["frozen"] == 0
-    assert Log.append is append
+    assert WriteAheadLog.append is append
     assert store.get(b"nold") == b"old"
     await fill(store, 40)
     await store.flush()
@@ -224,7 +224,7 @@ async def test_a_flush_waits_until_they_are_durable_elsewhere(mutant, monkeypatc
 
 def test_what_cannot_be_own_is_refused():
     with pytest.raises(ConfigError):
-        StoreOptions(own=b"n\xff")
+        LsmOptions(own=b"n\xff")
     assert own.is_own(b"ns", b"n", b"o")
     assert own.is_own(b"ns", b"nhints", b"nhintt")
     assert not own.is_own(b"ns", b"n", b"o\0")
@@ -284,7 +284,7 @@ async def test_power_losses_and_damage_take_none(seed):
 MUTANTS = {
     "memtables begin empty": (own, "rows_of", lambda memtable, first: []),
     "own rows are read from tables": (
-        state.State,
+        state.StoreState,
         "own",
         property(lambda s: b"", lambda s, v: None),
     ),

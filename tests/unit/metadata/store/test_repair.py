@@ -10,11 +10,11 @@ from dfs.env import Env
 from dfs.errors import Corrupt
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.losses import clip, in_ranges, union, without
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
 
-SMALL = StoreOptions(memtable_bytes=8000, block_bytes=500, table_bytes=6000, fanout=3)
+SMALL = LsmOptions(memtable_bytes=8000, block_bytes=500, table_bytes=6000, fanout=3)
 
 
 def make_env(seed=1):

@@ -8,7 +8,7 @@ import trio
 from dfs.errors import Corrupt, DiskFull, StoreFailed
 from dfs.groupsync import BULK
 from dfs.metadata.store import wal
-from dfs.metadata.store.wal import Log
+from dfs.metadata.store.wal import WriteAheadLog
 from dfs.testing.disk import SimDisk
 
 
@@ -35,7 +35,7 @@ def replay(disk, first=1):
 
 async def written(disk, counts=(3, 2)):
     """A log of synced records in several segments."""
-    log = Log(disk, "d", 0, 0)
+    log = WriteAheadLog(disk, "d", 0, 0)
     i = 0
     for count in counts:
         await log.rotate()
@@ -57,7 +57,7 @@ async def test_round_trip_over_segments():
 
 async def test_group_commit():
     disk = make_disk()
-    log = Log(disk, "d", 0, 0)
+    log = WriteAheadLog(disk, "d", 0, 0)
     await log.rotate()
     async with trio.open_nursery() as nursery:
         for i in range(40):
@@ -71,7 +71,7 @@ async def test_group_commit():
 async def test_sync_after_rotation_covers_the_earlier_segment():
     for seed in range(40):
         disk = make_disk(seed)
-        log = Log(disk, "d", 0, 0)
+        log = WriteAheadLog(disk, "d", 0, 0)
         await log.rotate()
         await append(log, 0, sync=False)
         await log.rotate()
@@ -83,7 +83,7 @@ async def test_sync_after_rotation_covers_the_earlier_segment():
 async def test_sync_covers_the_header_of_an_empty_segment():
     for seed in range(40):
         disk = make_disk(seed)
-        log = Log(disk, "d", 0, 0)
+        log = WriteAheadLog(disk, "d", 0, 0)
         await log.rotate()
         await log.rotate()
         await append(log, 0)
@@ -152,7 +152,7 @@ async def test_a_segment_of_another_number_is_refused():
 async def test_any_crash_leaves_a_prefix_that_holds_what_was_acknowledged(seed):
     random = Random(seed)
     disk = make_disk(seed)
-    log = Log(disk, "d", 0, 0)
+    log = WriteAheadLog(disk, "d", 0, 0)
     await log.rotate()
     sent = acked = 0
     with trio.move_on_after(random.random() * 0.1):
@@ -220,7 +220,7 @@ async def test_much_is_never_synced_on_the_loop(size, inline):
 
     disk = Quick(Random(1))
     disk.mkdir("d")
-    log = Log(disk, "d", 0, 0)
+    log = WriteAheadLog(disk, "d", 0, 0)
     await log.rotate()
     for i in (size, 1):
         await append(log, i)

@@ -10,7 +10,7 @@ from dfs.metadata.registers.rows import MERGE
 from dfs.metadata.sync.antientropy import FRESH, OLDEST
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import affected, rebuild, repair_lost
-from dfs.metadata.sync.steps import Call, Write
+from dfs.metadata.sync.steps import Call, WriteLocal
 from dfs.testing.sync_maps import DAY, NOW, OLD, make, moved_row, transition
 from dfs.testing.sync_nodes import SyncNode, key_row, row_in, run
 
@@ -333,7 +333,7 @@ def test_lost_rows_are_pulled_under_a_new_name():
 
     def rename():
         renamed.append(set(node.pull_first.partitions()))
-        yield Write(())
+        yield WriteLocal(())
 
     losses = list(node.store.lost)
     steps = repair_lost(node.sync, node.pull_first, losses, lost_registers=rename)

@@ -152,7 +152,7 @@ def test_limits_in_bytes(monkeypatch):
     node = nodes[1]
     row, data = register(node, b"k", bytes(1000))
     size = len(row) + len(data) + OVERHEAD
-    monkeypatch.setattr(hints_module.Hints, "target_bytes", 10 * size)
+    monkeypatch.setattr(hints_module.HintStore, "target_bytes", 10 * size)
     for _ in range(10):
         keep(node, 3, row, data)
     with pytest.raises(Busy, match="bytes already"):

@@ -10,12 +10,12 @@ from dfs import codec
 from dfs.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Corrupt
-from dfs.metadata.digests import Digests
+from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.registers import versions
-from dfs.metadata.registers.service import KV
+from dfs.metadata.registers.service import KvService
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.renewals import ROW, renew_once
-from dfs.metadata.sync.steps import Write
+from dfs.metadata.sync.steps import WriteLocal
 from dfs.metadata.sync.workers import StorageRepair
 from dfs.testing.disk import SimDisk
 from dfs.testing.processes import SimProcesses
@@ -32,7 +32,7 @@ class Place:
 
     def renew(self):
         self.taken += 1
-        yield Write(())
+        yield WriteLocal(())
 
     def run(self, *losses):
         steps = renew_once(self.rows, losses, self.renew)
@@ -118,7 +118,7 @@ async def test_a_start_beside_a_quarantined_table_takes_no_name():
         await store.verify()
         if accepted:
             await store.accept_losses()
-        kv = KV(env, 1, lambda: first_map(3), store, digests=Digests(store))
+        kv = KvService(env, 1, lambda: first_map(3), store, digests=PartitionDigests(store))
         epochs.add(kv.registers.actors.epoch)
         assert store.quarantined == [name]
         store.close()

@@ -9,9 +9,9 @@ from synccluster import Cluster
 
 from dfs import codec
 from dfs.errors import Corrupt, DiskFull
-from dfs.metadata.digests import REGISTERS, Digests, partition_of_row
+from dfs.metadata.digests import REGISTERS, PartitionDigests, partition_of_row
 from dfs.metadata.registers.rows import RAW
-from dfs.metadata.store.options import StoreOptions
+from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync import workers as syncworkers
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import ROW, recall, remember, repair_lost
@@ -247,7 +247,7 @@ async def test_without_rows_of_its_own_kept_apart_a_node_is_stopped_by_such_a_bl
     """A mutant: a store that keeps them where all others are."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
-        cluster.options = StoreOptions()
+        cluster.options = LsmOptions()
         one, name, blocks = await all_kinds(cluster)
         at, _ = next(block for block in blocks if b"nactors" in block[1])
         one.crash()
@@ -370,12 +370,12 @@ def test_a_map_that_changes_at_the_last_step_leaves_the_partition_waiting(change
 
 
 def test_the_list_of_digests_to_rebuild_is_durable_and_versioned():
-    rows, digests = Rows(), Digests(Rows())
+    rows, digests = Rows(), PartitionDigests(Rows())
     assert remember(digests) == [(ROW, None)]
     digests.damaged |= dict.fromkeys([(1, 7), (0, 4095)])
     rows.apply(remember(digests))
     assert rows.get(ROW).hex() == "9201929200cd0fff920107"
-    again = Digests(Rows())
+    again = PartitionDigests(Rows())
     recall(rows, again)
     assert list(again.damaged) == [(0, 4095), (1, 7)]
     rows.apply([(ROW, codec.pack((2, ())))])
@@ -398,6 +398,6 @@ def test_marks_are_written_before_the_loss_is_accepted():
         if effects[-1] == "Write":
             node.store.apply(effect.ops)
     assert effects == ["Write", "Accept"]
-    again = Digests(Rows())
+    again = PartitionDigests(Rows())
     recall(node.store, again)
     assert sorted(again.damaged) == [(REGISTERS, p) for p in range(0x300, 0x400)]

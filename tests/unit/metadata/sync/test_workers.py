@@ -6,7 +6,7 @@ import pytest
 import trio
 from synccluster import Clock, Cluster
 
-from dfs.cluster.givenup import GONE_AFTER
+from dfs.cluster.givenup import LOST_AFTER
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, InvalidArgument
@@ -235,7 +235,7 @@ async def test_a_home_that_left_for_ever_is_not_waited_for_for_ever():
         await trio.sleep(600)
         await two.repair.run_once()
         assert partition in two.sync.pull_first.partitions()  # it may only be down
-        await trio.sleep(GONE_AFTER)
+        await trio.sleep(LOST_AFTER)
         await two.repair.run_once()
         assert partition not in two.sync.pull_first.partitions()
         assert "data that only this node had is lost" in two.repair.last_error
