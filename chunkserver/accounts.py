@@ -6,9 +6,9 @@
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from dfs.auth.grants import Grants
+from dfs.base.formatting import human_size
 from dfs.errors import DiskFull
-from dfs.grants import Grants
-from dfs.words import human_size
 
 MIN_LIMIT = 512 << 20  # bytes that everybody may have on an account, however little is left
 MIN_CHARGE = 64 << 10  # bytes that a chunk counts for at least

@@ -8,7 +8,7 @@ number with a random nonce and has the metadata nodes remember it (`node.boot`, 
 that; a process that has *started*, in that it was noted once, meets one only if a later one has
 started since, and ends.
 
-On disk: the file `boot` of `dfs.rpc.gossip`, which counts the same starts.
+On disk: the file `boot` of `dfs.daemon.gossip_driver`, which counts the same starts.
 """
 
 import logging
@@ -17,9 +17,9 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import CHUNK, METADATA, ClusterNode
+from dfs.daemon.gossip_driver import BOOT_FILE
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
-from dfs.rpc.gossip import BOOT_FILE
 from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)

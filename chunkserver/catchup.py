@@ -29,17 +29,17 @@ MiB/s, more when much is to be moved.
 
 from collections.abc import Callable, Collection, Iterable
 
+from dfs.base.hashing import partition_of
+from dfs.base.throttle import BandwidthLimit
 from dfs.chunkserver.index import count_of, different_partitions
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
-from dfs.cluster.givenup import LostNodes
-from dfs.cluster.joint import bitmap
+from dfs.cluster.joint_quorum import bitmap
+from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, ClusterMap
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
-from dfs.hashing import partition_of
-from dfs.pace import BandwidthLimit
-from dfs.workers import Worker
 
 PAGE = 1000
 MOVE_RATE = 64 << 20  # bytes/s
@@ -161,7 +161,7 @@ class CatchUp(Worker):
         return frozenset(number for number in emptied if self._is_waited_for(m, number))
 
     def _is_waited_for(self, m: ClusterMap, number: int) -> bool:
-        """Whether a server that is being emptied will say what it has (`dfs.cluster.givenup`)."""
+        """Whether a server that is being emptied will say what it has (`dfs.cluster.lost_nodes`)."""
         if self.peer_status(number) == "dead":
             asked = self._numbers.union(self._store.index.replication_factors())
             single = m.copies(CHUNK) == 1 or 1 in asked

@@ -16,13 +16,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
 import trio
 
+from dfs.base.disk_limits import DiskLevel
+from dfs.base.throttle import BandwidthLimit, Tranquility
 from dfs.chunkserver import records
 from dfs.chunkserver.records import PUT, Hole, SegmentRecord
 from dfs.chunkserver.segments import SegmentSpace, SegmentStore
+from dfs.daemon.workers import Worker
 from dfs.env import Env
-from dfs.limits import DiskLevel
-from dfs.pace import BandwidthLimit, Tranquility
-from dfs.workers import Worker
 
 MAX_DEAD_SHARE = 0.14  # of what the segments take: a sixth of what lives
 MAX_DEAD_SHARE_LOW_SPACE = 0.09  # the same once the disk has passed its first level

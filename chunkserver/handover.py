@@ -7,7 +7,7 @@ touched the copy here meanwhile: that somebody counts it.
 
 A home that is silent or has no room is asked once in a pass: what belongs to others goes on.
 
-While homes move, the new ones pull from the old ones (see `chunkserver.catchup`), and old homes
+While homes move, the new ones pull from the old ones (see `dfs.chunkserver.catchup`), and old homes
 leave the rest to them until the transition is over; then, as a rule, one question per thousand
 chunks shows that everything is there.  Pushing is limited to 64 MiB/s, more with the backlog.
 """
@@ -15,16 +15,16 @@ chunks shows that everything is there.  Pushing is limited to 64 MiB/s, more wit
 from collections.abc import Awaitable, Callable
 from itertools import product
 
+from dfs.base.hashing import PARTITIONS
+from dfs.base.throttle import BandwidthLimit
 from dfs.chunkserver.catchup import MOVE_RATE
 from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
 from dfs.cluster.map import CHUNK
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
-from dfs.hashing import PARTITIONS
-from dfs.pace import BandwidthLimit
-from dfs.workers import Worker
 
 BATCH = 1000  # chunks a home is asked about at once
 REPLICA_UNAVAILABLE = (

@@ -12,8 +12,8 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from dfs.hashing import PARTITIONS, partition_of
-from dfs.ids import copies_of
+from dfs.base.hashing import PARTITIONS, partition_of
+from dfs.base.ids import copies_of
 
 SUMMARY = struct.Struct(">I16s")  # count, sum of the first 16 bytes of the ids mod 2**128
 _MASK = (1 << 128) - 1

@@ -1,9 +1,9 @@
-"""The numbers of a chunkserver for Prometheus; see `dfs.metrics`."""
+"""The numbers of a chunkserver for Prometheus; see `dfs.daemon.metrics`."""
 
 from typing import TYPE_CHECKING
 
 from dfs.cluster.map import CHUNK
-from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_disk_level
+from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_disk_level
 
 if TYPE_CHECKING:
     from dfs.chunkserver.service import ChunkNode

@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from dfs.base.hashing import PARTITIONS
 from dfs.chunks import format as chunks
-from dfs.cluster import chunkhomes
+from dfs.cluster import chunk_replicas
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Buffers, Env, Priority
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound
-from dfs.hashing import PARTITIONS
 
 TIMEOUT = 10.0
 BACKOFF = 60.0  # seconds for which a server that did not answer in time is not asked for chunks
@@ -49,7 +49,7 @@ class ChunkPeers:
         epoch, flags = self._flags.get(copies, (0, b""))
         if epoch != m.epoch:
             flags = bytes(
-                self.number in chunkhomes.partition_replicas(m, p, copies)
+                self.number in chunk_replicas.partition_replicas(m, p, copies)
                 for p in range(PARTITIONS)
             )
             self._flags[copies] = (m.epoch, flags)
@@ -57,15 +57,15 @@ class ChunkPeers:
 
     def replicas(self, partition: int, copies: int) -> tuple[int, ...]:
         """The homes of chunks that ask for so many copies, perhaps with ourselves among them."""
-        return chunkhomes.partition_replicas(self._get_map(), partition, copies)
+        return chunk_replicas.partition_replicas(self._get_map(), partition, copies)
 
     def is_replica(self, chunk_id: bytes) -> bool:
         """Whether a chunk belongs here."""
-        return self.number in chunkhomes.replicas_of(self._get_map(), chunk_id)
+        return self.number in chunk_replicas.replicas_of(self._get_map(), chunk_id)
 
     def others(self, chunk_id: bytes) -> list[int]:
         """Where a chunk may be: the other homes, then the fallbacks in their order."""
-        homes, rest = chunkhomes.preference(self._get_map(), chunk_id)
+        homes, rest = chunk_replicas.preference(self._get_map(), chunk_id)
         return [n for n in (*homes, *rest) if n != self.number]
 
     def numbers(self) -> list[int]:

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from dfs.chunkserver.catchup import CatchUp
 from dfs.cluster.map import CHUNK
-from dfs.cluster.swimeffects import MemberSnapshot
+from dfs.daemon import membership
 from dfs.env import Env
-from dfs.rpc import presence
+from dfs.gossip.effects import MemberSnapshot
 from dfs.rpc.mapkeeper import MapKeeper
 
 
-class ChunkPresence(presence.DaemonMembership):
+class ChunkPresence(membership.DaemonMembership):
     """The gossip, connected with the map keeper and the worker that catches up."""
 
     def __init__(

@@ -7,7 +7,7 @@ when the chunk has a good copy here again, or is garbage.
 
 import contextlib
 
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.env import Disk
 from dfs.errors import DiskFull
 

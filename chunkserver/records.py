@@ -33,8 +33,8 @@ import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from dfs.base.hashing import crc32
 from dfs.errors import Corrupt
-from dfs.hashing import crc32
 
 VERSION = 1
 PUT, TOMBSTONE, TOUCH, DROP = 1, 2, 3, 4

@@ -5,7 +5,7 @@ scanning record headers from there; then verify by hashing every live chunk that
 because a crash may have kept a record's header and lost its data.  What a hint covers was synced
 before the hint was written, so a start after a clean stop reads hints only, and one after a crash
 hashes at most what was written since the last hint (64 MiB) or one segment.  That is also written
-again before it is read (`dfs.affirm`): a chunk that is held here will be acknowledged to whoever
+again before it is read (`dfs.disk.resync`): a chunk that is held here will be acknowledged to whoever
 puts it again, although an earlier sync of it may have failed.
 
 - A tail without a valid record, or ending in records whose data is bad, is cut: it was never
@@ -20,15 +20,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
-from dfs.affirm import resync_range
+from dfs.base.hashing import crc32
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.records import PUT, TOUCH, SegmentRecord
+from dfs.disk.resync import resync_range
 from dfs.env import Disk, DiskFile
 from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
-from dfs.hashing import crc32
 
 SEGMENTS = "segments"
 QUARANTINE = "quarantine"

@@ -14,11 +14,11 @@ hour.
 
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
-from dfs.cluster.givenup import LostNodes
+from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
-from dfs.workers import Worker
 
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
 CONFIRMATIONS = 2  # tries with the same outcome: a chunk may have moved past the first question

@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from dfs.base.codec import pack, unpack
 from dfs.chunkserver.segments import SegmentStore
-from dfs.codec import pack, unpack
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull, NotFound, RemoteProtocolError
-from dfs.workers import Worker
 
 FILE = "scrub"
 VERSION = 1

@@ -20,7 +20,8 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.buffers import allocate_aligned
+from dfs.base.buffers import allocate_aligned
+from dfs.base.disk_limits import DiskLimits, DiskWatch
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
 from dfs.chunkserver.index import ChunkEntry, ChunkIndex
@@ -36,10 +37,9 @@ from dfs.chunkserver.recovery import (
 )
 from dfs.chunkserver.segmentfiles import SegmentFiles, create_segment
 from dfs.chunkserver.writes import PendingRecord, resolve_write
+from dfs.disk.groupsync import GroupSync
 from dfs.env import Buffer, DiskFile, Env
 from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
-from dfs.groupsync import GroupSync
-from dfs.limits import DiskLimits, DiskWatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +47,7 @@ class ChunkStoreOptions:
     """Sizes and limits of a chunk store."""
 
     segment_size: int = 1 << 30  # a segment ends before it grows over this
-    near: float = 85.0  # per cent of the disk, see `dfs.limits`: a warning,
+    near: float = 85.0  # per cent of the disk, see `dfs.base.disk_limits`: a warning,
     backfill: float = 90.0  # nothing from other servers,
     full: float = 95.0  # no puts ...
     reserve: int = 256 << 20  # ... nor with fewer bytes free; deletes and compaction need room

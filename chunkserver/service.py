@@ -17,12 +17,14 @@ from typing import Any
 
 import trio
 
+from dfs.auth.grants import Grants, status_for
+from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
+from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.boot import ChunkBoot
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.compaction import Compaction
-from dfs.chunkserver.door import ShortCircuitServer
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
 from dfs.chunkserver.peers import ChunkPeers
@@ -30,23 +32,21 @@ from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
+from dfs.chunkserver.short_circuit import ShortCircuitServer
 from dfs.cluster.map import CHUNK, ClusterMap
-from dfs.commit import COMMIT
+from dfs.daemon import credential_rollout
+from dfs.daemon.arrivals import ArrivalLog
+from dfs.daemon.gc_cycle import GcCycleKeeper
+from dfs.daemon.gossip_driver import next_boot
+from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
+from dfs.daemon.metrics import MetricsPage
+from dfs.daemon.workers import Worker, lines
+from dfs.daemon.workers import handlers as worker_handlers
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Corrupt, DfsError, DiskFull, InvalidArgument, NotFound, StoreFailed
-from dfs.grants import Grants, status_for
-from dfs.hashing import DIGEST_SIZE, PARTITIONS, partition_of
-from dfs.health import Health, failing_workers, watch_disk, watch_map
-from dfs.metrics import MetricsPage
-from dfs.rounds import CYCLE_BASE, gc_epoch_of
-from dfs.rpc import switching
-from dfs.rpc.arrivals import ArrivalLog
-from dfs.rpc.gossip import next_boot
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
-from dfs.rpc.roundkeeper import GcCycleKeeper
+from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
-from dfs.workers import Worker, lines
-from dfs.workers import handlers as worker_handlers
 
 log = logging.getLogger(__name__)
 
@@ -235,7 +235,7 @@ class ChunkNode:
             "map.get": self._map,
             "node.status": self._status,
             **worker_handlers(lambda: self.workers),
-            **switching.handlers(self._env.disk, self._env.rpc),
+            **credential_rollout.handlers(self._env.disk, self._env.rpc),
             "chunk.put": self._put,
             "chunk.touch": self._touch,
             "chunk.sync": self._sync,
@@ -548,7 +548,7 @@ class ChunkNode:
             "disk_level": store.disk_watch.level().label,
             "disk_room": store.disk_watch.room(),
             "disk_path": self._env.disk.path(),
-            "lenient": switching.is_lenient(self._env.rpc),
+            "lenient": credential_rollout.is_lenient(self._env.rpc),
             "used": store.index.stored_bytes,
             "errors": tuple(errors),
             "unhealthy": str(self.health),

@@ -1,4 +1,4 @@
-"""Hatchling build hook that records the commit in wheels and source archives; see `dfs.commit`.
+"""Hatchling build hook that records the commit in wheels and source archives; see `dfs.system.git_commit`.
 
 The environment variable DFS_COMMIT supplies the commit of a source tree without git data.
 """
@@ -21,7 +21,7 @@ class RecordCommit(BuildHookInterface):
         if version == "editable":  # runs from the checkout, whose HEAD moves
             return
         root = Path(self.root)
-        module = runpy.run_path(str(root / "dfs/commit.py"))
+        module = runpy.run_path(str(root / "dfs/system/git_commit.py"))
         given = os.environ.get("DFS_COMMIT")
         if given and not module["is_commit"](given):
             raise ValueError(f"DFS_COMMIT must be a full commit hash, not {given!r}")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["connect", "open_volume"]
 
-sys.meta_path.append(MovedModuleImporter())
+sys.meta_path.insert(0, MovedModuleImporter())
 
 
 def __getattr__(name: str) -> Any:

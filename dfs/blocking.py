@@ -22,7 +22,7 @@ from dfs.client import kv
 from dfs.client.opening import open_volume as open_async
 from dfs.client.volume import File, Path, Volume
 from dfs.errors import ConfigError
-from dfs.forkguard import ForkGuard
+from dfs.system.forkguard import ForkGuard
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -15,9 +15,9 @@ from enum import IntEnum
 from random import Random
 from typing import Any, Protocol, TypeVar
 
-from dfs.clock import Clock
+from dfs.auth.grants import Grants
+from dfs.base.clock import Clock
 from dfs.errors import DfsError
-from dfs.grants import Grants
 
 T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview
@@ -46,7 +46,7 @@ class DiskFile(Protocol):
     def append_pages(self, pages: memoryview) -> int:
         """Write whole pages at the first multiple of a page at or after the end; return where.
 
-        `pages` is what `dfs.buffers.allocate_aligned` gave, a multiple of `PAGE` long.  The kernel
+        `pages` is what `dfs.base.buffers.allocate_aligned` gave, a multiple of `PAGE` long.  The kernel
         need not remember them; where it can, they do not go through its cache at all.  What lies
         between reads as zeros.  Same errors as `append`.
         """
@@ -63,7 +63,7 @@ class DiskFile(Protocol):
     def write_again(self, data: Buffer, offset: int) -> None:
         """Write what was read at `offset` to the same place, whatever the cache says is there.
 
-        For pages that somebody failed to sync; see `dfs.affirm`.  Same errors as `append`.
+        For pages that somebody failed to sync; see `dfs.disk.resync`.  Same errors as `append`.
         """
         ...
 
@@ -308,7 +308,7 @@ class Processes(Protocol):
     """Work that would hold the GIL for long, done by another process."""
 
     async def run(self, function: str, *args: Any) -> Any:
-        """Run `package.module:function(*args)`; arguments and result are `dfs.codec` values.
+        """Run `package.module:function(*args)`; arguments and result are `dfs.base.codec` values.
 
         The function may be a plain function or an async one taking no environment.  Raises what it
         raises (as `DfsError`), and `DfsError` when the process dies.  The simulator runs it inline.

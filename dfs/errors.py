@@ -176,7 +176,7 @@ class ConfigError(DfsError):
     errno = _errno.EINVAL
 
 
-# 31: `metadata.journal.handle.Trimmed`
+# 31: `dfs.metadata.journal.handle.Trimmed`
 
 
 class TooManySiblings(DfsError):

@@ -1,4 +1,4 @@
-"""The release number.  `dfs.commit` finds the commit."""
+"""The release number.  `dfs.system.git_commit` finds the commit."""
 
 VERSION = "0.3.0"
 

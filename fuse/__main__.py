@@ -2,15 +2,15 @@
 
 import sys
 
-from dfs.cycles import tune_for_startup
-from dfs.interrupt import QuietInterrupt
+from dfs.system.interrupt import QuietInterrupt
+from dfs.system.python_gc import tune_for_startup
 
 
 def main() -> int:
     """Run `dfs.fuse.program`, or what holds the device for it."""
     arguments = sys.argv[1:]
     if "--survive" in arguments and not any(a.startswith("--held=") for a in arguments):
-        from dfs.fuse.holder import main as hold
+        from dfs.fuse.survive.supervisor import main as hold
 
         return hold(arguments)
     from dfs.fuse.program import main as mount

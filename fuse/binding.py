@@ -1,6 +1,6 @@
 """The types that handlers take and give: pyfuse3's, or the same ones where that is not installed.
 
-Only the transport of `dfs.fuse.libfuse` needs pyfuse3 itself.  The type checker sees both sets, and
+Only the transport of `dfs.fuse.pyfuse.transport` needs pyfuse3 itself.  The type checker sees both sets, and
 is told that the second ones are meant to have the names of the first.
 """
 
@@ -13,7 +13,7 @@ try:
 except ImportError:
 
     class EntryAttributes:  # type: ignore[no-redef]
-        """An inode that is absent; those that are there have `dfs.fuse.kernel.answers`'."""
+        """An inode that is absent; those that are there have `dfs.fuse.kernel.replies`'."""
 
         st_ino = 0
 

@@ -1,13 +1,13 @@
-"""The numbers of a mount for Prometheus; see `dfs.metrics`."""
+"""The numbers of a mount for Prometheus; see `dfs.daemon.metrics`."""
 
 from typing import TYPE_CHECKING
 
-from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
+from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
 
 if TYPE_CHECKING:
     from dfs.client.filesystem import FileSystem
-    from dfs.fuse.inodes import InodeTable
-    from dfs.fuse.invalidate import Invalidator
+    from dfs.fuse.cache.inodes import InodeTable
+    from dfs.fuse.cache.invalidator import Invalidator
     from dfs.fuse.transport import FuseTransport
 
 SESSION = (

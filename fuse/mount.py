@@ -14,32 +14,32 @@ from urllib.parse import quote
 
 import trio
 
+from dfs.base.formatting import printable
+from dfs.base.idmap import IDENTITY, IdMap
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller, FileSystem
-from dfs.client.past.browsing import BrowsingFileSystem
-from dfs.cycles import freeze_startup_objects
+from dfs.client.history.browsing import BrowsingFileSystem
+from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, FsError, leaves
-from dfs.fuse.barrier import LockBarrier
-from dfs.fuse.grouped import GroupedOperations
-from dfs.fuse.guard import guarded
-from dfs.fuse.held import MountRecovery
-from dfs.fuse.locks import MountLocks
-from dfs.fuse.mapped import MappedOperations
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.ids.grouped import GroupedOperations
+from dfs.fuse.ids.mapped import MappedOperations
+from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
+from dfs.fuse.ids.squashed import SquashedOperations
+from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
 from dfs.fuse.mountpoint import lock_mountpoint
-from dfs.fuse.operations import Operations
-from dfs.fuse.prober import StatProber
-from dfs.fuse.rooted import find_folder, rooted, rooted_invalidator
-from dfs.fuse.squashed import SquashedOperations
+from dfs.fuse.processes.guard import guarded
+from dfs.fuse.processes.prober import StatProber
+from dfs.fuse.processes.visitor import run_visitor
+from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport, make_transport
-from dfs.fuse.visitor import run_visitor
 from dfs.fuse.writeback import write_back
-from dfs.idmap import IDENTITY, IdMap
-from dfs.ids import ROOT_INO
-from dfs.metrics import MetricsServer
-from dfs.mountinfo import mounts_at
-from dfs.notify import STOPPING, notify
-from dfs.words import printable
+from dfs.system.mountinfo import mounts_at
+from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.systemd import STOPPING, notify
 
 log = logging.getLogger(__name__)
 

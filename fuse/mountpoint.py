@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from dfs.errors import ConfigError
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
 

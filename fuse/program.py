@@ -10,28 +10,28 @@ from pathlib import Path
 
 import trio
 
-from dfs import timeslice
+from dfs.base.idmap import ANONYMOUS, IdMap, parse_anonymous
 from dfs.client.diagnosis import reached
 from dfs.client.filesystem import Caller, FileSystem
+from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
-from dfs.client.past.browsing import BrowsingFileSystem
 from dfs.client.session.session import DEADLINE
+from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, to_wire
-from dfs.fuse.held import MountRecovery
-from dfs.fuse.keptkey import LoggedKey
-from dfs.fuse.lineage import session_files
 from dfs.fuse.mount import MountOptions, check_system, serve
 from dfs.fuse.mountpoint import check_mountpoint
+from dfs.fuse.session_files import session_files
+from dfs.fuse.survive.key_log import LoggedKey
+from dfs.fuse.survive.recovery import MountRecovery
+from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
 from dfs.fuse.transport import KERNEL, NAMES, default_transport
-from dfs.fuse.turns import SupervisorHandoff, wait_until_called
-from dfs.idmap import ANONYMOUS, IdMap, parse_anonymous
-from dfs.interrupt import is_interrupt
-from dfs.logs import start_logging
-from dfs.memory import trim_heap_periodically, tune_allocator
-from dfs.metrics import parse_listen
-from dfs.notify import READY, notify, status
-from dfs.poller import current_poller
-from dfs.usertext import trim_environment
+from dfs.system import timeslice
+from dfs.system.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.interrupt import is_interrupt
+from dfs.system.logs import start_logging
+from dfs.system.poller import current_poller
+from dfs.system.systemd import READY, notify, status
+from dfs.system.usertext import trim_environment
 
 log = logging.getLogger("fuse")
 
@@ -143,7 +143,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         action="store_true",
         help="restart the mount process if it is killed, so that programs keep running",
     )
-    parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.holder`
+    parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
     parser.add_argument("--verbose", action="store_true")
     parser.add_argument(
         "--ready-fd",

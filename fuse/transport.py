@@ -1,7 +1,7 @@
 """The way between the kernel and the handlers of a mount: requests one way, notices the other.
 
 There are two.  `kernel` speaks the kernel's protocol itself (`dfs.fuse.kernel`); `pyfuse3` has
-libfuse do it (`dfs.fuse.libfuse`).  Handlers do not know which one it is.
+libfuse do it (`dfs.fuse.pyfuse.transport`).  Handlers do not know which one it is.
 """
 
 import os
@@ -9,13 +9,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
+from dfs.daemon.metrics import MetricsPage
 from dfs.errors import ConfigError
 from dfs.fuse.forms import ReplyForms
-from dfs.metrics import MetricsPage
 
 if TYPE_CHECKING:
-    from dfs.fuse.operations import Operations
+    from dfs.fuse.handlers.operations import Operations
 
 KERNEL, PYFUSE3 = "kernel", "pyfuse3"
 NAMES = (KERNEL, PYFUSE3)
@@ -93,7 +93,7 @@ def make_transport(name: str) -> FuseTransport:
 
         return KernelTransport()
     try:
-        from dfs.fuse.libfuse import LibfuseTransport
+        from dfs.fuse.pyfuse.transport import LibfuseTransport
     except ImportError as e:
         raise ConfigError(
             f"--transport pyfuse3 needs pyfuse3 ({e}): `pip install 'dfs[mount]'` installs it,"

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from dfs.fuse.visitor import run_visitor
-from dfs.mountinfo import KIND, mounts_at
+from dfs.fuse.processes.visitor import run_visitor
+from dfs.system.mountinfo import KIND, mounts_at
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """`python -m metadata`: the metadata daemon of a node."""
 
-from dfs.cycles import tune_for_startup
-from dfs.interrupt import QuietInterrupt
+from dfs.system.interrupt import QuietInterrupt
+from dfs.system.python_gc import tune_for_startup
 
 if __name__ == "__main__":
     with QuietInterrupt():
@@ -9,7 +9,7 @@ if __name__ == "__main__":
         from functools import partial
 
         from dfs.cluster.map import METADATA
-        from dfs.daemon import main
+        from dfs.daemon.lifecycle import main
         from dfs.metadata.node import MOST_RESERVE, MetadataNode
 
         main(METADATA, partial(MetadataNode, reserve=MOST_RESERVE))

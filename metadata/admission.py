@@ -12,11 +12,11 @@ from typing import Any
 
 import trio
 
-from dfs.authority import FILE, CertificateAuthority
+from dfs.auth.authority import FILE, CertificateAuthority
+from dfs.auth.credentials import NODE, OPERATOR, USER, PeerIdentity
 from dfs.cluster.map import ClusterMap
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
-from dfs.rpc.credentials import NODE, OPERATOR, USER, PeerIdentity
 
 log = logging.getLogger(__name__)
 

@@ -5,12 +5,12 @@ reported, removed, and answered as absent: the reader takes another replica and 
 Puts of blobs that are held cost a look-up; they are acknowledged only when the held copy is
 durable, like any other put.
 
-A blob and its share of the digests (`metadata.digests`) change in one batch.  The digests ask for
+A blob and its share of the digests (`dfs.metadata.digests`) change in one batch.  The digests ask for
 one writer at a time, so a lock is held until a batch is in the store's log, not until it is on the
 disk.
 
 The collector deletes blobs that no tree names, unless somebody has put them since it decided
-(`dfs.rpc.arrivals`): it is asked in turn with the writes.
+(`dfs.daemon.arrivals`): it is asked in turn with the writes.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -18,13 +18,13 @@ from typing import Any
 
 import trio
 
+from dfs.base.hashing import DIGEST_SIZE, digest
+from dfs.daemon.arrivals import ArrivalLog
 from dfs.env import Buffer, Handler, Reply, RequestContext
 from dfs.errors import Corrupt, InvalidArgument
-from dfs.hashing import DIGEST_SIZE, digest
 from dfs.metadata.digests import BLOBS, Op, PartitionDigests, partition_of_row
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_VALUE
-from dfs.rpc.arrivals import ArrivalLog
 
 PREFIX = b"b"  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept

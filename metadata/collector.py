@@ -1,6 +1,6 @@
 """The `collect` worker: has rounds of the collector run where the system volume is sequenced.
 
-A round is a job of another process (`metadata/collect/README.md`); here is when one runs, at which
+A round is a job of another process (`metadata/gc/README.md`); here is when one runs, at which
 node, and what it came to.  Every metadata node has this worker, and all but one wait.
 """
 
@@ -11,21 +11,26 @@ from typing import Any
 
 import trio
 
+from dfs.base.formatting import count, human_size
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import ROLES, ClusterMap
+from dfs.daemon.workers import PAUSED, RUNNING, Worker
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DfsError
-from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.home.routing import VolumeDispatcher
-from dfs.words import count, human_size
-from dfs.workers import PAUSED, RUNNING, Worker
+from dfs.metadata.leader.routing import VolumeDispatcher
 
 QUIET = 60.0  # seconds between rounds
-NEED = (QUIET, 15.0, 5.0, 1.0)  # the same by the level of the fullest disk (`dfs.limits.DiskLevel`)
+NEED = (
+    QUIET,
+    15.0,
+    5.0,
+    1.0,
+)  # the same by the level of the fullest disk (`dfs.base.disk_limits.DiskLevel`)
 FOLLOW = 15.0  # seconds between looks whether another node still collects
 LOOK, LOOK_TIMEOUT = 5.0, 1.0  # seconds between looks at all disks; for one answer
 HURRIED = 4  # rounds after which everything has gone that somebody wanted gone
 FILE = "collect.sqlite"
-JOB = "dfs.metadata.collect.job"
+JOB = "dfs.metadata.gc.job"
 
 Collect = Callable[[bool, bool], Awaitable[dict[str, Any]]]  # urgent, dry -> the round's report
 

@@ -27,8 +27,8 @@ from typing import Any, Protocol
 
 from blake3 import blake3
 
+from dfs.base.hashing import PARTITIONS
 from dfs.errors import Corrupt
-from dfs.hashing import PARTITIONS
 
 Op = tuple[bytes, bytes | None]  # for the store; None: delete
 Change = tuple[int, int, bytes, bytes | None, bytes | None]  # table, partition, row, old, new value

@@ -6,12 +6,12 @@ that was not tidied, would only fill the disk.
 
 from typing import Any
 
-from dfs.clock import Clock
-from dfs.metadata.home.routing import VolumeDispatcher
+from dfs.base.clock import Clock
+from dfs.daemon.workers import ListedWorker, ObservedLoop
 from dfs.metadata.journal.host import JournalHost
-from dfs.metadata.maps.nodelife import NodeMembership
+from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.metadata.maps.membership import NodeMembership
 from dfs.metadata.store.engine import Store
-from dfs.workers import ListedWorker, ObservedLoop
 
 
 def loops(

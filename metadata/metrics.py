@@ -1,4 +1,4 @@
-"""The numbers of a metadata node for Prometheus; see `dfs.metrics`.
+"""The numbers of a metadata node for Prometheus; see `dfs.daemon.metrics`.
 
 Each part is measured by its `.statistics()`; a part that a node does not have (yet) has no rows.
 """
@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
-from dfs.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
+from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
 
 STORE = (
     MetricSpec("bytes", GAUGE, "lsm_bytes", "Size of the metadata store's tables"),

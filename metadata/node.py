@@ -13,28 +13,32 @@ from typing import Any
 
 import trio
 
+from dfs.auth.grants import status_for
+from dfs.base.disk_limits import DiskLimits, DiskWatch
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.commit import COMMIT
+from dfs.daemon import credential_rollout
+from dfs.daemon.gc_cycle import GcCycleKeeper
+from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
+from dfs.daemon.metrics import MetricsPage, measure_disk_level
+from dfs.daemon.workers import ListedWorker, lines
+from dfs.daemon.workers import handlers as worker_handlers
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
-from dfs.grants import status_for
-from dfs.health import Health, failing_workers, watch_disk, watch_map
-from dfs.limits import DiskLimits, DiskWatch
 from dfs.metadata.admission import Admission
 from dfs.metadata.collector import Collect, Collector, in_process
-from dfs.metadata.home.checkpoint import process_builder
-from dfs.metadata.home.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.kv.service import KvService
+from dfs.metadata.leader.checkpoint import process_builder
+from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
 from dfs.metadata.loops import life_loops, loops
 from dfs.metadata.maps.boot import BootGuard
-from dfs.metadata.maps.nodelife import NodeMembership
+from dfs.metadata.maps.membership import NodeMembership
 from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.metadata.metrics import measure
 from dfs.metadata.presence import MetadataPresence
-from dfs.metadata.registers.service import KvService
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
@@ -43,15 +47,11 @@ from dfs.metadata.sync.scrub import StoreScrub
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import workers as sync_workers
-from dfs.metrics import MetricsPage, measure_disk_level
-from dfs.rpc import switching
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.roundkeeper import GcCycleKeeper
+from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
-from dfs.workers import ListedWorker, lines
-from dfs.workers import handlers as worker_handlers
 
 # Answered before a majority knows of the node: the others may be yet to come, with an invitation.
 EARLY = (
@@ -171,7 +171,7 @@ class MetadataNode:
             "node.status": self._status,
             "node.lsm": self._lsm,
             **worker_handlers(lambda: self.workers),
-            **switching.handlers(env.disk, env.rpc),
+            **credential_rollout.handlers(env.disk, env.rpc),
             **rounds.handlers(),
             **blobs.handlers(),
             **journals.handlers(),
@@ -207,7 +207,7 @@ class MetadataNode:
         """Serve as a member of a cluster that changes.
 
         Until a majority of the metadata nodes knows of this start the node answers for itself only
-        and takes no part in anything; see `metadata.maps.boot`.
+        and takes no part in anything; see `dfs.metadata.maps.boot`.
         """
         env, number, store = self._env, self._number, self.store
         self.boot = boot = self.boot_class(env, number, keeper().node(number), keeper, store)
@@ -389,7 +389,7 @@ class MetadataNode:
             "reclaimable": self.collector.reclaimable,
             "disk_room": self._room.room(),
             "disk_path": self._env.disk.path(),
-            "lenient": switching.is_lenient(self._env.rpc),
+            "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
             "store": statistics,
             "kv": self.kv.statistics(),

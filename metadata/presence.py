@@ -7,13 +7,13 @@ changes where anything belongs.  A later life of this very node, seen anywhere, 
 from collections.abc import Callable
 
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.cluster.swimeffects import MemberSnapshot
+from dfs.daemon import membership
 from dfs.env import Env
-from dfs.rpc import presence
+from dfs.gossip.effects import MemberSnapshot
 from dfs.rpc.mapkeeper import MapKeeper
 
 
-class MetadataPresence(presence.DaemonMembership):
+class MetadataPresence(membership.DaemonMembership):
     """The gossip, connected with the map keeper and with those who want to know of returns."""
 
     def __init__(

@@ -12,8 +12,8 @@ from random import Random
 import trio
 
 from dfs.admin.spec import local_nodes
+from dfs.base.clock import SystemClock
 from dfs.client.connect import Cluster
-from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import DfsError, InvalidArgument, StaleEpoch, UnknownMethod, Unreachable
 

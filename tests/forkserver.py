@@ -22,7 +22,7 @@ import threading
 from contextlib import ExitStack
 from pathlib import Path
 
-from dfs import linux
+from dfs.system import linux
 
 ROOT = Path(__file__).resolve().parents[1]
 CHEAP_KEY_COST = 8  # log2 of the parameter n of scrypt

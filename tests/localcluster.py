@@ -20,15 +20,15 @@ from pathlib import Path
 
 import trio
 
-from dfs import linux
+from dfs.base.clock import SystemClock
 from dfs.client.connect import ClusterRef, connect
-from dfs.clock import SystemClock
 from dfs.cluster.map import METADATA
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import DfsError
-from dfs.metadata.registers.rows import GET, PREFIX, partition_of_row, row_of
+from dfs.metadata.kv.replica import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
+from dfs.system import linux
 from tests import forkserver
 
 ROLES = ("metadata", "chunkserver")

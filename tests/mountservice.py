@@ -14,7 +14,7 @@ from localcluster import wait_gone, wait_until
 from dfs.admin.mounts import serving
 from dfs.errors import Unreachable
 from dfs.mountservice.client import MountService
-from dfs.mountservice.exchange import request_json
+from dfs.mountservice.http_client import request_json
 
 
 class Service:

@@ -4,23 +4,23 @@ from random import Random
 
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.metadata.digests import TABLES
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.rows import MINT, KvReplica
-from dfs.metadata.registers.writer import KvWriter
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import MINT, KvReplica
+from dfs.metadata.kv.writer import KvWriter
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import workers
-from dfs.testing.disk import SimDisk
-from dfs.testing.network import SimNetwork
-from dfs.testing.processes import SimProcesses
-from dfs.testing.sync_maps import first_map
-from dfs.testing.sync_nodes import key_row
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.sync.model_nodes import key_row
+from dfs.testing.sync.small_maps import first_map
 
 
 class Clock(SystemClock):

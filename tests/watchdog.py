@@ -21,8 +21,8 @@ from pathlib import Path
 
 import pytest
 
-from dfs import linux
-from dfs.mountinfo import mounts
+from dfs.system import linux
+from dfs.system.mountinfo import mounts
 
 LIMIT = 900  # seconds for a test with its fixtures; the longest takes 200 on a busy machine
 SOAK_LIMIT = 4 * 3600

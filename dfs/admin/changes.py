@@ -11,18 +11,18 @@ from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
 from dfs.admin.losses import report_lost_chunks
 from dfs.admin.members import change_blockers, membership
+from dfs.admin.node_credentials import read, store
 from dfs.admin.nodes import statuses, wait_for_ping
-from dfs.admin.papers import read, store
 from dfs.admin.processes import LOCK_TIMEOUT, start
+from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local
 from dfs.cluster.edits import Add, Edit, Replace, SetWeight
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
-from dfs.datadir import MARKER
+from dfs.daemon.datadir import MARKER
 from dfs.errors import ConfigError, DfsError
-from dfs.words import count
 
 log = logging.getLogger(__name__)
 

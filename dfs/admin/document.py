@@ -1,7 +1,7 @@
 """Files that people write, in YAML or JSON, read as what is written there.
 
 YAML takes `no` for a truth value and `010` for eight: here every scalar is its text, and whoever
-knows what a field means makes a number of it.  `dfs.usertext` finds the encoding.
+knows what a field means makes a number of it.  `dfs.system.usertext` finds the encoding.
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from dfs.errors import ConfigError
-from dfs.usertext import read_text
+from dfs.system.usertext import read_text
 
 _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 

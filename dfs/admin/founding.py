@@ -14,9 +14,9 @@ from dfs.admin import machine
 from dfs.admin.invitations import LIFETIME, invitation_for
 from dfs.admin.join import serve_here
 from dfs.admin.local import ClusterDir
-from dfs.admin.papers import issue
-from dfs.authority import FILE as AUTHORITY
-from dfs.authority import read as read_authority
+from dfs.admin.node_credentials import issue
+from dfs.auth.authority import FILE as AUTHORITY
+from dfs.auth.authority import read as read_authority
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError

@@ -13,18 +13,18 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.admin.papers import NodeCredentials
-from dfs.authority import new_key
+from dfs.admin.node_credentials import NodeCredentials
+from dfs.auth.authority import new_key
+from dfs.auth.credentials import Credential, GuestCredential
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
-from dfs.clock import SystemClock
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterNode
 from dfs.errors import ConfigError, DfsError, Forbidden, UnknownMethod, Unreachable
-from dfs.hashing import digest
-from dfs.rpc.credentials import Credential, GuestCredential
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.usertext import trim
+from dfs.system.usertext import trim
 
 LIFETIME = 3600.0  # seconds
 TIMEOUT = 10.0

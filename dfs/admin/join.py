@@ -15,18 +15,18 @@ import trio
 from dfs.admin import machine
 from dfs.admin.invitations import Invitation, accept
 from dfs.admin.local import ClusterDir, format_node
+from dfs.admin.node_credentials import NodeCredentials, read, store, subject_of
 from dfs.admin.nodes import bootstrap, endpoint, has_journal, served_before, wait_for_ping
-from dfs.admin.papers import NodeCredentials, read, store, subject_of
 from dfs.admin.processes import LOCK_TIMEOUT, start
 from dfs.admin.sharedfile import replace_file
+from dfs.auth.credentials import FILE, Credential
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import CLUSTER_ID_SIZE, ClusterRef, connect
 from dfs.cluster.address import is_local
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
-from dfs.configfile import DAEMON, find
-from dfs.datadir import AMNESIA, DIRECTORIES, MARKER, PROGRAMS
+from dfs.daemon.datadir import AMNESIA, DIRECTORIES, MARKER, PROGRAMS
 from dfs.errors import ConfigError, DfsError
-from dfs.ids import SYSTEM_VOLUME
-from dfs.rpc.credentials import FILE, Credential
+from dfs.system.configfile import DAEMON, find
 
 log = logging.getLogger(__name__)
 

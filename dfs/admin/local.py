@@ -27,19 +27,26 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from dfs import linux
-from dfs.admin.papers import issue_all
+from dfs.admin.node_credentials import issue_all
 from dfs.admin.sharedfile import replace_file
-from dfs.authority import FILE as AUTHORITY
+from dfs.auth.authority import FILE as AUTHORITY
+from dfs.auth.credentials import FILE as CREDENTIAL
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
-from dfs.configfile import FILE as CONFIG
-from dfs.configfile import VARIABLE
-from dfs.datadir import DIRECTORIES, MARKER, PROGRAMS, DirectoryMarker, format_directory, read_map
+from dfs.daemon.datadir import (
+    DIRECTORIES,
+    MARKER,
+    PROGRAMS,
+    DirectoryMarker,
+    format_directory,
+    read_map,
+)
 from dfs.errors import ConfigError, DfsError
-from dfs.mountinfo import KIND, canonical, mounts
-from dfs.notify import VARIABLES as NOT_PASSED  # whoever started us waits for our word only
-from dfs.rpc.credentials import FILE as CREDENTIAL
+from dfs.system import linux
+from dfs.system.configfile import FILE as CONFIG
+from dfs.system.configfile import VARIABLE
+from dfs.system.mountinfo import KIND, canonical, mounts
+from dfs.system.systemd import VARIABLES as NOT_PASSED  # whoever started us waits for our word only
 
 log = logging.getLogger(__name__)
 

@@ -3,9 +3,9 @@
 import logging
 
 from dfs.admin.nodes import statuses
+from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.cluster.map import ClusterMap
-from dfs.words import count
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import trio
 
 from dfs.admin.sharedfile import replace_file
-from dfs.configfile import FILE as CONFIG
 from dfs.errors import ConfigError, DfsError
+from dfs.system.configfile import FILE as CONFIG
 
 log = logging.getLogger(__name__)
 

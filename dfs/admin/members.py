@@ -11,6 +11,7 @@ import trio
 
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.nodes import PING_TIMEOUT, statuses
+from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import grouped, reached, reason
 from dfs.client.membership import Membership
@@ -19,7 +20,6 @@ from dfs.cluster.edits import Add, Edit, NewNode, Replace, SetDomains
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import ClusterSettings
 from dfs.errors import ConfigError, DfsError, Unreachable
-from dfs.words import count
 
 
 @contextlib.asynccontextmanager

@@ -11,10 +11,10 @@ import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from dfs.admin.holders import pids
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
+from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
-from dfs.mountinfo import KIND, canonical, mounts_at
+from dfs.system.mountinfo import KIND, canonical, mounts_at
 
 NAMES_TIMEOUT = 10.0  # seconds for another command to take a name, which is a matter of moments
 READY_TIMEOUT = 60.0  # seconds a mount may take

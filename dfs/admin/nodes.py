@@ -11,9 +11,13 @@ from typing import Any
 import trio
 
 from dfs.admin.local import ClusterDir
+from dfs.auth.credentials import Credential
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest_parts
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster, load_map
 from dfs.client.diagnosis import grouped, ping_all, reached, reason
-from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
 from dfs.env import Priority, Rpc
@@ -28,12 +32,8 @@ from dfs.errors import (
     Unreachable,
     WrongCluster,
 )
-from dfs.hashing import digest_parts
-from dfs.ids import SYSTEM_VOLUME
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import Credential
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import LocalTrust
 from dfs.rpc.latency import LONGEST, SLOW
 from dfs.volume.entries import GENESIS, encode
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import trio
 
-from dfs import linux
 from dfs.admin.local import ClusterDir, ManagedProcess, stop
 from dfs.admin.nodes import (
     bootstrap,
@@ -21,11 +20,12 @@ from dfs.admin.nodes import (
     waits_for_others,
 )
 from dfs.admin.unmount import unmount_all
+from dfs.base.formatting import count
 from dfs.client.diagnosis import reason
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
-from dfs.datadir import AMNESIA
+from dfs.daemon.datadir import AMNESIA
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
-from dfs.words import count
+from dfs.system import linux
 
 log = logging.getLogger(__name__)
 

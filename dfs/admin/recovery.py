@@ -16,15 +16,15 @@ import trio
 from dfs.admin.local import ClusterDir
 from dfs.admin.nodes import PING_TIMEOUT, endpoint, ping
 from dfs.admin.sharedfile import replace_file
+from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.recovery import has_quorum, holders, recovered
-from dfs.daemon import check_not_removed
-from dfs.datadir import PROGRAMS, RECOVERED_MAP, read_map, read_marker
+from dfs.daemon.datadir import PROGRAMS, RECOVERED_MAP, read_map, read_marker
+from dfs.daemon.lifecycle import check_not_removed
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Unreachable, WrongCluster
-from dfs.hashing import PARTITIONS
-from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.journal.survey import JournalEnd, survey
 
 LOST_TIMEOUT = 5.0  # seconds of silence after which a daemon counts as lost

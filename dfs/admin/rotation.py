@@ -15,13 +15,13 @@ from pathlib import Path
 import trio
 
 from dfs.admin.members import membership
-from dfs.admin.papers import NodeCredentials, subject_of
+from dfs.admin.node_credentials import NodeCredentials, subject_of
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.users import portable_credential_file, request_credential
+from dfs.auth.credentials import OPERATOR
 from dfs.client.connect import ClusterRef
 from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
-from dfs.rpc.credentials import OPERATOR
-from dfs.usertext import read_pem, split_pem
+from dfs.system.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"
 PROPAGATION_TIMEOUT = 30.0  # seconds in which nodes learn of the new one

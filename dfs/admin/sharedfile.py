@@ -1,7 +1,7 @@
 """Files that other programs and users read: replacing one changes its content and nothing else.
 
 The cluster map and `cluster.json` in `/etc/dfs` are written by root and read by daemons and users
-that are not.  What a daemon has for itself goes through `dfs.disk.RealDisk.write_atomic`.
+that are not.  What a daemon has for itself goes through `dfs.disk.real.RealDisk.write_atomic`.
 """
 
 import contextlib

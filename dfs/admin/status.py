@@ -8,6 +8,7 @@ import trio
 
 from dfs.admin.members import change_blockers, describe_transition
 from dfs.admin.nodes import partitions_without_quorum, reach, statuses
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
@@ -18,9 +19,8 @@ from dfs.cluster.address import is_local
 from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.forks import Fork
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
-from dfs.datadir import PROGRAMS
+from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, Forbidden
-from dfs.ids import SYSTEM_VOLUME
 
 REGISTRY_TIMEOUT = 20.0  # seconds; the registry is only read if a majority of its nodes answers
 Answers = dict[tuple[int, str], dict[str, Any] | DfsError]

@@ -13,7 +13,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from dfs.admin.holders import (
+from dfs.admin.local import ClusterDir, stop
+from dfs.admin.mount_users import (
     MountCopy,
     copies,
     describe_process,
@@ -23,11 +24,10 @@ from dfs.admin.holders import (
     summarize,
     users,
 )
-from dfs.admin.local import ClusterDir, stop
 from dfs.admin.mounts import forget, mount_point, servers_of
+from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, InUse
-from dfs.mountinfo import KIND, MountEntry, canonical, mounts_at
-from dfs.words import printable
+from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts_at
 
 log = logging.getLogger(__name__)
 

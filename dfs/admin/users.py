@@ -14,7 +14,9 @@ from pathlib import Path
 
 import trio
 
-from dfs.authority import new_key
+from dfs.auth.authority import new_key
+from dfs.auth.grants import PREFIX, Grants, check_name, merge_siblings
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import FILE_FORMAT, Cluster
 from dfs.client.diagnosis import reached
 from dfs.client.kv import KV
@@ -22,8 +24,6 @@ from dfs.client.opening import registry
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
 from dfs.errors import AlreadyExists, DfsError, InUse, NotFound, Unreachable
-from dfs.grants import PREFIX, Grants, check_name, merge_siblings
-from dfs.ids import CLUSTER_SPACE
 
 _ID = 8  # bytes
 
@@ -145,7 +145,7 @@ class UserAdmin:
         """Change a record until it says so; returns it.
 
         Of two operators who write at the same time each finds that the other's change is lacking
-        in what counts then (`dfs.grants.merged`), or his own, and makes his again.
+        in what counts then (`dfs.auth.grants.merged`), or his own, and makes his again.
         """
         key, attempt = _key(name), 0
         while True:

@@ -6,7 +6,7 @@ header, so whoever holds the header and some blocks can verify exactly those blo
 (a two-level Merkle tree).  The salt belongs to a family of volumes; without knowing it nobody can
 make an id, so volumes that do not trust each other share no chunks.  The id says nothing about
 compression: two encodings of the same data have one id.  One that asks for a number of copies has
-fewer bytes of that (`dfs.ids`).
+fewer bytes of that (`dfs.base.ids`).
 
 Layout, big endian; header, then the stored blocks one after the other:
 
@@ -33,8 +33,8 @@ from typing import TYPE_CHECKING
 from blake3 import blake3
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
+from dfs.base.ids import copies_of, with_copies
 from dfs.errors import Corrupt, Forbidden, InvalidArgument
-from dfs.ids import copies_of, with_copies
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer

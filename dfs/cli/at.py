@@ -32,7 +32,7 @@ def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[Co
 def time_option(
     name: str, *, text: str = _HELP, syntax: str = TIME_SYNTAX, required: bool = False
 ) -> Callable[[F], F]:
-    """Add an option that takes a time or the name of a snapshot, see `dfs.client.past.kept`."""
+    """Add an option that takes a time or the name of a snapshot, see `dfs.client.history.restore_points`."""
     return click.option(
         name,
         metavar="TIME",

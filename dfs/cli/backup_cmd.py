@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import TIME_SYNTAX
 from dfs.cli.completion import files, snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
 from dfs.cli.sizes import limit_of_bytes
-from dfs.words import human_size, local_time, printable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -106,7 +106,7 @@ def send(
       dfs send photos -o /mnt/bucket/photos/
     """
     from dfs.cli.client import registry, session_name
-    from dfs.cli.outlet import output_stream
+    from dfs.cli.output import output_stream
     from dfs.cli.progress import ProgressMeter
     from dfs.cli.streams import destination
     from dfs.client.backup.sending import StreamSender

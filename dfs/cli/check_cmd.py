@@ -10,15 +10,15 @@ from typing import Any, Protocol
 
 import click
 
+from dfs.base.formatting import printable
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option
 from dfs.cli.context import run as run_async
 from dfs.errors import DfsError, leaves
-from dfs.words import printable
 
 
 class ScenarioModule(Protocol):
-    """What a module `dfs.testing.scenario_*` offers."""
+    """What a module `dfs.testing.*.scenario_*` offers."""
 
     NAME: str
     MUTANTS: Mapping[str, str]  # name -> what it breaks
@@ -163,9 +163,9 @@ def scenarios() -> dict[str, ScenarioModule]:
     import dfs.testing
 
     found: dict[str, ScenarioModule] = {}
-    for module in pkgutil.iter_modules(dfs.testing.__path__):
-        if module.name.startswith("scenario_"):
-            loaded: Any = importlib.import_module(f"dfs.testing.{module.name}")
+    for module in pkgutil.walk_packages(dfs.testing.__path__, "dfs.testing."):
+        if ".scenario_" in module.name:
+            loaded: Any = importlib.import_module(module.name)
             found[loaded.NAME] = loaded
     return dict(sorted(found.items()))
 

@@ -11,8 +11,9 @@ from typing import cast
 
 import click
 
+from dfs.base.formatting import local_time
 from dfs.cli.context import interruptible, quorum_timeout, warn
-from dfs.cli.place import VolumeLocation
+from dfs.cli.location import VolumeLocation
 from dfs.client import opening
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.connect import Cluster
@@ -21,9 +22,8 @@ from dfs.client.paths import resolve
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.users import make_session_name
+from dfs.client.session.naming import make_session_name
 from dfs.errors import DiskFull, FsError, caused_by
-from dfs.words import local_time
 
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
 _REPR = re.compile(
@@ -97,7 +97,7 @@ async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> At
     try:
         return await resolve(fs, place.path, follow=follow)
     except FsError as e:
-        from dfs.client.past.browsing import NAME as PAST  # not at every start
+        from dfs.client.history.browsing import NAME as PAST  # not at every start
 
         then = time_of(fs)
         if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:

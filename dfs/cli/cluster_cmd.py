@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from dfs.base.formatting import count
 from dfs.cli.completion import node_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, quorum_timeout
 from dfs.cli.context import run as run_async
@@ -14,7 +15,6 @@ from dfs.cli.member_cmd import node
 from dfs.cli.recover_cmd import recover
 from dfs.cli.times import duration, format_duration
 from dfs.errors import ConfigError
-from dfs.words import count
 
 DEFAULT_DIR = ".demo"
 LONGEST = 7 * 86400.0  # seconds an invitation is good for, as in `dfs.metadata.admission`
@@ -119,7 +119,7 @@ def init(
     """
     from dfs.admin.local import ClusterDir
     from dfs.admin.spec import local_nodes, read_spec
-    from dfs.authority import FILE as AUTHORITY
+    from dfs.auth.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
     from dfs.cluster.domains import avoidable_sharing, sharing_warning
     from dfs.cluster.map import ROLES, ClusterMap
@@ -214,10 +214,10 @@ def secure(cluster_path: str | None, finish: bool) -> None:
       dfs user add alice --grant photos:rw
       dfs cluster secure --finish
     """
-    from dfs.admin import switching
+    from dfs.admin import securing
 
     file = cluster_file(cluster_path)
-    run_async(switching.finish if finish else switching.begin, file)
+    run_async(securing.finish if finish else securing.begin, file)
 
 
 @cluster.group()

@@ -70,14 +70,14 @@ SECTIONS = {
             "history",
             "List or purge the automatic restore points of a volume.",
         ),
-        "log": ("dfs.cli.past_cmd", "log", "List the versions of a file or directory."),
+        "log": ("dfs.cli.restore_cmd", "log", "List the versions of a file or directory."),
         "diff": (
-            "dfs.cli.past_cmd",
+            "dfs.cli.restore_cmd",
             "diff",
             "List the paths that differ between two versions of a volume.",
         ),
         "restore": (
-            "dfs.cli.past_cmd",
+            "dfs.cli.restore_cmd",
             "restore",
             "Restore a file or directory from a snapshot or a point in time.",
         ),
@@ -150,7 +150,7 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         """See `click.Command`."""
         with _without_click():
-            from dfs.cli.told import show_progress
+            from dfs.cli.admin_log import show_progress
 
             show_progress()
             return super().invoke(ctx)
@@ -166,7 +166,7 @@ class LazyGroup(click.Group):
 
 
 def _print_version() -> None:
-    from dfs.commit import COMMIT
+    from dfs.system.git_commit import COMMIT
     from dfs.version import VERSION, describe
 
     click.echo(f"dfs {describe(VERSION, COMMIT)}")

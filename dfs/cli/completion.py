@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from dfs.base.formatting import printable
 from dfs.cli.context import cluster_file
 from dfs.cli.context import run as run_async
 from dfs.errors import DfsError, leaves
-from dfs.words import printable
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -184,10 +184,10 @@ def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "It
     async def ask(file: Path) -> list[str]:
         from functools import partial
 
+        from dfs.base.formatting import local_time
         from dfs.cli.client import registry
         from dfs.client.diagnosis import reached
-        from dfs.client.past.kept import read_restore_points
-        from dfs.words import local_time
+        from dfs.client.history.restore_points import read_restore_points
 
         async with reached(file) as cluster, registry(cluster, mode="ro") as found:
             past = await found.read(partial(read_restore_points, info=await found.find(volume)))

@@ -26,11 +26,11 @@ def check(cluster_path: str | None, file: Path | None) -> None:
     one that DFS_CONFIG names, or dfs.toml next to the cluster file. User names in the file are
     looked up on this machine. The exit status is 1 if there are errors.
     """
-    from dfs.arguments import OPTIONS
-    from dfs.cli.configured import find_mistakes
     from dfs.cli.mount_cmd import mount
-    from dfs.configfile import DAEMON, read
-    from dfs.datadir import PROGRAMS
+    from dfs.cli.mount_config import find_mistakes
+    from dfs.daemon.arguments import OPTIONS
+    from dfs.daemon.datadir import PROGRAMS
+    from dfs.system.configfile import DAEMON, read
 
     found = read(file or _used(cluster_path))
     wrong = found.table_problems()
@@ -52,7 +52,7 @@ def example() -> None:
       dfs config example > /etc/dfs/dfs.toml
     """
     from dfs.admin.machine import template
-    from dfs.configfile import FILE
+    from dfs.system.configfile import FILE
 
     click.echo(template(FILE), nl=False)
 
@@ -60,7 +60,7 @@ def example() -> None:
 def _used(cluster_path: str | None) -> Path:
     import os
 
-    from dfs.configfile import FILE, VARIABLE
+    from dfs.system.configfile import FILE, VARIABLE
 
     if named := os.environ.get(VARIABLE):
         return Path(named)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
 
+from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, leaves
-from dfs.words import printable
 
 if TYPE_CHECKING:
     import trio

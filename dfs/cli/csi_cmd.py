@@ -58,8 +58,8 @@ def csi(
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
         raise ConfigError("the driver needs gRPC: pip install 'dfs[csi]'") from e
-    from dfs.logs import start_logging
     from dfs.mountservice.client import SOCKET
+    from dfs.system.logs import start_logging
 
     start_logging(os.environ.get("DFS_LOG", "info"))
     place = NodeLocation(node_id or os.uname().nodename, zone)

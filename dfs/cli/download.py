@@ -9,10 +9,11 @@ from typing import Any
 
 import trio
 
+from dfs.base.formatting import printable
 from dfs.cli.client import prefix_errors, stat_location
 from dfs.cli.context import warn
-from dfs.cli.outlet import PIECE, OutputStream
-from dfs.cli.place import VolumeLocation
+from dfs.cli.location import VolumeLocation
+from dfs.cli.output import PIECE, OutputStream
 from dfs.cli.preserve import SET_ID, apply_locally
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
@@ -20,7 +21,6 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve, walk
 from dfs.client.posix.attributes import Attr
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
-from dfs.words import printable
 
 WORKERS = 8  # files on their way at once
 SMALL = 1 << 20  # bytes up to which a local write needs no thread

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from dfs.base.formatting import human_size, printable
 from dfs.cli.at import at_option
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
-from dfs.cli.place import LOCATION, VolumeLocation
+from dfs.cli.location import LOCATION, VolumeLocation
 from dfs.cli.times import local_time
-from dfs.words import human_size, printable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -163,7 +163,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, 
       dfs cat photos:/docs/notes.txt
     """
     from dfs.cli.client import stat_location
-    from dfs.cli.outlet import standard_output
+    from dfs.cli.output import standard_output
 
     out = standard_output()
 

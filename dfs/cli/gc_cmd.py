@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from dfs.base.formatting import count, human_size, local_time
 from dfs.cli.context import (
     cluster_file,
     cluster_option,
@@ -15,9 +16,8 @@ from dfs.cli.context import (
     warn,
 )
 from dfs.cli.context import run as run_async
-from dfs.cli.place import LOCATION, VolumeLocation, is_location
+from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument, NotFound
-from dfs.words import count, human_size, local_time
 
 MANY = 50  # chunks of a file that are explained
 
@@ -232,35 +232,35 @@ def _prefix(digits: str) -> bytes:
 
 
 async def _status(file: Path) -> dict[str, Any]:
-    from dfs.admin import collection
+    from dfs.admin import garbage_collection
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await collection.status(cluster)
+        return await garbage_collection.status(cluster)
 
 
 async def _run(file: Path, dry: bool) -> None:
-    from dfs.admin import collection
+    from dfs.admin import garbage_collection
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        await collection.run(cluster, dry=dry)
+        await garbage_collection.run(cluster, dry=dry)
 
 
 async def _steer_all(file: Path, action: str) -> list[str]:
-    from dfs.admin import collection
+    from dfs.admin import garbage_collection
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await collection.pause_or_resume(cluster, action)
+        return await garbage_collection.pause_or_resume(cluster, action)
 
 
 async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
-    from dfs.admin import collection
+    from dfs.admin import garbage_collection
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await collection.explain(cluster, prefixes)
+        return await garbage_collection.explain(cluster, prefixes)
 
 
 async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:

@@ -6,15 +6,15 @@ from typing import Any
 import click
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
+from dfs.base.formatting import human_size
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.cli.status import print_table
 from dfs.client.diagnosis import grouped, reason
 from dfs.cluster.map import ClusterMap
-from dfs.datadir import PROGRAMS
+from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
-from dfs.rpc.asking import first_answer
-from dfs.words import human_size
+from dfs.rpc.hedging import first_answer
 
 
 def show_members(file: Path, name: str | None, *, as_json: bool) -> None:

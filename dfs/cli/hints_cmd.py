@@ -5,11 +5,11 @@ from typing import Any
 
 import click
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.completion import node_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
 from dfs.errors import ConfigError, DfsError, InvalidArgument, NotFound
-from dfs.words import count, human_size
 
 TIMEOUT = 5.0  # seconds a node is given
 Kept = tuple[dict[str, Any], ...]
@@ -82,7 +82,7 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
 async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[str, Any]]]:
     """Names of nodes by number; (node, its targets or why it did not answer)."""
     from dfs.client.diagnosis import reached
-    from dfs.rpc.asking import all_answers
+    from dfs.rpc.hedging import all_answers
 
     async with reached(file) as cluster:
         members = cluster.get_map().nodes

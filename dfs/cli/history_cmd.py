@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dfs.base.formatting import count, local_time, printable
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
-from dfs.cli.place import LOCATION, VolumeLocation
-from dfs.words import count, local_time, printable
+from dfs.cli.location import LOCATION, VolumeLocation
 
 if TYPE_CHECKING:
-    from dfs.client.past.purge import PurgeResult
+    from dfs.client.history.purge import PurgeResult
     from dfs.client.states import State
 
 
@@ -35,9 +35,9 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     Each line shows a time that --at accepts, and the clients that wrote to the volume since the
     previous restore point.
     """
-    from dfs.cli.past_cmd import open_history
+    from dfs.cli.restore_cmd import open_history
     from dfs.client.diagnosis import reached
-    from dfs.client.session.users import summarize_sessions
+    from dfs.client.session.naming import summarize_sessions
 
     async def work() -> "list[State]":
         async with reached(cluster_file(cluster_path)) as cluster:
@@ -77,7 +77,7 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
     """
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
-    from dfs.client.past.purge import purge as give_up
+    from dfs.client.history.purge import purge as give_up
     from dfs.errors import DfsError
 
     if not place.name:

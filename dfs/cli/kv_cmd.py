@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.completion import node_names
 from dfs.cli.context import (
     cluster_file,
@@ -23,7 +24,6 @@ from dfs.cli.context import (
 )
 from dfs.cli.context import run as run_async
 from dfs.errors import InvalidArgument, NotFound
-from dfs.words import count, human_size
 
 if TYPE_CHECKING:
     from dfs.client.kv import KV, Entry
@@ -365,7 +365,7 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
 
 def _check(key: bytes, context: bytes) -> bytes:
     """What ties a context to its key: a node could not tell that it is another key's."""
-    from dfs.hashing import digest_parts
+    from dfs.base.hashing import digest_parts
 
     return digest_parts(b"dfs kv context", len(key).to_bytes(2, "big"), key, context)[:_CHECK]
 

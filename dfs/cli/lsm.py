@@ -5,13 +5,13 @@ from typing import Any
 
 import click
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.client.diagnosis import reached
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
-from dfs.rpc.asking import all_answers
-from dfs.words import count, human_size
+from dfs.rpc.hedging import all_answers
 
 TIMEOUT = 5.0  # seconds a node is given
 

@@ -7,8 +7,8 @@ Ctrl-C is that, too, while modules are still being loaded: nothing of weight is 
 import os
 import sys
 
-from dfs.cycles import tune_for_startup
-from dfs.interrupt import QuietInterrupt
+from dfs.system.interrupt import QuietInterrupt
+from dfs.system.python_gc import tune_for_startup
 
 
 def main(argv: list[str] | None = None) -> None:
@@ -16,7 +16,7 @@ def main(argv: list[str] | None = None) -> None:
     with QuietInterrupt("dfs: interrupted"):
         tune_for_startup()
         _fill_standard_descriptors()
-        from dfs.cli.ending import run
+        from dfs.cli.runner import run
 
         status = run(argv)
     sys.exit(status)

@@ -11,13 +11,13 @@ import trio
 from dfs.admin.members import describe_transition, membership, usage
 from dfs.admin.members import history as ask_history
 from dfs.admin.sharedfile import replace_file
+from dfs.base.formatting import human_size
+from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json, quorum_timeout
-from dfs.cluster.change import ChangePlan, Edit, describe
+from dfs.cluster.change_plan import ChangePlan, Edit, describe
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, NoQuorum
-from dfs.hashing import PARTITIONS
-from dfs.words import human_size
 
 
 async def stage(file: Path, make: Any) -> None:

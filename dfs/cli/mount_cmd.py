@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.base.formatting import local_time, printable
+from dfs.base.idmap import ANONYMOUS, LAST, IdMap, parse_anonymous
 from dfs.cli.at import at_option
 from dfs.cli.completion import directories, volumes_and_locations
-from dfs.cli.configured import ConfiguredCommand, implies_encryption
 from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
 from dfs.cli.context import run as run_async
-from dfs.cli.place import LOCATION, is_location
+from dfs.cli.location import LOCATION, is_location
+from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
 from dfs.errors import ConfigError
-from dfs.idmap import ANONYMOUS, LAST, IdMap, parse_anonymous
-from dfs.words import local_time, printable
 
 if TYPE_CHECKING:
     from dfs.client.states import State
@@ -37,7 +37,7 @@ def _checked(parse: Callable[[Any], Any]) -> Callable[..., Any]:
 
 
 def _listen(text: str) -> None:
-    from dfs.metrics import parse_listen
+    from dfs.daemon.metrics import parse_listen
 
     parse_listen(text)
 
@@ -231,7 +231,7 @@ def mount(
     where = check_mount_point(mountpoint)
     found = run_async(_find, file, volume, at)
     if found is not None:
-        from dfs.client.past.kept import reference
+        from dfs.client.history.restore_points import reference
 
         options += ["--at", reference(found)]
     if foreground:

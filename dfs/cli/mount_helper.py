@@ -15,10 +15,10 @@ from pathlib import Path
 import click
 
 from dfs.admin.fstab import ALIASES, IGNORED
-from dfs.cli.ending import run
+from dfs.base.formatting import printable
 from dfs.cli.mount_cmd import mount
-from dfs.interrupt import QuietInterrupt
-from dfs.words import printable
+from dfs.cli.runner import run
+from dfs.system.interrupt import QuietInterrupt
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another

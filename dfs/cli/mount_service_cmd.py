@@ -59,8 +59,8 @@ def mount_service(
     Example:
       dfs mount-service --socket /run/dfs/mounts.sock --socket /run/docker/plugins/dfs.sock
     """
-    from dfs.logs import start_logging
     from dfs.mountservice.service import run, unmount_all_mounts
+    from dfs.system.logs import start_logging
 
     start_logging("info")
     if unmount_all:

@@ -7,7 +7,7 @@ import click
 
 from dfs.cli.completion import node_names
 from dfs.cli.context import cluster_file, cluster_option, json_option
-from dfs.datadir import PROGRAMS
+from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
 
 ROLE_OF = {program: role for role, program in PROGRAMS.items()}
@@ -104,14 +104,14 @@ def format_(
     import trio
 
     from dfs.admin.local import ClusterDir, format_data, format_node
-    from dfs.admin.newcomers import JoiningNode, find_map
+    from dfs.admin.node_credentials import issue, store, store_role
     from dfs.admin.nodes import endpoint, served_before
-    from dfs.admin.papers import issue, store, store_role
-    from dfs.authority import read
+    from dfs.admin.self_join import JoiningNode, find_map
+    from dfs.auth.authority import read
     from dfs.cli.context import run
     from dfs.cluster.forks import GUIDE
     from dfs.cluster.map import METADATA
-    from dfs.datadir import DIRECTORIES, MARKER, read_map
+    from dfs.daemon.datadir import DIRECTORIES, MARKER, read_map
 
     if join is None:
         cluster = read_map(cluster_map)

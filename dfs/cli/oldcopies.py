@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> int:
     """The number of copies that a volume asked for in a past state; 0: as the cluster keeps."""
-    from dfs.client.data.redundancy import read_copies
+    from dfs.client.data.replication import read_copies
     from dfs.client.session.fixed import FixedSession
 
     info, deadline = await volumes.find(volume), volumes.session.deadline

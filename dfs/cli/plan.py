@@ -4,12 +4,12 @@ from typing import Any
 
 import click
 
+from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
 from dfs.cluster.placement import Balance, balance
 from dfs.cluster.tables import candidates as as_candidates
 from dfs.cluster.tables import place
-from dfs.hashing import PARTITIONS
 
 UNEVEN = 0.1  # a share that differs more from its ideal is worth a warning
 

@@ -8,7 +8,7 @@ import trio
 
 from dfs.cli.client import prefix_errors
 from dfs.cli.context import STANDARD_OUTPUT, explain, quorum_timeout, warn
-from dfs.cli.place import VolumeLocation
+from dfs.cli.location import VolumeLocation
 from dfs.client.diagnosis import VolumeSilent
 from dfs.errors import (
     AlreadyExists,

@@ -62,7 +62,7 @@ def recover(
     from dfs.admin import recovery
     from dfs.admin.local import ClusterDir
     from dfs.cluster.map import METADATA
-    from dfs.datadir import DIRECTORIES
+    from dfs.daemon.datadir import DIRECTORIES
 
     directory = None
     if data is None:
@@ -93,11 +93,11 @@ def recover(
 
 
 def _report(plan: "RecoveryPlan") -> None:
+    from dfs.base.formatting import local_time, printable
+    from dfs.base.hashing import PARTITIONS
+    from dfs.base.ids import SYSTEM_VOLUME
     from dfs.cli.status import print_table
     from dfs.cluster.map import CHUNK, METADATA
-    from dfs.hashing import PARTITIONS
-    from dfs.ids import SYSTEM_VOLUME
-    from dfs.words import local_time, printable
 
     name = plan.node.name
     click.echo(f"survivors: {', '.join(node.name for node in plan.after.nodes)}")

@@ -1,11 +1,11 @@
-"""`dfs.sizes` as types of options."""
+"""`dfs.base.sizes` as types of options."""
 
 from collections.abc import Callable
 
 import click
 
+from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import InvalidArgument
-from dfs.sizes import parse_bytes, parse_number
 
 
 def limit_of_bytes(text: str) -> int:

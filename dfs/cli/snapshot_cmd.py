@@ -80,7 +80,7 @@ def create(
       dfs snapshot create --at "yesterday 14:00" photos good
     """
     from dfs.cli.client import session_name
-    from dfs.client.past.kept import read_restore_points
+    from dfs.client.history.restore_points import read_restore_points
     from dfs.client.snapshots import create_snapshot, flush_volume
 
     if sync and at is not None:

@@ -7,18 +7,18 @@ from typing import Any
 import click
 
 from dfs.admin.status import collect
+from dfs.base.disk_limits import DiskLevel
+from dfs.base.formatting import count, human_size
+from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.client.diagnosis import grouped
 from dfs.cluster.domains import sharing_warning
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import METADATA
-from dfs.datadir import PROGRAMS
+from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import HOW_TO_START
-from dfs.hashing import PARTITIONS
-from dfs.limits import DiskLevel
 from dfs.version import describe
-from dfs.words import count, human_size
 
 WAITS = 5  # reasons shown
 

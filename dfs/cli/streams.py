@@ -19,12 +19,12 @@ from typing import BinaryIO, NamedTuple
 import trio
 from click import UsageError
 
+from dfs.base.codec import Buffer
 from dfs.cli.context import standard_stream
-from dfs.cli.outlet import OutputStream
+from dfs.cli.output import OutputStream
 from dfs.client.backup.format import TAIL, Cut, PartEnd, StreamHead, StreamReader
 from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
-from dfs.codec import Buffer
 from dfs.errors import InvalidArgument
 
 PIPE = 1 << 20  # bytes that a pipe is made to hold, where we may

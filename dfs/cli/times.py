@@ -2,10 +2,10 @@
 
 import click
 
-from dfs import durations
-from dfs.durations import format_duration
+from dfs.base import durations
+from dfs.base.durations import format_duration
+from dfs.base.formatting import local_time
 from dfs.errors import InvalidArgument
-from dfs.words import local_time
 
 __all__ = ["duration", "format_duration", "local_time"]
 
@@ -13,7 +13,7 @@ LONGEST = 200 * durations.YEAR  # times are stored as 64 bits of nanoseconds
 
 
 def duration(text: str) -> float:
-    """Seconds of a `dfs.durations` text; 0 for `never`.  Raises `click.BadParameter`."""
+    """Seconds of a `dfs.base.durations` text; 0 for `never`.  Raises `click.BadParameter`."""
     if text.strip().lower() == "never":
         return 0.0
     try:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.at import at_option
 from dfs.cli.completion import files, sources_to_get, sources_to_put
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
-from dfs.cli.place import LOCATION, VolumeLocation, is_location
+from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument
-from dfs.words import count, human_size
 
 _RECURSIVE = click.option("-r", "--recursive", is_flag=True, help="Copy directories recursively.")
 _PRESERVE = click.option(
@@ -140,7 +140,7 @@ def get(
     """
     from dfs.cli.client import volume
     from dfs.cli.download import GetTransfer
-    from dfs.cli.outlet import output_stream
+    from dfs.cli.output import output_stream
     from dfs.cli.problems import ErrorReporter
 
     volumes = {source.volume for source in sources}

@@ -8,9 +8,10 @@ from collections.abc import Callable
 
 import trio
 
+from dfs.base.formatting import printable
 from dfs.cli.client import prefix_errors
 from dfs.cli.context import standard_stream, warn
-from dfs.cli.place import VolumeLocation
+from dfs.cli.location import VolumeLocation
 from dfs.cli.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
@@ -19,7 +20,6 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.paths import real_path, resolve, resolve_parent
 from dfs.client.posix.namespace import RENAME_NOREPLACE
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
-from dfs.words import printable
 
 WORKERS = 12  # files on their way at once: their commits go out together
 PIECE = 4 << 20  # bytes read at once: what becomes a chunk

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.base.formatting import count, local_time
 from dfs.cli.completion import user_names, volume_grants, volume_names
 from dfs.cli.context import (
     cluster_file,
@@ -19,10 +20,9 @@ from dfs.cli.context import (
 )
 from dfs.cli.context import run as run_async
 from dfs.cli.times import duration
-from dfs.words import count, local_time
 
 if TYPE_CHECKING:
-    from dfs.grants import Grants
+    from dfs.auth.grants import Grants
 
 
 @click.group()
@@ -169,7 +169,7 @@ def add(
     Example:
       dfs user add alice --grant photos:rw --grant music:ro
     """
-    from dfs.grants import check_name
+    from dfs.auth.grants import check_name
 
     path = output or Path(f"{name}.dfs")
     if path.exists():
@@ -297,7 +297,7 @@ def rotate(cluster_path: str | None, output: Path | None, name: str) -> None:
 
     The user keeps all grants.
     """
-    from dfs.grants import check_name
+    from dfs.auth.grants import check_name
 
     path = output or Path(f"{name}.dfs")
     check_name(name)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import (
@@ -31,7 +32,6 @@ from dfs.cli.volumelist import (
     usage_as_dict,
 )
 from dfs.cli.volumeoptions import copies_option, history_option, quota_options
-from dfs.words import count, human_size
 
 if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
@@ -50,7 +50,7 @@ def volume() -> None:
 
 def _owner() -> tuple[int, int]:
     """Who a new volume belongs to, or he could not change it in his own mount: (uid, gid)."""
-    from dfs.rpc.identity import ACCOUNT
+    from dfs.auth.local_trust import ACCOUNT
 
     try:
         name = pwd.getpwuid(os.geteuid()).pw_name
@@ -98,7 +98,7 @@ def create(
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
     from dfs.cli.client import registry
-    from dfs.client.data.redundancy import validate_copies
+    from dfs.client.data.replication import validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.registry import check_name
 
@@ -171,7 +171,7 @@ def clone(
     """
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
-    from dfs.client.past.kept import SNAPSHOT, read_restore_points
+    from dfs.client.history.restore_points import SNAPSHOT, read_restore_points
     from dfs.client.snapshots import clone_volume
 
     if snapshot and at:
@@ -258,8 +258,8 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
     """Show the settings, usage and metadata replicas of a volume."""
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
-    from dfs.client.data.redundancy import read_copies
-    from dfs.volume.history import DEFAULT
+    from dfs.client.data.replication import read_copies
+    from dfs.volume.retention import DEFAULT
 
     async def work() -> dict[str, Any]:
         file = cluster_file(cluster_path)
@@ -346,7 +346,7 @@ def set_(
     from dfs.cli.client import registry
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
-    from dfs.client.data.redundancy import set_copies, validate_copies
+    from dfs.client.data.replication import set_copies, validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.session.session import open_session
     from dfs.client.usage import change_limits

@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING, Any
 
+from dfs.base.formatting import count, human_size
 from dfs.cli.times import local_time
-from dfs.words import count, human_size
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo

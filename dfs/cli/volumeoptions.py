@@ -5,8 +5,8 @@ from typing import Any, TypeVar
 
 import click
 
+from dfs.base.ids import MAX_COPIES
 from dfs.cli.sizes import limit_of_bytes, limit_of_files
-from dfs.ids import MAX_COPIES
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -32,7 +32,7 @@ def quota_options(command: F) -> F:
 
 def _policy(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     from dfs.errors import InvalidArgument
-    from dfs.volume.history import storable
+    from dfs.volume.retention import storable
 
     try:
         return None if text is None else storable(text)

@@ -7,14 +7,14 @@ import click
 import trio
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
+from dfs.base.formatting import human_size, printable
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
 from dfs.cli.status import print_table
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
-from dfs.datadir import PROGRAMS
+from dfs.daemon.datadir import PROGRAMS
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, NotFound
-from dfs.words import human_size, printable
 
 Found = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]
 

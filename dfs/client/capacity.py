@@ -1,7 +1,7 @@
 """What a client asks the cluster about itself now and then: a newer map, and free space.
 
 Space runs out in two ways.  File data needs W chunkservers with room; names, attributes and small
-files need a majority of the volume's homes whose disks are not at their limit (`dfs.limits`).  What
+files need a majority of the volume's homes whose disks are not at their limit (`dfs.base.disk_limits`).  What
 is left below the limit is for what gives space back, so a client that sees too few of them stops
 adding (`FileSystem.refuse`): a write then fails before it is acknowledged, while deleting, renaming
 and committing what was acknowledged go on.  That ends when not a byte is left for the homes'
@@ -22,13 +22,13 @@ from typing import Any, Protocol
 
 import trio
 
+from dfs.base.disk_limits import DiskLevel
 from dfs.client.connect import Cluster
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError
-from dfs.limits import DiskLevel
-from dfs.rpc.asking import all_answers
+from dfs.rpc.hedging import all_answers
 from dfs.rpc.latency import latencies_of
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ TIMEOUT = 5.0
 STALL_TIMEOUT = 0.5  # seconds that homes are given to say whether they can write
 LOOK_PATIENCE = 0.5  # seconds to wait for servers to say how full their disks are
 # Fields of `node.status`: whether the collector there gives something back (None: it is elsewhere);
-# its rounds so far, and the last if it found nothing (`metadata.collector.Collector.searched`).
+# its rounds so far, and the last if it found nothing (`dfs.metadata.collector.Collector.searched`).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
 ENOUGH = 4 << 20  # bytes: a chunkserver with less room may refuse the next chunk
 

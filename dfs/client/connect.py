@@ -11,25 +11,24 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random, SystemRandom
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import trio
 
+from dfs.auth.credentials import Credential, revocation_reason
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.clock import Clock, SystemClock
 from dfs.client.locality import is_here
-from dfs.clock import Clock, SystemClock
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
-from dfs.compat import moved_names
 from dfs.env import Rpc
 from dfs.errors import HOW_TO_START, ConfigError, DfsError, Forbidden, Unreachable, WrongCluster
-from dfs.rpc.asking import first_answer
 from dfs.rpc.blobs import BlobClient
-from dfs.rpc.credentials import Credential, revocation_reason
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import LocalTrust
+from dfs.rpc.grant_cache import UNKNOWN
+from dfs.rpc.hedging import first_answer
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import UnresponsiveNodes, unresponsive_nodes_of
-from dfs.rpc.users import UNKNOWN
-from dfs.usertext import split_pem
+from dfs.rpc.unresponsive import UnresponsiveNodes, unresponsive_nodes_of
+from dfs.system.usertext import split_pem
 
 FILE_FORMAT = 1
 CLUSTER_ID_SIZE = 16
@@ -40,8 +39,8 @@ SEED_TIMEOUT = 6.0  # seconds a seed is given to answer
 class ClusterRef:
     """Names a cluster: its id (16 bytes, empty = not known) and addresses to begin with.
 
-    `owner`: uid of who wrote the file that says so; he may run the daemons, see `dfs.rpc.identity`.
-    `credential`: who we are to other machines, see `dfs.rpc.credentials`.
+    `owner`: uid of who wrote the file that says so; he may run the daemons, see `dfs.auth.local_trust`.
+    `credential`: who we are to other machines, see `dfs.auth.credentials`.
     """
 
     seeds: tuple[str, ...]
@@ -245,7 +244,3 @@ async def connect(
         nursery.cancel_scope.cancel()
     if error is not None:
         raise error
-
-
-if not TYPE_CHECKING:  # COMPAT(0.1)
-    __getattr__ = moved_names(__name__)

@@ -14,8 +14,9 @@ from typing import TypeVar
 
 import trio
 
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.clock import SystemClock
 from dfs.client.connect import Cluster, ClusterRef, connect
-from dfs.clock import SystemClock
 from dfs.cluster.forks import GUIDE, Fork
 from dfs.cluster.map import METADATA
 from dfs.env import Priority, Rpc
@@ -30,8 +31,7 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import LocalTrust
-from dfs.rpc.users import UNKNOWN
+from dfs.rpc.grant_cache import UNKNOWN
 
 T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds

@@ -5,7 +5,7 @@ An inode-based POSIX file system on one session at one volume: no FUSE types, no
 the rights of its credentials).  Names are bytes, times nanoseconds, errors `FsError`.
 
 Every operation on names or attributes is committed before it returns; under the volume's delegation
-it is committed here, and `fsync` makes it durable (`dfs.client.session.delegation`).  File data is
+it is committed here, and `fsync` makes it durable (`dfs.client.session.write_lease`).  File data is
 written back: it is committed by `flush`, `fsync`, `release`, or a second after it was written (see
 `dfs.client.data.files`).  Looking (`lookup`, `getattr`, `readdir`) answers from the session's view,
 at most 1.5 s old; `open` first brings the view up to date, so that it sees whatever was closed
@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from dfs.buffers import immutable
+from dfs.base.buffers import immutable
+from dfs.base.codec import Buffer
+from dfs.base.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
@@ -33,16 +35,13 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
-from dfs.client.data.untold import WriteErrors
+from dfs.client.data.write_errors import WriteErrors
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.session.session import Session
-from dfs.codec import Buffer
-from dfs.compat import moved_names
 from dfs.errors import DfsError, FsError
-from dfs.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.locks import RangeLock
@@ -856,8 +855,5 @@ class FileSystem:
 
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]
-
-
 if not TYPE_CHECKING:  # COMPAT(0.1)
-    __getattr__ = moved_names(__name__)
-    __all__ += ["open_filesystem"]  # noqa: F822 - `__getattr__` provides it
+    __all__ += ["open_filesystem"]  # noqa: F822 - dfs.compat provides it

@@ -4,7 +4,7 @@
 2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), on the state
    that the tree and the journal's tail give together at one sequence number.
 3. C1: every chunk that the volume refers to has at least W good copies on its homes
-   (`dfs.client.chunks.copies`).
+   (`dfs.client.chunks.replica_check`).
 4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
 A check only reads, beside mounts that write.  A repair has the volume for itself, by an exclusive
@@ -14,7 +14,7 @@ transactions of a few hundred items, new ones first, so that one that is interru
 nothing and is taken up by the next; then it checks again.  Missing copies are made by the servers,
 and waited for.  What nobody can make good is listed with path, range and what to do.
 
-When nodes of the tree are lost on all homes, none of this can be done.  `dfs.client.past.salvage`
+When nodes of the tree are lost on all homes, none of this can be done.  `dfs.client.history.salvage`
 puts the volume together then, from past states and the journal, and the report tells what of it is
 older or gone; with `repair` the rest follows.
 
@@ -26,17 +26,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dfs.client.chunks.copies import ChunkReplicas, Progress, check_replicas, wait_repaired
+from dfs.base.formatting import local_time
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.chunks.replica_check import ChunkReplicas, Progress, check_replicas, wait_repaired
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
-from dfs.client.past.salvage import SalvageResult, lost_nodes, salvage
+from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
 from dfs.client.registry import VolumeInfo, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
-from dfs.cluster.chunkhomes import quorum
+from dfs.cluster.chunk_replicas import quorum
 from dfs.cluster.forks import ANY_JOURNAL
 from dfs.errors import Corrupt, FsError
-from dfs.ids import SYSTEM_VOLUME
 from dfs.volume import tree
 from dfs.volume.check import Findings, Range, check
 from dfs.volume.effects import PUT, Effect
@@ -45,7 +46,6 @@ from dfs.volume.nodecache import ALL, NodeCache
 from dfs.volume.repair import plan
 from dfs.volume.salvage import LOST_CHUNK, RevertedFile
 from dfs.volume.view import Txn
-from dfs.words import local_time
 
 FETCH = 256  # tree nodes asked for at once
 PASSES = 3  # of planning: what one finds may show more

@@ -10,8 +10,8 @@ import subprocess
 import unicodedata
 from pathlib import Path, PurePath
 
-from dfs import usertext
 from dfs.errors import ConfigError
+from dfs.system import usertext
 
 FILE, COMMAND = "DFS_KEY_FILE", "DFS_KEY_COMMAND"
 COMMAND_TIMEOUT = 60.0  # seconds; the command may prompt for a passphrase

@@ -19,16 +19,17 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack
+from typing import Any, NamedTuple, TypedDict, Unpack
 
 import trio
 
-from dfs.buffers import immutable
+from dfs.base.buffers import immutable
+from dfs.base.codec import Buffer
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
 from dfs.cluster.map import METADATA
-from dfs.codec import Buffer
-from dfs.compat import moved_names
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -40,10 +41,8 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.forkguard import ForkGuard
-from dfs.hashing import digest, partition_of
-from dfs.ids import USER_SPACE
-from dfs.rpc.silence import unresponsive_nodes_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.forkguard import ForkGuard
 
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 MAX_KEY = 1024  # bytes
@@ -292,7 +291,3 @@ class KV:
         if not self._silence:
             return nodes
         return sorted(nodes, key=partial(self._silence.avoids, METADATA))
-
-
-if not TYPE_CHECKING:  # COMPAT(0.1)
-    __getattr__ = moved_names(__name__)

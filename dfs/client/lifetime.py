@@ -9,8 +9,8 @@ import trio
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import DEADLINE, Session
-from dfs.client.session.succession import SessionRecovery
 
 
 @contextlib.asynccontextmanager

@@ -1,7 +1,7 @@
 """`dfs fsck --lost`: the files of which bytes are gone, found without reading any data.
 
 The items of a volume are gone through a page at a time, and servers are asked which of its chunks
-they hold (`dfs.client.chunks.copies.missing`).  Only when some are held by nobody a second look at
+they hold (`dfs.client.chunks.replica_check.missing`).  Only when some are held by nobody a second look at
 the items finds the names.  The volume may change meanwhile: what is written while this runs may be
 told or not.
 """
@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
-from dfs.client.chunks.copies import find_missing
+from dfs.base.formatting import count, human_size
+from dfs.client.chunks.replica_check import find_missing
 from dfs.client.connect import Cluster
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.volume import items
 from dfs.volume.check import Findings, Range
-from dfs.words import count, human_size
 
 PAGE = 4000  # items looked at in one step
 ASKED = 100_000  # chunks that are kept in memory until servers are asked for them

@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.formatting import count
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
-from dfs.cluster.change import (
+from dfs.cluster.change_plan import (
     Add,
     ChangePlan,
     Edit,
@@ -25,7 +27,7 @@ from dfs.cluster.change import (
     edit_fields,
     edit_from_fields,
 )
-from dfs.cluster.change import plan as make_plan
+from dfs.cluster.change_plan import plan as make_plan
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
@@ -41,8 +43,6 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.ids import CLUSTER_SPACE
-from dfs.words import count
 
 STAGED = b"map/staged"  # key of the register
 FORMAT = 1
@@ -102,7 +102,7 @@ class Membership:
         used: dict[tuple[str, int], int],
         disks: dict[tuple[str, int], tuple[int, int]] | None = None,
     ) -> ChangePlan:
-        """What the staged edits would do; the arguments are as for `dfs.cluster.change.plan`."""
+        """What the staged edits would do; the arguments are as for `dfs.cluster.change_plan.plan`."""
         staged = await self.staged()
         return make_plan(await self.newest(), staged.edits, used, disks)
 

@@ -7,26 +7,26 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import ClusterWatch, watching
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
-from dfs.client.data.redundancy import ReplicationFactor
+from dfs.client.data.replication import ReplicationFactor
 from dfs.client.diagnosis import answered, explain_silence, reached, silent_volume
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.restore_points import When, read_restore_points
 from dfs.client.lifetime import filesystem_of, open_filesystem
-from dfs.client.past.kept import When, read_restore_points
 from dfs.client.pins import reading
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.fixed import FixedSession
+from dfs.client.session.naming import make_session_name
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
-from dfs.client.session.succession import SessionRecovery
-from dfs.client.session.users import make_session_name
 from dfs.client.states import State
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
-from dfs.ids import SYSTEM_VOLUME
-from dfs.rpc.asking import first_answer
-from dfs.usertext import switched_on
+from dfs.rpc.hedging import first_answer
+from dfs.system.usertext import switched_on
 from dfs.volume import items
 
 if TYPE_CHECKING:

@@ -7,15 +7,14 @@ starts at the volume's root).  Nothing here is atomic beyond what the single ope
 import errno
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from dfs.base.codec import Buffer
+from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
-from dfs.codec import Buffer
-from dfs.compat import moved_names
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from dfs.volume.view import Txn
 
@@ -291,7 +290,3 @@ def _named(txn: Txn, ino: int) -> tuple[int, bytes] | None:
             if number == ino:
                 return parent, name
     return None
-
-
-if not TYPE_CHECKING:  # COMPAT(0.1)
-    __getattr__ = moved_names(__name__)

@@ -8,7 +8,7 @@ stopped.  If that one still runs, both work on the same volume, and the one that
 has created it: to the other it exists.
 
 Deleting ends the volume at its homes, which refuse while somebody uses it
-(`dfs.client.session.ending`), then removes its name and the list of its kept states.  Between the
+(`dfs.client.session.volume_deletion`), then removes its name and the list of its kept states.  Between the
 two the name stands for a volume that nobody can open; deleting it again goes on.  The volume's data
 is freed by garbage collection.
 """
@@ -20,12 +20,14 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from dfs.base.formatting import count
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.session.ending import mark_volume_deleted
 from dfs.client.session.flushing import flush_sessions
+from dfs.client.session.naming import summarize_sessions
 from dfs.client.session.session import DEADLINE, Session, open_session
-from dfs.client.session.users import summarize_sessions
+from dfs.client.session.volume_deletion import mark_volume_deleted
 from dfs.client.settings import VolumeSettings
 from dfs.cluster.map import METADATA
 from dfs.errors import (
@@ -38,12 +40,10 @@ from dfs.errors import (
     VolumeDeleted,
     VolumeNotFound,
 )
-from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.rpc.asking import all_answers
-from dfs.volume import entries, history, items
+from dfs.rpc.hedging import all_answers
+from dfs.volume import entries, items, retention
 from dfs.volume.items import DIR, Inode
 from dfs.volume.view import Txn
-from dfs.words import count
 
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -179,11 +179,11 @@ class Registry:
         return await self.session.transact(partial(complete, info=info, settings=settings))
 
     async def keep(self, name: str, policy: str) -> VolumeInfo:
-        """Change how much history is kept of a volume (`dfs.volume.history`).
+        """Change how much history is kept of a volume (`dfs.volume.retention`).
 
         States that the new policy does not ask for are given up within minutes.
         """
-        return await self.note(name, {history.PARAMETER: history.storable(policy)})
+        return await self.note(name, {retention.PARAMETER: retention.storable(policy)})
 
     async def note(self, name: str, params: dict[str, Any]) -> VolumeInfo:
         """Change what the registry has of a volume: parameters that sessions do not go by."""

@@ -18,17 +18,17 @@ they had not committed.
 from collections.abc import Callable
 from typing import Any
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import states
 from dfs.client.registry import PENDING, Registry, VolumeInfo, change_params
+from dfs.client.session.checkpoints import ForcedCheckpoint
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import ForcedCheckpoint
-from dfs.client.session.replacing import replace_tree
 from dfs.client.session.session import open_session
+from dfs.client.session.tree_replacement import replace_tree
 from dfs.client.settings import VolumeSettings, read_settings, tree_with
 from dfs.client.snapshots import check_there, find_snapshot, free_name, list_found, mark_now
 from dfs.client.states import State
 from dfs.errors import Fenced, InUse, NotFound
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from dfs.volume.view import Txn
 

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from dfs.client.posix.limits import limits_of
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import force_checkpoint
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import items, tree

@@ -22,9 +22,9 @@ from typing import Any, TypeVar
 
 from dfs.client import states
 from dfs.client.registry import PENDING, RECEIVED, ROOT, Registry, VolumeInfo, begin
+from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.flushing import flush_sessions
-from dfs.client.session.marking import ForcedCheckpoint, force_checkpoint
 from dfs.client.settings import current_settings_for, read_settings
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod

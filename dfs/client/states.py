@@ -2,7 +2,7 @@
 
 A *state* is a tree as it was at one entry of the volume's journal.  History keeps states by a
 policy and gives them up when room is needed; a *snapshot* is a state with a name, kept until
-somebody deletes it.  Whatever a listed state names is kept (`metadata/collect/README.md`).
+somebody deletes it.  Whatever a listed state names is kept (`metadata/gc/README.md`).
 
 The functions here run in transactions at the system volume.
 """

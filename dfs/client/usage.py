@@ -8,7 +8,7 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.data.quota import read_limits, read_usage, set_limits
-from dfs.client.data.redundancy import read_copies
+from dfs.client.data.replication import read_copies
 from dfs.client.diagnosis import grouped, ping_all, reason
 from dfs.client.registry import Registry
 from dfs.client.session.session import open_session

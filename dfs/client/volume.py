@@ -18,7 +18,8 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import BinaryIO
 
-from dfs.buffers import byte_view
+from dfs.base.buffers import byte_view
+from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
@@ -33,9 +34,8 @@ from dfs.client.paths import (
 from dfs.client.posix.attributes import Attr
 from dfs.client.posix.namespace import Caller
 from dfs.client.treeremoval import remove_tree
-from dfs.codec import Buffer
 from dfs.errors import FsError, InvalidArgument
-from dfs.forkguard import ForkGuard
+from dfs.system.forkguard import ForkGuard
 from dfs.volume.locks import END
 
 log = logging.getLogger(__name__)

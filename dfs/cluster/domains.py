@@ -9,9 +9,9 @@ one rack by default, and detect maps in which they have not.
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
+from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import ROLES
-from dfs.hashing import PARTITIONS
 
 
 class Labelled(Protocol):

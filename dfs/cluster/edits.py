@@ -1,7 +1,7 @@
 """What operators do to a cluster's members, as values, and the map that results.
 
-Edits are staged, looked at (`dfs.cluster.change.plan`) and applied together: `apply_edits` turns
-a list of them into one transition.  Each has a form for the wire and for storage: a `dfs.codec`
+Edits are staged, looked at (`dfs.cluster.change_plan.plan`) and applied together: `apply_edits` turns
+a list of them into one transition.  Each has a form for the wire and for storage: a `dfs.base.codec`
 tuple that starts with its verb.
 """
 
@@ -123,7 +123,7 @@ _NAMES = {verb: name for name, verb in _VERBS.items()}
 
 
 def edit_fields(edit: Edit) -> tuple[Any, ...]:
-    """The edit as a `dfs.codec` value."""
+    """The edit as a `dfs.base.codec` value."""
     return (_NAMES[type(edit)], *astuple(edit))
 
 

@@ -7,8 +7,8 @@ a side by itself: it stops garbage collection and reports the fork until an oper
 
 from typing import NamedTuple
 
+from dfs.base.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.cluster.map import ClusterMap
-from dfs.ids import MAP_JOURNAL, SYSTEM_VOLUME
 
 GUIDE = "docs/disaster-recovery.md"
 ANY_JOURNAL = b""

@@ -5,7 +5,7 @@ chain.  It *contains* the placement tables, one per role, `PARTITIONS` rows of N
 look-ups are indexing, and no two machines can disagree about a home because their logarithms do.
 
 Homes change in a *transition* (`dfs.cluster.node.Transition`) of a few epochs: `begin`, then
-`advance` for metadata (twice) and `finish_chunks`, each when `dfs.cluster.joint` says that nothing
+`advance` for metadata (twice) and `finish_chunks`, each when `dfs.cluster.joint_quorum` says that nothing
 can be lost.  The encoding is in `dfs.cluster.mapformat`.
 
 The module is longer than most because a map, all steps to its successor and all look-ups are one
@@ -16,6 +16,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
+from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
+from dfs.base.ids import NODE_BITS
 from dfs.cluster.address import nowhere
 from dfs.cluster.mapformat import MAX_VOTERS, decode, encode, validate
 from dfs.cluster.node import (
@@ -33,8 +35,6 @@ from dfs.cluster.placement import Calibrated, Placer
 from dfs.cluster.tables import candidates, differing, in_order, kept_weights, place, touch
 from dfs.cluster.voting import first_voters, next_voters
 from dfs.errors import ConfigError, Corrupt
-from dfs.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
-from dfs.ids import NODE_BITS
 
 __all__ = [
     "CHUNK",
@@ -246,7 +246,7 @@ class ClusterMap:
     def advance(self) -> "ClusterMap":
         """The next map, with the metadata side one phase on: 1 -> 2 -> done.
 
-        Whether that is safe is for `dfs.cluster.joint` to say.  Raises `ConfigError` if the
+        Whether that is safe is for `dfs.cluster.joint_quorum` to say.  Raises `ConfigError` if the
         metadata side is not in transition.
         """
         transition = self.transition

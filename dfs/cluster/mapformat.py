@@ -4,7 +4,7 @@ All of it is canonical, so that equal maps are equal bytes:
 
     b"dfsmap" | u16 format | body | BLAKE3-256 of everything before
 
-Format 1: the body is a `dfs.codec` tuple (epoch, prev_hash, cluster_id, (n, w, r, pw), nodes,
+Format 1: the body is a `dfs.base.codec` tuple (epoch, prev_hash, cluster_id, (n, w, r, pw), nodes,
 voters, banned, ((rows, changes) for metadata, (rows, changes) for chunks)); `rows` are big-endian
 u16 node numbers, row after row; `changes` is the epoch (u32) in which each partition's homes last
 changed, or one u32 if it is the same for all of them.
@@ -23,7 +23,9 @@ from dataclasses import astuple
 from struct import iter_unpack, pack, unpack
 from typing import TYPE_CHECKING, Any
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest
+from dfs.base.ids import NODE_BITS
 from dfs.cluster.address import is_address
 from dfs.cluster.eras import era_of
 from dfs.cluster.node import (
@@ -36,8 +38,6 @@ from dfs.cluster.node import (
     same_replicas,
 )
 from dfs.errors import ConfigError, Corrupt, RemoteProtocolError, WrongVersion
-from dfs.hashing import DIGEST_SIZE, PARTITIONS, digest
-from dfs.ids import NODE_BITS
 
 if TYPE_CHECKING:
     from dfs.cluster.map import ClusterMap

@@ -62,7 +62,7 @@ class Transition:
     """A change of homes under way, from the tables kept here (A) to the map's own (B).
 
     Metadata goes through two phases, each an epoch of its own, so that no write is lost and no read
-    is stale while nodes know different epochs (`dfs.cluster.joint`):
+    is stale while nodes know different epochs (`dfs.cluster.joint_quorum`):
 
     1. writes need W copies in A *and* in B, reads R answers in A;
     2. writes need W copies in A *and* in B, reads R answers in B.

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from dfs.hashing import PARTITIONS
+from dfs.base.hashing import PARTITIONS
 
 
 class Candidate(NamedTuple):

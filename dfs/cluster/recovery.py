@@ -8,13 +8,13 @@ ordinary transitions as nodes are added.  docs/disaster-recovery.md describes th
 from collections.abc import Collection
 from dataclasses import replace
 
+from dfs.base.hashing import PARTITIONS, digest, partition_of
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, Row, Transition
 from dfs.cluster.node import same_replicas
 from dfs.cluster.tables import place
 from dfs.errors import ConfigError
-from dfs.hashing import PARTITIONS, digest, partition_of
-from dfs.ids import SYSTEM_VOLUME
 
 
 def recovered(

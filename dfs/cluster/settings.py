@@ -1,6 +1,6 @@
 """What operators set for the whole cluster: a register of its own space, which any node reads.
 
-The register `map/settings` holds the `dfs.codec` tuple (format, {name: value}).  Without it all is
+The register `map/settings` holds the `dfs.base.codec` tuple (format, {name: value}).  Without it all is
 as by default, and names that a version does not know are kept when it writes.  Not in the cluster
 map, whose formats older nodes and mounts must be able to read.
 """
@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from dfs import codec
-from dfs.cluster.absence import OUT_AFTER
+from dfs.base import codec
+from dfs.cluster.mark_out import OUT_AFTER
 from dfs.errors import Corrupt, RemoteProtocolError, WrongVersion
 
 KEY = b"map/settings"

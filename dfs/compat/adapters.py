@@ -9,7 +9,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import limits
-from dfs.client.session.homes import VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import ConfigError, FsError
 from dfs.volume import items

@@ -4,10 +4,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from dfs.csi.identity import IdentityService
+from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import NodeLocation, NodeService
 from dfs.csi.server import serve, socket_of
 from dfs.csi.snapshots import SnapshotController
-from dfs.csi.turns import NamedLocks
 from dfs.csi.volumes import VolumeController
 from dfs.mountservice.client import MountService
 

@@ -10,8 +10,8 @@ not the same.  The name of a volume alone is an id, too, for people who write on
 import re
 from typing import NamedTuple
 
+from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
-from dfs.hashing import digest
 
 RECORD = "csi"  # the parameter of a volume that says what was asked for
 CREATOR = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows

@@ -14,12 +14,12 @@ import trio
 from dfs.admin.sharedfile import replace_file
 from dfs.client.opening import find_volume
 from dfs.csi import binds
-from dfs.csi.acting import CREDENTIAL, KEY, connect_as_caller
+from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
+from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess, require_fields
-from dfs.csi.turns import NamedLocks
 from dfs.csi.volumes import SHARED, is_shared
 from dfs.errors import ConfigError, DeadlineExceeded, Unreachable, VolumeNotFound
 from dfs.mountservice.client import MountRequest, MountService, MountStatus

@@ -9,7 +9,7 @@ from dfs.admin.fstab import program_arguments
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
-from dfs.volume import history
+from dfs.volume import retention
 
 log = logging.getLogger(__name__)
 
@@ -144,7 +144,7 @@ def _number(name: str, text: str) -> int:
 
 def _policy(_name: str, text: str) -> str:
     try:
-        return history.storable(text)
+        return retention.storable(text)
     except InvalidArgument as e:
         raise invalid(str(e)) from None
 
@@ -156,7 +156,7 @@ _FIXED = {
     "compress": (_flag, "compress"),
     ENCRYPT: (_flag, ENCRYPT),
 }
-_MUTABLE = {"history": (_policy, history.PARAMETER), "files": (_number, "quota_inodes")}
+_MUTABLE = {"history": (_policy, retention.PARAMETER), "files": (_number, "quota_inodes")}
 _FOREIGN = "csi.storage.k8s.io/"  # what Kubernetes tells, for people
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")
 
@@ -179,7 +179,7 @@ def claim(given: Mapping[str, str]) -> str:
     return "/".join(filter(None, (given.get(name) for name in CLAIM)))
 
 
-TOKEN_PREFIX = "after:"  # tokens begin with it, so that nobody's guess is one
+PAGE_PREFIX = "after:"  # tokens begin with it, so that nobody's guess is one
 
 
 def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
@@ -187,9 +187,9 @@ def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
     token, most = request.starting_token, request.max_entries
     if most < 0:
         raise invalid("max_entries is negative")
-    if token and not token.startswith(TOKEN_PREFIX):
+    if token and not token.startswith(PAGE_PREFIX):
         raise Refused("ABORTED", "starting_token is not valid: start again without one")
-    left = [item for item in items if not token or item[0] > token.removeprefix(TOKEN_PREFIX)]
+    left = [item for item in items if not token or item[0] > token.removeprefix(PAGE_PREFIX)]
     shown = left[:most] if most else left
     more = len(shown) < len(left)
-    return [value for _, value in shown], f"{TOKEN_PREFIX}{shown[-1][0]}" if more else ""
+    return [value for _, value in shown], f"{PAGE_PREFIX}{shown[-1][0]}" if more else ""

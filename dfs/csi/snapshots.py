@@ -13,12 +13,12 @@ from dfs.client import states
 from dfs.client.registry import CREATED, Registry, VolumeInfo
 from dfs.client.snapshots import create_snapshot, delete_snapshot
 from dfs.client.states import State
-from dfs.csi.acting import registry_as_caller as registry
+from dfs.csi.connection import registry_as_caller as registry
+from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import CREATOR, RECORD, SnapshotId, VolumeId, dfs_name
 from dfs.csi.refusal import invalid
 from dfs.csi.requests import page, require_fields
 from dfs.csi.sizes import record_size, snapshot_size
-from dfs.csi.turns import NamedLocks
 from dfs.csi.volumes import find, find_snapshot, flush_mounts, is_deleted, lasting_snapshots
 from dfs.errors import AlreadyExists, NotFound
 from dfs.volume.view import Txn

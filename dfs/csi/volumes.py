@@ -15,16 +15,17 @@ import trio
 
 from dfs.client.capacity import watching
 from dfs.client.connect import Cluster
-from dfs.client.data.redundancy import validate_copies
+from dfs.client.data.replication import validate_copies
 from dfs.client.encryption import check_servers, new_key
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
+from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
-from dfs.client.session.users import make_session_name
 from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
 from dfs.client.states import State, until
 from dfs.client.usage import change_limits
-from dfs.csi.acting import KEY, connect_as_caller
-from dfs.csi.acting import registry_as_caller as registry
+from dfs.csi.connection import KEY, connect_as_caller
+from dfs.csi.connection import registry_as_caller as registry
+from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import RECORD, SnapshotId, VolumeId, deleted_name, dfs_name
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
@@ -38,9 +39,8 @@ from dfs.csi.requests import (
     require_fields,
 )
 from dfs.csi.sizes import clone_size
-from dfs.csi.turns import NamedLocks
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
-from dfs.volume.history import PARAMETER as HISTORY
+from dfs.volume.retention import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
 

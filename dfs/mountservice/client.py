@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from dfs.errors import DeadlineExceeded, RemoteProtocolError, Unreachable, from_wire
-from dfs.mountservice.exchange import request_json
+from dfs.mountservice.http_client import request_json
 from dfs.mountservice.mount import MountRequest, MountStatus
 
 __all__ = ["SOCKET", "MountRequest", "MountService", "MountStatus"]

@@ -11,12 +11,12 @@ import threading
 from collections.abc import Iterable
 from pathlib import Path
 
-from dfs.admin.holders import MountCopy, copies, other_namespaces
+from dfs.admin.mount_users import MountCopy, copies, other_namespaces
 from dfs.admin.mounts import serving
 from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError
-from dfs.mountinfo import MountEntry, mounts, mounts_at
 from dfs.mountservice import nesting
+from dfs.system.mountinfo import MountEntry, mounts, mounts_at
 
 log = logging.getLogger(__name__)
 

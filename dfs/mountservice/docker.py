@@ -25,12 +25,12 @@ from typing import Any
 import trio
 
 from dfs.admin.sharedfile import replace_file
-from dfs.clock import Clock
+from dfs.base.clock import Clock
 from dfs.errors import AlreadyExists, ConfigError, DfsError, DiskFull, InUse, InvalidArgument
 from dfs.errors import NotFound as NoSuchVolume
-from dfs.mountservice.book import BOOT_ID
 from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
-from dfs.mountservice.keeper import MountManager
+from dfs.mountservice.manager import MountManager
+from dfs.mountservice.mount_list import BOOT_ID
 from dfs.mountservice.server import JsonHandler, Routes
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dfs.admin.fstab import program_arguments
+from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
-from dfs.sizes import parse_bytes, parse_number
 
 MAX_NAME_LENGTH = (
     63  # characters of a volume's name; a container's volume without one has 64 in Docker
@@ -98,7 +98,7 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
     One that is there already is taken as it is; raises `AlreadyExists` if it was made with other
     limits than are asked for, and `VolumeNotFound` if a folder of it is, and it is not there.
     """
-    from dfs.client.data.redundancy import validate_copies
+    from dfs.client.data.replication import validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume, registry
 

@@ -19,19 +19,19 @@ from typing import Protocol, TypeVar
 
 import trio
 
-from dfs import linux
 from dfs.admin.fstab import program_arguments
-from dfs.admin.holders import copies
 from dfs.admin.local import ClusterDir
+from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError
-from dfs.mountinfo import KIND, canonical, mounts_at
-from dfs.mountinfo import MountEntry as MountedThere
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.mount import MountRequest
-from dfs.usertext import split_pem, with_cluster
+from dfs.system import linux
+from dfs.system.mountinfo import KIND, canonical, mounts_at
+from dfs.system.mountinfo import MountEntry as MountedThere
+from dfs.system.usertext import split_pem, with_cluster
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.mountinfo import KIND, MountEntry
+from dfs.system.mountinfo import KIND, MountEntry
 
 DELETED = "//deleted"  # ends the root of a mount whose directory entry the kernel has dropped
 

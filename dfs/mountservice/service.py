@@ -9,16 +9,16 @@ from typing import Any
 import trio
 
 from dfs.admin.local import locked
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import InvalidArgument
-from dfs.mountservice.book import MountList
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import create, delete
-from dfs.mountservice.keeper import MountManager
 from dfs.mountservice.machine import LocalMountBackend
+from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
+from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.server import Routes, listen, serve
-from dfs.notify import READY, notify
+from dfs.system.systemd import READY, notify
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,8 @@ from typing import Any
 
 import trio
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
+from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import (
@@ -34,10 +35,9 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
-from dfs.hashing import digest, partition_of
 from dfs.rpc.budget import WriteBudget, WriteCharge
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import unresponsive_nodes_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024

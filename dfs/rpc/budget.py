@@ -13,7 +13,7 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
 from dfs.errors import Busy
 
 

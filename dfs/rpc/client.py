@@ -18,7 +18,9 @@ import trio
 from outcome import Error, Value
 from trio.lowlevel import Task, reschedule
 
-from dfs.clock import current_clock
+from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
+from dfs.auth.local_trust import VARIABLE, LocalTrust
+from dfs.base.clock import current_clock
 from dfs.cluster.address import is_local
 from dfs.env import Buffer, Buffers, Priority
 from dfs.errors import (
@@ -35,10 +37,8 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.rpc.breaker import BRIEF, CLOSED, CircuitBreaker
-from dfs.rpc.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
-from dfs.rpc.identity import VARIABLE, LocalTrust
-from dfs.rpc.secure import DoesNotEncrypt, TlsChannel
 from dfs.rpc.timers import Timer, Timers
+from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
 from dfs.wire.connection import Connection, ConnectionState, Event
 from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST

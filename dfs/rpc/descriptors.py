@@ -10,7 +10,7 @@ client closes its descriptor at once: until then the space is not free.  When th
 client sees that and closes all of them.  A descriptor that is still held is no danger for anybody's
 data: bytes are believed only when they match their digests.
 
-One message is one packet (SOCK_SEQPACKET), a `dfs.codec` tuple, golden in tests/data:
+One message is one packet (SOCK_SEQPACKET), a `dfs.base.codec` tuple, golden in tests/data:
 
     client    (1, number, token)    may I have this file?
     server    (1, number, True)     here it is: a descriptor, and perhaps a second one of the same
@@ -19,7 +19,7 @@ One message is one packet (SOCK_SEQPACKET), a `dfs.codec` tuple, golden in tests
 
 The token is what `chunk.door` answers to whoever may use the server's other methods: an abstract
 socket has no permissions of its own.  Whoever has it may read everything in those files, if he is
-also a user whom the server trusts (`dfs.rpc.identity`).
+also a user whom the server trusts (`dfs.auth.local_trust`).
 """
 
 import contextlib
@@ -33,9 +33,9 @@ from random import Random
 
 import trio
 
-from dfs.codec import pack, unpack
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, NotFound, RemoteProtocolError, Unreachable
-from dfs.rpc.identity import LocalTrust
 
 VERSION = 1
 CLIENTS = 256  # connections a server has at once

@@ -7,21 +7,21 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, current_task, wait_task_rescheduled
 
-from dfs.clock import Clock
+from dfs.auth.audit import AuditLog
+from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.clock import Clock
 from dfs.cluster.address import is_local
 from dfs.env import Buffer, Buffers, Handler, Priority
 from dfs.errors import ConfigError, LocalProtocolError, Unreachable
-from dfs.rpc.audit import AuditLog
 from dfs.rpc.budget import RequestBudget
 from dfs.rpc.client import OnReply, PendingRequest
-from dfs.rpc.credentials import Credential, RevocationCheck, never_revoked
-from dfs.rpc.identity import LocalTrust
+from dfs.rpc.grant_cache import GrantCache
+from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.pool import LinkPool
 from dfs.rpc.server import RpcServer
 from dfs.rpc.timers import Timers
 from dfs.rpc.transport import listening
-from dfs.rpc.turn import MessageBatch
-from dfs.rpc.users import GrantCache
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 
@@ -38,8 +38,8 @@ class RpcEndpoint:
 
     `epoch` gives the map epoch for requests whose caller names none.  `secret` must be the same at
     both ends; a server without one listens on loopback and unix sockets only, unless `insecure`.
-    `trust`: the users of this machine who may be at the other end, see `dfs.rpc.identity`.
-    `credential`: who we are to other machines, see `dfs.rpc.credentials`; `welcome` says which
+    `trust`: the users of this machine who may be at the other end, see `dfs.auth.local_trust`.
+    `credential`: who we are to other machines, see `dfs.auth.credentials`; `welcome` says which
     certificates, of clients and of servers, are revoked, and `users` what users may do.  `audit`
     records who did what.
     """

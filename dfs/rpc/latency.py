@@ -17,7 +17,7 @@ from math import inf
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
 from dfs.env import Priority, Rpc
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 

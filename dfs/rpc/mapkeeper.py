@@ -25,12 +25,12 @@ from typing import Any
 
 import trio
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
+from dfs.base.hashing import DIGEST_SIZE
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Deferred, Handler, Priority, Reply, RequestContext, Rpc
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
-from dfs.hashing import DIGEST_SIZE
 
 log = logging.getLogger(__name__)
 

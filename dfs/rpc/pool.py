@@ -9,11 +9,11 @@ from typing import Any
 
 import trio
 
+from dfs.auth.credentials import Credential, RevocationCheck, never_revoked
+from dfs.auth.local_trust import LocalTrust
 from dfs.env import Priority
 from dfs.rpc.breaker import CircuitBreaker
 from dfs.rpc.client import Link
-from dfs.rpc.credentials import Credential, RevocationCheck, never_revoked
-from dfs.rpc.identity import LocalTrust
 from dfs.rpc.timers import Timers
 from dfs.wire.connection import Connection
 

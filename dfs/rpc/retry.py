@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import trio
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
 
 T = TypeVar("T")

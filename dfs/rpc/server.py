@@ -30,7 +30,19 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dfs.clock import Clock
+from dfs.auth.audit import AuditLog
+from dfs.auth.credentials import (
+    FILE,
+    OPERATOR,
+    OPERATORS,
+    USER,
+    Credential,
+    PeerIdentity,
+    RevocationCheck,
+)
+from dfs.auth.grants import FOR_OPERATORS
+from dfs.auth.local_trust import LocalTrust, find_user, is_loopback
+from dfs.base.clock import Clock
 from dfs.env import Deferred, Handler, Reply, RequestContext
 from dfs.errors import (
     Busy,
@@ -42,31 +54,19 @@ from dfs.errors import (
     Unreachable,
     to_wire,
 )
-from dfs.grants import FOR_OPERATORS
-from dfs.rpc.audit import AuditLog
 from dfs.rpc.budget import ConnectionShare, RequestBudget
 from dfs.rpc.client import FEW, first_error
-from dfs.rpc.credentials import (
-    FILE,
-    OPERATOR,
-    OPERATORS,
-    USER,
-    Credential,
-    PeerIdentity,
-    RevocationCheck,
-)
-from dfs.rpc.identity import LocalTrust, find_user, is_loopback
-from dfs.rpc.secure import HANDSHAKE, TlsChannel
+from dfs.rpc.grant_cache import GrantCache
+from dfs.rpc.message_batch import MessageBatch
+from dfs.rpc.tls import HANDSHAKE, TlsChannel
 from dfs.rpc.transport import Channel, accept, explain, peek
-from dfs.rpc.turn import MessageBatch
-from dfs.rpc.users import GrantCache
 from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import CHECKS, SENDERS
 from dfs.wire.connection import Connection, ConnectionState, Event, encode_value
 from dfs.wire.frame import ERROR, REPLY, REQUEST
 
 if TYPE_CHECKING:
-    from dfs.grants import Grants
+    from dfs.auth.grants import Grants
 
 log = logging.getLogger(__name__)
 

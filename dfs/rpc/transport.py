@@ -18,9 +18,9 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
-from dfs import linux
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
-from dfs.poller import current_poller
+from dfs.system import linux
+from dfs.system.poller import current_poller
 from dfs.wire.connection import Connection, Event
 
 _BACKLOG = 1024
@@ -280,7 +280,7 @@ class Channel:
     async def deliver(self, handle: Callable[[list[Event]], bool]) -> None:
         """Hand events to a function while it `trickles` and that says True; raises as `receive`.
 
-        The task need not be woken for them: see `dfs.poller`.
+        The task need not be woken for them: see `dfs.system.poller`.
         """
         connection = self.connection
 

@@ -9,8 +9,8 @@ equal a recount); the caller adds V3 (tree) and C1 (chunk copies), which need mo
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from dfs.volume.items import Inode
 

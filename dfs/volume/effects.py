@@ -20,7 +20,7 @@ journal through it and checkpoints fold the journal through it.
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
 from dfs.volume import entries
 from dfs.volume.items import GROUP_SIZE
 

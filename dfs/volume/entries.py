@@ -31,16 +31,16 @@ Each grant, return, revocation and close of the holder makes the delegation's ep
 
 from typing import Any, NamedTuple
 
-from dfs.codec import Buffer, pack, unpack
+from dfs.base.codec import Buffer, pack, unpack
+from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
-from dfs.ids import SessionId
 
 VERSION = 1
-# Nonces of sessions whose commits tell a round (`metadata/collect/README.md`) begin with this.
+# Nonces of sessions whose commits tell a round (`metadata/gc/README.md`) begin with this.
 REPORTS_GC_CYCLE = b"rnd1"
 # And those of sessions that also tell which files without a name they have open.
 REPORTS_ORPHANS = REPORTS_GC_CYCLE + b"hld"
-# And those that may lock files, too, and tell what they have (`dfs.metadata.home.locking`).
+# And those that may lock files, too, and tell what they have (`dfs.metadata.leader.lock_service`).
 REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN = "foreign"

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
 from dfs.volume.items import (
     EXTENT,

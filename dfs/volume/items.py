@@ -36,9 +36,9 @@ overlap; what no extent covers reads as zeros.
 import struct
 from typing import Any
 
-from dfs.codec import Buffer, pack, unpack
+from dfs.base.codec import Buffer, pack, unpack
+from dfs.base.hashing import hash64
 from dfs.errors import Corrupt, DfsError
-from dfs.hashing import hash64
 
 VERSION = 1
 MAX_ITEM = 64 << 10  # bytes of key and value together

@@ -1,7 +1,7 @@
 """Advisory locks on files, as `flock` and `fcntl` have them: who holds what, and who waits for it.
 
-A `LockTable` is kept by the volume's home for all sessions (`dfs.metadata.home.locking`), and by a
-client for the programs on its own machine (`dfs.client.session.locks`).  What holds:
+A `LockTable` is kept by the volume's home for all sessions (`dfs.metadata.leader.lock_service`), and by a
+client for the programs on its own machine (`dfs.client.session.lock_client`).  What holds:
 
 - Owners exclude each other; one owner never excludes itself.  To lock what he has already changes
   its kind, to unlock a part leaves the rest.
@@ -19,7 +19,7 @@ from bisect import insort
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from dfs.ids import Ino, SessionId
+from dfs.base.ids import Ino, SessionId
 
 SHARED, EXCLUSIVE = 0, 1  # F_RDLCK and F_WRLCK of Linux
 END = (1 << 63) - 1  # the last byte of a lock that reaches to the end of the file, however it grows

@@ -18,9 +18,9 @@ from functools import lru_cache
 
 from blake3 import blake3
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import digest, digest_parts
 from dfs.errors import Corrupt, DfsError
-from dfs.hashing import digest, digest_parts
 
 MAGIC = b"dfst"
 VERSION = 1

@@ -22,8 +22,8 @@ gone is not replaced (the target of a link).  `dfs.volume.check` still tells tho
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import Corrupt
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from dfs.volume.effects import DELETE, PUT, Effect
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode

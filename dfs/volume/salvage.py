@@ -17,9 +17,9 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from dfs.base.hashing import digest_parts
+from dfs.base.ids import COUNTER_BITS, SessionId
 from dfs.errors import Corrupt
-from dfs.hashing import digest_parts
-from dfs.ids import COUNTER_BITS, SessionId
 from dfs.volume import effects, items
 from dfs.volume.check import Findings, check
 from dfs.volume.effects import PATCH, PUT, Effect

@@ -8,10 +8,10 @@ or grow without bound, is refused here, with the reason.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import DIGEST_SIZE
+from dfs.base.ids import MAX_COPIES
 from dfs.errors import DfsError, InvalidArgument
-from dfs.hashing import DIGEST_SIZE
-from dfs.ids import MAX_COPIES
 from dfs.volume import items
 from dfs.volume.effects import (
     ADD,

@@ -19,15 +19,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.volume import effects, entries, tree
+from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import DELETE, DELETE_RANGE, PATCH, PUT, Change, Effect
 from dfs.volume.items import GROUP_SIZE, group_end
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.overlay import Item, Overlay
 from dfs.volume.validation import RANGES
-from dfs.volume.window import ConflictWindow
 
 __all__ = ["Missing", "NodeCache", "Txn", "View"]
 

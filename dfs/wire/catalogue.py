@@ -1,6 +1,6 @@
 """The table of all RPC methods: their senders, arguments and results.
 
-Arguments and results are tuples of `dfs.codec` values. A method may only be extended by appending
+Arguments and results are tuples of `dfs.base.codec` values. A method may only be extended by appending
 optional arguments; a change of meaning needs a new name.
 
 `python -m dfs.wire.catalogue` generates dfs/wire/README.md from this table.
@@ -69,17 +69,17 @@ ROOMS = {
     "Blobs": "Metadata nodes store blobs, which are immutable and named by their hash.",
     "Journals": "Metadata nodes replicate journals through these methods; see "
     "[journals](../../metadata/journal/README.md).",
-    "Registers": "A register is an entry of the key-value store. Its [design note](../../metadata/registers/README.md) "
+    "Registers": "A register is an entry of the key-value store. Its [design note](../../metadata/kv/README.md) "
     'defines the consistency levels. Errors of `kv.*`: NoQuorum (details: wanted, {node: "ok" or the '
     "reason}), TooManySiblings, DiskFull, Busy.",
     "Volumes": "Any replica of a volume accepts these requests. A follower forwards them to the leader (`owner`) and "
     "increments `hops`. While a session holds the write lease (`delegation`), `vol.sync` and other sessions' "
     "`vol.open`, `vol.commit` and `vol.watch` make the leader recall it. Those requests wait for up to a "
     "second and then fail with Busy, and the client retries. See [the leader's design "
-    "note](../../metadata/home/README.md).",
+    "note](../../metadata/leader/README.md).",
     "Intents": "The members of a volume's journal serve these methods; see [the intent "
     "log](../../metadata/intents/README.md).",
-    "Collection": "These methods belong to [garbage collection](../../metadata/collect/README.md).",
+    "Collection": "These methods belong to [garbage collection](../../metadata/gc/README.md).",
     "Synchronisation": "Metadata nodes use these methods for [anti-entropy](../../metadata/sync/README.md). The header carries "
     "the map epoch. For registers, both nodes must be replicas of the partitions in the receiver's map. "
     "Errors: NotHome, StaleEpoch.",
@@ -107,7 +107,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "work), errors ((text, count), ...) for the operator, and workers ((name, state, progress, last error), "
             "...).\n"
             'Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level ("ok", "near", '
-            '"backfill" or "full"; see `dfs.limits`).\n'
+            '"backfill" or "full"; see `dfs.base.disk_limits`).\n'
             "Metadata nodes add volumes ((volume, seq, owner), ...), forks ((volume, node, node), ...) and "
             "needs_nodes (how many metadata nodes must run before this one serves requests). While a node is down, "
             "the node that marks nodes out adds redundancy: out_after, away ((number, role, seconds), ...), back (the "
@@ -120,7 +120,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             ANYBODY,
             (),
             "(({name: value}, ...),)",
-            "Returns the state of the background workers; see `dfs.workers.STATUS`.",
+            "Returns the state of the background workers; see `dfs.daemon.workers.STATUS`.",
         ),
         "node.steer": RpcMethod(
             OPERATOR,
@@ -150,7 +150,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(((epoch, digest, stamp_ns, note), ...),)",
             "Lists the maps that this node still stores.",
         ),
-        "map.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint.MetadataProgress`"),
+        "map.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint_quorum.MetadataProgress`"),
         "map.waiting": RpcMethod(
             ANYBODY, (), "(epoch, (metadata_phase, chunk_phase), (reason, ...), drives)"
         ),
@@ -467,7 +467,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             PROGRAM,
             (_VOLUME, _SID, ("no", number(1)), ("have", COUNT), ("whole", COUNT), ("asks", many("asks")), _HOPS),
             "(outcomes or None, epoch, seq, ((seq, entry), ...), owner)",
-            "Takes, releases or tests file locks; `dfs.volume.lockasks` defines asks and outcomes. A session numbers "
+            "Takes, releases or tests file locks; `dfs.volume.lock_requests` defines asks and outcomes. A session numbers "
             "these requests, has one in flight, and repeats it until it gets a reply.\n"
             "Outcomes of None mean that the leader does not know the session's locks and did nothing. The session "
             "then sends all its locks, and sets `whole` to the number returned in place of the epoch. `whole` is 0 in "
@@ -621,7 +621,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (),
             "(collects, {name: value}, {name: value})",
             "Returns whether this node runs the collector, the report of its last GC cycle "
-            "(`dfs.metadata.collect.round.Report`), and the state of the worker.",
+            "(`dfs.metadata.gc.cycle.Report`), and the state of the worker.",
         ),
         "gc.run": RpcMethod(
             OPERATOR,
@@ -641,7 +641,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             ANYBODY,
             (("prefix", BYTES),),
             "(({name: value}, ...) or None,)",
-            "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.collect.counts.RefCounts.about`). None "
+            "Describes the chunks whose IDs start with `prefix` (`dfs.metadata.gc.refcounts.RefCounts.about`). None "
             "means that this node does not run the collector.",
         ),
         "gc.round": RpcMethod(
@@ -723,7 +723,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Stores a chunk after verifying all of it. With `durable`, the server calls fdatasync before it replies. "
             "`copy` marks a put from another server, which keeps its `stamp`, and which is ignored if the collector "
             "deleted the chunk at or after `stamp`. A client's put gets the server's own time instead. `round` is the "
-            "GC cycle that a client's put is stamped with (`dfs/rounds.py`), or 0 before the first cycle. Errors: "
+            "GC cycle that a client's put is stamped with (`dfs/base/gc_epochs.py`), or 0 before the first cycle. Errors: "
             "Corrupt, DiskFull, StaleEpoch.",
             needed=3,
             data="the encoded chunk",
@@ -814,7 +814,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "`fenced` is in progress. The partitions are those with a chunk that awaits repair here and that another "
             "server may have.",
         ),
-        "chunk.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint.ChunkProgress`"),
+        "chunk.progress": RpcMethod(NODE, (), "fields of `dfs.cluster.joint_quorum.ChunkProgress`"),
     },
 }  # fmt: skip
 
@@ -834,12 +834,12 @@ def page() -> str:
         "",
         "`python -m dfs.wire.catalogue` generates this page from the table that servers use to validate requests.",
         "",
-        "Arguments and results are tuples of `dfs.codec` values, and arguments in brackets are optional. A method may only be",
+        "Arguments and results are tuples of `dfs.base.codec` values, and arguments in brackets are optional. A method may only be",
         "extended by appending optional arguments; a change of meaning needs a new name. A node is identified by its number in",
         "the cluster map, and a volume by a 16-byte ID. Hashes are 32-byte BLAKE3 digests.",
         "",
         "Each entry names the permitted senders: clients (mounts, commands and programs), operators or nodes. The one-way",
-        "message `swim` is described in [the gossip design note](../cluster/GOSSIP.md).",
+        "message `swim` is described in [the gossip design note](../gossip/README.md).",
     ]
     for title, methods in METHODS.items():
         lines += ["", f"## {title}", ""]

@@ -18,7 +18,7 @@ from enum import Enum
 from hmac import compare_digest
 from typing import Any, NamedTuple
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
 from dfs.errors import (
     DfsError,
     LocalProtocolError,

@@ -27,10 +27,10 @@ one scratch buffer; a large frame gets a buffer of its own which the socket fill
 from collections.abc import Sequence
 from struct import Struct
 
-from dfs.buffers import allocate
-from dfs.codec import Buffer
+from dfs.base.buffers import allocate
+from dfs.base.codec import Buffer
+from dfs.base.hashing import crc32
 from dfs.errors import DfsError, LocalProtocolError, RemoteProtocolError, WrongVersion
-from dfs.hashing import crc32
 
 Buffers = Buffer | Sequence[Buffer]
 

@@ -5,12 +5,12 @@ killed, costs nothing: there is none to read then.
 
 One worker at a time listens: it reads a request and runs its handler.  Most are answered without
 waiting, and then it reads the next one, without a pass of the scheduler.  A handler that does wait
-says so first (`pass_on`, called by `dfs.fuse.listen.first_wait`), and another worker listens from
+says so first (`pass_on`, called by `dfs.fuse.pyfuse.listen.first_wait`), and another worker listens from
 then on: one that rests, or a new one as long as there are fewer than `WORKERS`.  When all of them
 wait no request is taken: programs wait then, and their data in their own memory.  A handler that
 may wait for other requests (`NESTING`) always gets a successor, or it could wait for ever.  Between
 a read and a handler's first wait nothing else runs, so all workers share one buffer.  While the
-listener waits for a request it also takes the answers of the cluster (`dfs.poller`).
+listener waits for a request it also takes the answers of the cluster (`dfs.system.poller`).
 
 A request that only waits for a commit (`beginners`) needs no worker at all: whoever learns that the
 commit has taken place answers it, in the same step.  Only if that is not the outcome it is handled.
@@ -31,14 +31,14 @@ from typing import Any
 
 import trio
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
+from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.desk import RequestBuffer
-from dfs.fuse.kernel.eagerness import BusyPoller
-from dfs.fuse.kernel.protocol import InitFeature, Opcode
+from dfs.fuse.kernel.busy_poll import BusyPoller
+from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import INTERRUPTIBLE, NESTING, CallbackHandler, Handler, Head
-from dfs.poller import current_poller
+from dfs.fuse.protocol import InitFeature, Opcode
+from dfs.system.poller import current_poller
 
 log = logging.getLogger(__name__)
 

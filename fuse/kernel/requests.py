@@ -11,21 +11,21 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.errors import DfsError
-from dfs.fuse.answering import errno_through_handle, through_handle
+from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
-from dfs.fuse.kernel import answers
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import KernelLock
-from dfs.fuse.kernel.protocol import InitFeature, Opcode
-from dfs.fuse.listen import first_wait
-from dfs.fuse.ofd import wait_for_lock
-from dfs.fuse.validity import ListingCache
+from dfs.fuse.handlers.wrapper import errno_through_handle, through_handle
+from dfs.fuse.kernel import replies
+from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.ofd import wait_for_lock
+from dfs.fuse.protocol import InitFeature, Opcode
+from dfs.fuse.pyfuse.listen import first_wait
 
 if TYPE_CHECKING:
-    from dfs.fuse.operations import Operations
+    from dfs.fuse.handlers.operations import Operations
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +139,7 @@ class RequestDecoder:
     async def lookup(self, head: Head, body: memoryview) -> Buffer:
         """A name; the answer is an entry."""
         found = await self._operations.lookup(head[3], _name(body), _caller(head))
-        return answers.entry(found)
+        return replies.entry(found)
 
     async def forget(self, head: Head, body: memoryview) -> None:
         """A count of references that are given back."""
@@ -155,24 +155,24 @@ class RequestDecoder:
         """A name, mode and device."""
         mode, rdev, umask = wire.MKNOD_IN.unpack_from(body)
         name, who = _name(body, wire.MKNOD_IN.size), _caller(head, umask)
-        return answers.entry(await self._operations.mknod(head[3], name, mode, rdev, who))
+        return replies.entry(await self._operations.mknod(head[3], name, mode, rdev, who))
 
     async def mkdir(self, head: Head, body: memoryview) -> Buffer:
         """A name and mode."""
         mode, umask = wire.MKDIR_IN.unpack_from(body)
         name, who = _name(body, wire.MKDIR_IN.size), _caller(head, umask)
-        return answers.entry(await self._operations.mkdir(head[3], name, mode, who))
+        return replies.entry(await self._operations.mkdir(head[3], name, mode, who))
 
     async def symlink(self, head: Head, body: memoryview) -> Buffer:
         """A name and what it leads to."""
         name, target = _names(body)
-        return answers.entry(await self._operations.symlink(head[3], name, target, _caller(head)))
+        return replies.entry(await self._operations.symlink(head[3], name, target, _caller(head)))
 
     async def link(self, head: Head, body: memoryview) -> Buffer:
         """Another name of an inode."""
         (ino,) = wire.LINK_IN.unpack_from(body)
         name = _name(body, wire.LINK_IN.size)
-        return answers.entry(await self._operations.link(ino, head[3], name, _caller(head)))
+        return replies.entry(await self._operations.link(ino, head[3], name, _caller(head)))
 
     async def readlink(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is what it leads to."""
@@ -212,31 +212,31 @@ class RequestDecoder:
             found = await self._operations.getattr(head[3], _caller(head), opened)
         except FUSEError as e:
             raise FUSEError(errno_through_handle(e.errno) if opened else e.errno) from None
-        return answers.attributes(found)
+        return replies.attributes(found)
 
     async def statx(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is attributes and a birth time, whatever is asked for."""
-        return answers.statx(*await self._operations.statx(head[3], _caller(head)))
+        return replies.statx(*await self._operations.statx(head[3], _caller(head)))
 
     async def setattr(self, head: Head, body: memoryview) -> Buffer:
         """New attributes; where a time is to be now, the kernel has filled in its own."""
         valid, handle, size, *times, mode, uid, gid = wire.SETATTR_IN.unpack_from(body)
-        new: Any = answers.ReplyAttributes()
+        new: Any = replies.ReplyAttributes()
         new.st_mode, new.st_uid, new.st_gid, new.st_size = mode, uid, gid, size
         atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns = times
-        new.st_atime_ns = atime * answers.NS + atime_ns
-        new.st_mtime_ns = mtime * answers.NS + mtime_ns
-        new.st_ctime_ns = ctime * answers.NS + ctime_ns
+        new.st_atime_ns = atime * replies.NS + atime_ns
+        new.st_mtime_ns = mtime * replies.NS + mtime_ns
+        new.st_ctime_ns = ctime * replies.NS + ctime_ns
         through = handle if valid & wire.SET_HANDLE else None
         with nullcontext() if through is None else through_handle():
             changed = await self._operations.setattr(
                 head[3], new, _Fields(valid), through, _caller(head)
             )
-        return answers.attributes(changed)
+        return replies.attributes(changed)
 
     async def statfs(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is for statvfs(3)."""
-        return answers.statfs(await self._operations.statfs(_caller(head)))
+        return replies.statfs(await self._operations.statfs(_caller(head)))
 
     async def access(self, head: Head, body: memoryview) -> Buffer:
         """What access(2) is asked for."""
@@ -275,20 +275,20 @@ class RequestDecoder:
     async def open(self, head: Head, body: memoryview) -> Buffer:
         """Flags of open(2); the answer is a handle."""
         flags, _ = wire.OPEN_IN.unpack_from(body)
-        return answers.opened(await self._operations.open(head[3], flags, _caller(head)))
+        return replies.opened(await self._operations.open(head[3], flags, _caller(head)))
 
     async def create(self, head: Head, body: memoryview) -> Buffer:
         """A name, mode and flags of open(2); the answer is an entry and a handle."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
         name, who = _name(body, wire.CREATE_IN.size), _caller(head, umask)
         info, made = await self._operations.create(head[3], name, mode, flags, who)
-        return answers.entry(made) + answers.opened(info)
+        return replies.entry(made) + replies.opened(info)
 
     async def tmpfile(self, head: Head, body: memoryview) -> Buffer:
         """The same without a name."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
         info, made = await self._operations.tmpfile(head[3], mode, flags, _caller(head, umask))
-        return answers.entry(made) + answers.opened(info)
+        return replies.entry(made) + replies.opened(info)
 
     async def read(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, offset and length; the answer is less only at the end of the file."""
@@ -366,7 +366,7 @@ class RequestDecoder:
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, cookie and length; the answer is entries."""
         handle, cookie, room, *_ = wire.READ_IN.unpack_from(body)
-        page = answers.DirectoryPage(room)
+        page = replies.DirectoryPage(room)
         await self._operations.readdir(handle, cookie, page)
         return b"".join(page.parts)
 

@@ -4,22 +4,23 @@ import os
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from dfs.codec import Buffer
-from dfs.fuse.kernel import answers, mounting, notices
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.desk import RequestBuffer
+from dfs.base.codec import Buffer
+from dfs.fuse import notifications
+from dfs.fuse import protocol as wire
+from dfs.fuse.kernel import mounting, replies
 from dfs.fuse.kernel.loop import RequestLoop
+from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.transport import FuseTransport
 
 if TYPE_CHECKING:
-    from dfs.fuse.operations import Operations
+    from dfs.fuse.handlers.operations import Operations
 
 
 class KernelTransport(FuseTransport):
     """Mounts, and serves with a `RequestLoop`."""
 
-    forms = answers.FORMS
+    forms = replies.FORMS
     _loop: RequestLoop | None = None
     _mountpoint = ""
 
@@ -78,11 +79,11 @@ class KernelTransport(FuseTransport):
 
     def invalidate_inode(self, ino: int, *, attr_only: bool = False) -> None:
         """FUSE_NOTIFY_INVAL_INODE."""
-        notices.invalidate_inode(self.device, ino, attr_only=attr_only)
+        notifications.invalidate_inode(self.device, ino, attr_only=attr_only)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """FUSE_NOTIFY_INVAL_ENTRY."""
-        notices.invalidate_entry(self.device, parent, name)
+        notifications.invalidate_entry(self.device, parent, name)
 
     @property
     def expires(self) -> bool:
@@ -91,4 +92,4 @@ class KernelTransport(FuseTransport):
 
     def store(self, ino: int, offset: int, data: Buffer) -> None:
         """FUSE_NOTIFY_STORE."""
-        notices.store(self.device, ino, offset, data)
+        notifications.store(self.device, ino, offset, data)

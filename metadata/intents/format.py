@@ -22,10 +22,10 @@ without intents follows the last one when the log falls idle, to say so of that 
 from struct import Struct
 from typing import Any, NamedTuple
 
-from dfs.buffers import PAGE
-from dfs.codec import pack, unpack
+from dfs.base.buffers import PAGE
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import crc32
 from dfs.errors import Corrupt
-from dfs.hashing import crc32
 
 MAGIC, FORMAT = b"dfsintn\n", 1
 SALT = 16  # bytes

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from dfs.buffers import PAGE, allocate_aligned
+from dfs.base.buffers import PAGE, allocate_aligned
 from dfs.env import Deferred, Disk, DiskFile, Reply
 from dfs.errors import Busy, Corrupt, DiskFull, NotFound, StoreFailed
-from dfs.metadata.home.replay import Intent
 from dfs.metadata.intents import format as frames
+from dfs.metadata.leader.replay import Intent
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ class IntentRing:
                 self._keep(StoredIntent(volume, Intent(*intent), frame.at))
         newest = chain[-1]
         self._last, self._next, self._spent = newest.at, newest.end, not self.intents
-        # The next frame will say that this one is durable: see `dfs.affirm`.
+        # The next frame will say that this one is durable: see `dfs.disk.resync`.
         self._fill(data[newest.at % self._size :][: newest.end - newest.at])
         self._write()
 

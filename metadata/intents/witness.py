@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dfs.base.codec import unpack
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.codec import unpack
 from dfs.env import Deferred, Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, DfsError, DiskFull, NotHome, StoreFailed, UnknownMethod
-from dfs.metadata.home.replay import Intent
-from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.intents import format as frames
 from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.leader.replay import Intent
+from dfs.metadata.leader.routing import VolumeDispatcher
 
 log = logging.getLogger(__name__)
 

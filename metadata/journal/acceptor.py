@@ -7,7 +7,6 @@ and never the proposer: `PaxosReplica` tells that one of higher ballots first.
 Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
 """
 
-from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACK,
@@ -19,7 +18,8 @@ from dfs.metadata.journal.messages import (
     SEND,
     PaxosStep,
 )
-from dfs.metadata.journal.state import ENTRY, PROMISED, AcceptedEntry, Ballot, chain
+from dfs.metadata.journal.records import ENTRY, PROMISED, AcceptedEntry, Ballot, chain
+from dfs.metadata.journal.replica_state import ReplicaState
 
 
 class Acceptor:

@@ -7,11 +7,11 @@ and proves something to those who waited when it started; who comes later gets t
 
 from collections.abc import Callable, Iterable
 
-from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.messages import CONFIRM, SEND, PaxosStep, Ticket
 from dfs.metadata.journal.quorum import JournalQuorum
-from dfs.metadata.journal.resending import RESEND, RoundTime
-from dfs.metadata.journal.state import NO_BALLOT, Ballot
+from dfs.metadata.journal.records import NO_BALLOT, Ballot
+from dfs.metadata.journal.replica_state import ReplicaState
+from dfs.metadata.journal.retries import RESEND, RoundTime
 
 
 class LeadershipConfirmer:

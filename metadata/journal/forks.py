@@ -1,6 +1,6 @@
 """The forks that a node knows of (`dfs.cluster.forks`), kept across restarts.
 
-On disk: the file `forks`, the `dfs.codec` tuple (format, ((volume, first, second), ...)).
+On disk: the file `forks`, the `dfs.base.codec` tuple (format, ((volume, first, second), ...)).
 """
 
 import logging
@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 
 from dfs.cluster.forks import Fork
 from dfs.cluster.map import ClusterMap
+from dfs.disk.statefile import read_state, write_state
 from dfs.env import Disk
 from dfs.errors import DiskFull
-from dfs.statefile import read_state, write_state
 
 log = logging.getLogger(__name__)
 

@@ -16,17 +16,17 @@ segment was durable up to `synced` when the mark was made.  That is how recovery
 from damage: an unreadable record at an offset which a later mark calls synced (or anywhere in a
 segment that is not the last) was once durable, so promises may be lost, and the node must not
 answer for its journals any more (`StoreFailed`).  Otherwise nobody was told about what follows the
-bad record, and the segment is cut there.  What no mark covers is written again (`dfs.affirm`), as
+bad record, and the segment is cut there.  What no mark covers is written again (`dfs.disk.resync`), as
 the next one will call it synced.  The file `<directory>.made` says that a log was begun: an
 empty directory beside it is a loss, not a beginning.
 """
 
 from struct import Struct
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import crc32
 from dfs.errors import Corrupt, DfsError
-from dfs.hashing import crc32
-from dfs.metadata.journal.state import BASE, ENTRY, PROMISED, Record
+from dfs.metadata.journal.records import BASE, ENTRY, PROMISED, Record
 
 MAGIC, MARK_MAGIC, FORMAT = b"dfsjrnl\n", b"dfsmark\n", 1
 MARK = 4

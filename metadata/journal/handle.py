@@ -25,7 +25,7 @@ from dfs.metadata.journal.messages import (
     Message,
     Ticket,
 )
-from dfs.metadata.journal.state import JournalBase, RecoveredState
+from dfs.metadata.journal.records import JournalBase, RecoveredState
 
 if TYPE_CHECKING:
     from dfs.metadata.journal.host import JournalHost

@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.cluster.map import ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
@@ -28,14 +29,13 @@ from dfs.errors import (
     StoreFailed,
     VolumeDeleted,
 )
-from dfs.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.metadata.journal.forks import KnownForks
 from dfs.metadata.journal.handle import JournalHandle, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
+from dfs.metadata.journal.records import RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
-from dfs.metadata.journal.resending import RetryBudget
-from dfs.metadata.journal.state import RecoveredState
+from dfs.metadata.journal.retries import RetryBudget
 
 TICK = 0.02  # seconds between looks at the timers of busy journals
 IDLE_LOOK = 1.0  # seconds between looks at timers that are far away

@@ -4,7 +4,7 @@ from array import array
 from collections.abc import Mapping
 
 from dfs.env import DiskFile
-from dfs.metadata.journal.state import ENTRY, NO_BALLOT, PROMISED, Ballot, Record
+from dfs.metadata.journal.records import ENTRY, NO_BALLOT, PROMISED, Ballot, Record
 
 
 class JournalSegment:

@@ -11,7 +11,6 @@ that on to the proposer.
 from collections.abc import Collection
 from typing import Any
 
-from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.messages import (
     ALARM,
     ANNOUNCE,
@@ -22,7 +21,8 @@ from dfs.metadata.journal.messages import (
     SEND,
     PaxosStep,
 )
-from dfs.metadata.journal.state import JournalBase, chain
+from dfs.metadata.journal.records import JournalBase, chain
+from dfs.metadata.journal.replica_state import ReplicaState
 
 NEED_AGAIN = 0.1  # seconds between two requests for the same missing entries
 DOUBTS = 10  # times that the last entry is asked about after a restart, ever more seldom: 100 s

@@ -7,7 +7,7 @@ task sleeps on.
 An index per journal finds an entry in its segment.  Of a volume that has ended one record is kept,
 `ENDED`, for ever.
 
-`metadata.journal.format` holds the format and says what recovery makes of a bad record.  This file
+`dfs.metadata.journal.format` holds the format and says what recovery makes of a bad record.  This file
 is long because recovery, writing and collection share the segments and the index.
 
 The active segment ends in zeros, written ahead, so that a sync does not have to make a new file
@@ -24,10 +24,10 @@ from typing import Any
 
 import trio
 
-from dfs.affirm import resync
+from dfs.disk.groupsync import GroupSync
+from dfs.disk.resync import resync
 from dfs.env import Disk
 from dfs.errors import MUST_NOT_VOTE, Busy, Corrupt, DiskFull, StoreFailed
-from dfs.groupsync import GroupSync
 from dfs.metadata.journal.format import (
     HEADER,
     MAGIC,
@@ -42,7 +42,7 @@ from dfs.metadata.journal.format import (
     record_at,
 )
 from dfs.metadata.journal.index import JournalIndex, JournalSegment
-from dfs.metadata.journal.state import ENDED, ENTRY, PROMISED, Record, RecoveredState, replay
+from dfs.metadata.journal.records import ENDED, ENTRY, PROMISED, Record, RecoveredState, replay
 
 SEGMENT_BYTES = 64 << 20
 AHEAD = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment

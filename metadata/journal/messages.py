@@ -10,7 +10,7 @@ Messages (tuples, first field is the kind):
 Effects, in the order they have to happen (tuples, first field is the kind):
 
     (SEND, to, message)       may leave at once
-    (PERSIST, record)         append to the log (`metadata.journal.state`)
+    (PERSIST, record)         append to the log (`dfs.metadata.journal.records`)
     (REPLY, to, message)      may leave once every record persisted before it is durable; `to` may
                               be this replica itself: its own vote counts only when durable
     (CHOSEN, seq, payload)    the next entry of the journal, in order, once

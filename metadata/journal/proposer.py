@@ -13,7 +13,6 @@ from collections.abc import Callable, Collection
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.acceptor import Acceptor
 from dfs.metadata.journal.confirmer import LeadershipConfirmer
-from dfs.metadata.journal.held import ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACCEPT,
@@ -25,10 +24,11 @@ from dfs.metadata.journal.messages import (
     PaxosStep,
     Ticket,
 )
-from dfs.metadata.journal.partners import ThriftySelector
 from dfs.metadata.journal.quorum import JournalQuorum
-from dfs.metadata.journal.resending import RESEND, RoundTime
-from dfs.metadata.journal.state import NO_BALLOT, Ballot, chain, config_of
+from dfs.metadata.journal.records import NO_BALLOT, Ballot, chain, config_of
+from dfs.metadata.journal.replica_state import ReplicaState
+from dfs.metadata.journal.retries import RESEND, RoundTime
+from dfs.metadata.journal.thrifty import ThriftySelector
 from dfs.volume.entries import CONFIG
 
 IDLE, PREPARING, LEADING = range(3)

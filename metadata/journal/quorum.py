@@ -8,7 +8,7 @@ Overridable methods named `rule_*` are the points where a rule is decided; the t
 
 from collections.abc import Collection
 
-from dfs.metadata.journal.held import ReplicaState
+from dfs.metadata.journal.replica_state import ReplicaState
 
 
 class JournalQuorum:

@@ -18,7 +18,6 @@ from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.metadata.journal.acceptor import Acceptor
-from dfs.metadata.journal.held import TAIL_BYTES, ReplicaState
 from dfs.metadata.journal.learner import Learner
 from dfs.metadata.journal.messages import (
     ACCEPT,
@@ -39,12 +38,13 @@ from dfs.metadata.journal.messages import (
 )
 from dfs.metadata.journal.proposer import Proposer
 from dfs.metadata.journal.quorum import JournalQuorum
-from dfs.metadata.journal.state import Ballot, JournalBase, RecoveredState, chain, config_of
+from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState, chain, config_of
+from dfs.metadata.journal.replica_state import TAIL_BYTES, ReplicaState
 from dfs.volume.entries import CONFIG
 
 
 class PaxosReplica:
-    """Takes events and returns effects; both are listed in `metadata.journal.messages`.
+    """Takes events and returns effects; both are listed in `dfs.metadata.journal.messages`.
 
     `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
     `jitter()` returns a random float in [0, 1).  `tail_bytes` bounds the payload kept in memory.

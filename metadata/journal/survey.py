@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.base.ids import MAP_JOURNAL
 from dfs.errors import Corrupt
-from dfs.ids import MAP_JOURNAL
 from dfs.metadata.journal.format import HEADER, parse
-from dfs.metadata.journal.state import BASE, ENDED, ENTRY
+from dfs.metadata.journal.records import BASE, ENDED, ENTRY
 from dfs.volume import entries
 
 

@@ -20,9 +20,10 @@ from typing import Any
 
 import trio
 
+from dfs.base.codec import pack, unpack
+from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.codec import pack, unpack
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import (
     DeadlineExceeded,
@@ -36,10 +37,9 @@ from dfs.errors import (
     StoreFailed,
     Unreachable,
 )
-from dfs.ids import MAP_JOURNAL
 from dfs.metadata.journal.handle import JournalHandle
 from dfs.metadata.journal.host import JournalHost
-from dfs.metadata.journal.state import config_of
+from dfs.metadata.journal.records import config_of
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.volume import entries

@@ -16,9 +16,9 @@ While it runs, a node takes a new number every ten minutes.  A copy that is youn
 detected by `lineage.py`, whose exchange precedes each report of the number.
 
 Chunkservers have their numbers remembered here too, with other consequences: see
-`chunkserver.boot`.
+`dfs.chunkserver.boot`.
 
-On disk: the file `life`, (format, number, nonce) as a `dfs.codec` tuple; at others the row
+On disk: the file `life`, (format, number, nonce) as a `dfs.base.codec` tuple; at others the row
 `n` `boot/` node id, the same; for a chunkserver `n` `boot/` node id `/chunk`.
 """
 
@@ -28,9 +28,9 @@ from typing import Any
 
 import trio
 
+from dfs.base.codec import pack, unpack
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
-from dfs.codec import pack, unpack
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import Busy, ConfigError, Corrupt, DfsError, Forbidden
 from dfs.metadata.journal.host import JournalHost

@@ -2,7 +2,7 @@
 
 It runs at every voter, but one acts: the owner of the map journal, or, when the epoch has not moved
 for a while, the next one in line, since whoever proposes becomes the owner.  Two that act at the
-same time are harmless: one map is chosen.  Whether a step is safe is for `dfs.cluster.joint` to
+same time are harmless: one map is chosen.  Whether a step is safe is for `dfs.cluster.joint_quorum` to
 say; here is only who is asked and when.  Nodes that do not answer are left out, which is what the
 thresholds are made for.
 """
@@ -14,7 +14,13 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import RULES, ChunkProgress, MetadataProgress, TransitionRules, blockers_of
+from dfs.cluster.joint_quorum import (
+    RULES,
+    ChunkProgress,
+    MetadataProgress,
+    TransitionRules,
+    blockers_of,
+)
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.env import Env, Handler, Priority, Reply, RequestContext

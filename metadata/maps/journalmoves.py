@@ -16,13 +16,13 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import JournalReport as JournalReport
+from dfs.base.hashing import digest, partition_of
+from dfs.cluster.joint_quorum import JournalReport as JournalReport
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
-from dfs.hashing import digest, partition_of
-from dfs.metadata.home.routing import VolumeDispatcher
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)

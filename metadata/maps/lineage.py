@@ -12,9 +12,9 @@ state, so a late message cannot cause a false alarm.
 *File identity.*  Restoring files gives them new inodes.  A node that finds its log in other inodes
 knows that it is a copy, which may be old, even while every peer that could tell is down.
 
-On disk (`dfs.statefile`): `lineage` holds (((run number, nonce, start position), ...), refusal) and
+On disk (`dfs.disk.statefile`): `lineage` holds (((run number, nonce, start position), ...), refusal) and
 `origin` holds ((file name, identity), ...).  Peers store the row `n` `position/` u16 number, the
-`dfs.codec` tuple (run number, nonce, position).
+`dfs.base.codec` tuple (run number, nonce, position).
 """
 
 import contextlib
@@ -24,16 +24,16 @@ from typing import Any, NamedTuple
 
 import trio
 
+from dfs.base.codec import pack, unpack
 from dfs.cluster.eras import era_of
 from dfs.cluster.forks import ANY_JOURNAL, GUIDE, Fork
 from dfs.cluster.map import METADATA
-from dfs.codec import pack, unpack
+from dfs.disk.statefile import read_state, write_state
 from dfs.env import Disk, Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import ConfigError, DfsError, UnknownMethod
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.statefile import read_state, write_state
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.joint import BITMAP_SIZE, bitmap, has
+from dfs.base.codec import pack, unpack
+from dfs.cluster.joint_quorum import BITMAP_SIZE, bitmap, has
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.codec import pack, unpack
 from dfs.env import Env
 from dfs.errors import Corrupt, DfsError
 from dfs.metadata.store.engine import Store
@@ -47,7 +47,7 @@ Push = Callable[[Sequence[int], int, Resting], Awaitable[ExchangeResult]]
 
 
 class Rebalance:
-    """The worker.  `pushed` is what `dfs.cluster.joint.MetadataProgress` reports."""
+    """The worker.  `pushed` is what `dfs.cluster.joint_quorum.MetadataProgress` reports."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper, store: Store, push: Push) -> None:
         """Nothing happens before `run`."""

@@ -5,25 +5,25 @@ map.  Each restarts, and before it serves it makes itself the only member of the
 it is the only survivor.  Every step depends on the state that it finds, so a node that is
 interrupted simply repeats them.  From then on the node refuses requests of earlier eras.
 
-On disk (`dfs.statefile`): the file `era` holds the last era whose recovery is complete here.
+On disk (`dfs.disk.statefile`): the file `era` holds the last era whose recovery is complete here.
 """
 
 import logging
 from typing import Any
 
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.disk.statefile import read_state, write_state
 from dfs.env import Env, Handler, RequestContext
 from dfs.errors import StaleEpoch
-from dfs.hashing import digest, partition_of
-from dfs.ids import MAP_JOURNAL
 from dfs.metadata.journal import forks
 from dfs.metadata.journal.host import JournalHandle, JournalHost
-from dfs.metadata.journal.state import JournalBase
+from dfs.metadata.journal.records import JournalBase
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.agreement import encode_entry
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.statefile import read_state, write_state
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)

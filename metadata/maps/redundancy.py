@@ -1,6 +1,6 @@
 """`redundancy`: who is away for long is out, and others take over; who is back is in again.
 
-The rules are `dfs.cluster.absence`; here is who is asked and who proposes.  The worker runs at
+The rules are `dfs.cluster.mark_out`; here is who is asked and who proposes.  The worker runs at
 every metadata node and acts at one voter: the owner of the map journal, who drives transitions too,
 or else the first one that is up.  If nothing comes of that, since it hangs or is of an older
 version, the next in line acts as well: one map is chosen.
@@ -17,7 +17,10 @@ from typing import Any
 
 import trio
 
-from dfs.cluster.absence import (
+from dfs.base.disk_limits import DiskLevel, DiskLimits
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.cluster.map import METADATA, ROLES, ClusterMap
+from dfs.cluster.mark_out import (
     GONE,
     RULES,
     MarkOutDecision,
@@ -29,16 +32,13 @@ from dfs.cluster.absence import (
     decide,
     obstacles,
 )
-from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings, decode
-from dfs.cluster.swimeffects import MemberSnapshot
+from dfs.daemon.workers import REMOTE_ERRORS, Worker
 from dfs.env import Env, Priority
 from dfs.errors import DfsError
-from dfs.ids import CLUSTER_SPACE
-from dfs.limits import DiskLevel, DiskLimits
+from dfs.gossip.effects import MemberSnapshot
 from dfs.metadata.maps.agreement import MapService
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.workers import REMOTE_ERRORS, Worker
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ OFTEN = 0.1  # of the time after which others take over: seconds between looks w
 LEAST, SELDOM = 0.5, 30.0  # bounds of that
 PATIENCE = 30.0  # seconds that a voter leaves to each of those before it in line
 ASK = 2.0  # seconds a node may take to answer
-MAKE = "dfs.cluster.absence:with_out"
+MAKE = "dfs.cluster.mark_out:with_out"
 
 
 class Redundancy(Worker):

@@ -1,6 +1,6 @@
 """Jobs on immutable files, run in another process: flush, merge, salvage.
 
-They are given a directory (`dfs.disk.disk_at`), names and numbers, and return `TableMeta` tuples, so
+They are given a directory (`dfs.disk.real.disk_at`), names and numbers, and return `TableMeta` tuples, so
 that nothing but names crosses the process border.  A job writes only files that the manifest does
 not know yet; one that dies leaves garbage, no damage.
 """
@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from dfs.disk import disk_at
+from dfs.disk.real import disk_at
 from dfs.env import Disk
 from dfs.errors import Corrupt
 from dfs.metadata.store.losses import Loss, in_ranges

@@ -313,5 +313,5 @@ class Store:
         return report.statistics(self._state, self._maintenance, self._counts)
 
     def lsm(self) -> dict[str, Any]:
-        """The tree as `dfs kv lsm` shows it, in values of `dfs.codec`; see `report.lsm`."""
+        """The tree as `dfs kv lsm` shows it, in values of `dfs.base.codec`; see `report.lsm`."""
         return report.lsm(self._state, self._maintenance, self._counts)

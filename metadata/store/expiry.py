@@ -7,7 +7,7 @@ than that hides values too early, but when it is set right they are there again.
 
 from math import ceil
 
-from dfs.clock import Clock
+from dfs.base.clock import Clock
 from dfs.errors import InvalidArgument
 
 MAX_EXPIRY = (1 << 63) - 1  # seconds since the epoch

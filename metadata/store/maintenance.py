@@ -19,8 +19,8 @@ from typing import Any
 
 import trio
 
+from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.errors import Corrupt, DfsError, DiskFull, StoreFailed
-from dfs.limits import DiskLevel, DiskLimits
 from dfs.metadata.store import compaction, filters, policy
 from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without

@@ -11,10 +11,10 @@ import struct
 from contextlib import suppress
 from typing import NamedTuple
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import crc32
 from dfs.env import Disk
 from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError
-from dfs.hashing import crc32
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.table import TableMeta
 

@@ -20,10 +20,10 @@ from dfs.errors import Corrupt
 from dfs.metadata.store import iterate
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.iterate import CHUNK, Item
+from dfs.metadata.store.local_rows import is_own
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import RunMeta
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.own import is_own
 from dfs.metadata.store.table import MISSING, SSTable
 
 

@@ -11,8 +11,8 @@ import trio
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, DiskFull, StoreFailed
 from dfs.metadata.store import expiry
+from dfs.metadata.store import local_rows as own_rows
 from dfs.metadata.store import manifest as manifests
-from dfs.metadata.store import own as own_rows
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import Manifest

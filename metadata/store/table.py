@@ -24,10 +24,10 @@ from typing import Any, NamedTuple
 
 import zstandard
 
-from dfs.codec import unpack
+from dfs.base.codec import unpack
+from dfs.base.hashing import crc32
 from dfs.env import Disk
 from dfs.errors import Corrupt, DfsError, NotFound, RemoteProtocolError, StoreFailed
-from dfs.hashing import crc32
 from dfs.metadata.store import bloom
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.memtable import Value

@@ -1,12 +1,12 @@
-"""Writing an SSTable in one pass; `metadata.store.table` describes the format."""
+"""Writing an SSTable in one pass; `dfs.metadata.store.table` describes the format."""
 
 from collections.abc import Iterable
 
 import zstandard
 
-from dfs.codec import pack
+from dfs.base.codec import pack
+from dfs.base.hashing import crc32
 from dfs.env import Disk
-from dfs.hashing import crc32
 from dfs.metadata.store import bloom
 from dfs.metadata.store.memtable import Value
 from dfs.metadata.store.table import BLOCK, FOOTER, HEADER, MAGIC, PLAIN, ZSTD, Shares, TableMeta

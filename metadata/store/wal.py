@@ -9,7 +9,7 @@ position of its first record, so positions run through all segments.  A record i
 It tells a torn tail from damage: the first bad record ends the replay (what follows was never
 acknowledged, since a sync covers everything before it), unless a later intact record says that the
 bad place had been durable.  Then acknowledged data is gone and recovery stops with `Corrupt`.
-It also tells what nobody has synced for certain, which `cut` writes again (see `dfs.affirm`).
+It also tells what nobody has synced for certain, which `cut` writes again (see `dfs.disk.resync`).
 The crc covers the header and the payload and is seeded with the segment's number.
 """
 
@@ -20,12 +20,12 @@ from typing import Any, NamedTuple
 
 import trio
 
-from dfs.affirm import resync
-from dfs.codec import Buffer, pack, unpack
+from dfs.base.codec import Buffer, pack, unpack
+from dfs.base.hashing import crc32
+from dfs.disk.groupsync import GroupSync
+from dfs.disk.resync import resync
 from dfs.env import Disk, DiskFile
 from dfs.errors import LOST_DISK, Corrupt, DiskFull, RemoteProtocolError, StoreFailed
-from dfs.groupsync import GroupSync
-from dfs.hashing import crc32
 from dfs.metadata.store.memtable import Value
 
 MAGIC = b"dfs-wal\0"

@@ -1,19 +1,19 @@
 """Anti-entropy: two homes of a partition find where they differ, and exchange just that.
 
 Push-pull, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (PODC
-1987), over the digests of `metadata.digests`: totals of all shared partitions (one call), bucket
+1987), over the digests of `dfs.metadata.digests`: totals of all shared partitions (one call), bucket
 sums of those that differ, keys with value digests of the buckets that differ, then items both ways
 in batches.  `metadata/sync/README.md` says when, and why nothing comes back from the dead this way.
 
-Sans-IO: see `metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
+Sans-IO: see `dfs.metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
-from dfs.hashing import PARTITIONS
 from dfs.metadata.digests import (
     BLOBS,
     BUCKETS,
@@ -27,7 +27,7 @@ from dfs.metadata.digests import (
     rows_of,
     value_digest,
 )
-from dfs.metadata.registers.rows import KEEP
+from dfs.metadata.kv.replica import KEEP
 from dfs.metadata.sync.exchange import (
     BATCH_BYTES,
     BATCH_ITEMS,
@@ -361,7 +361,7 @@ class AntiEntropy:
 
         A partition that waits is not pushed yet, and fails: this node may lack some of it, and
         holds back what is old.  With others of its kind it would vouch for a new home that has
-        nothing (`dfs.cluster.joint` counts on every member of A having what was acknowledged).
+        nothing (`dfs.cluster.joint_quorum` counts on every member of A having what was acknowledged).
         """
         if any(not self.digests.built(table) for table in tables):
             text = "the digests of this node are not complete yet"

@@ -11,27 +11,27 @@ Interplay:
 - The removal of a register carries the epoch it was judged by, and the replica refuses it if the
   homes of the partition changed since.  Removing blobs looks at the map in turn with their writes.
 - A partition that is regained: rows that are still here go before it takes a new one
-  (`metadata.registers.regained`), or, if this node slept meanwhile, are judged
-  (`metadata.sync.rejoin`); rows that are gone cannot be too old.  `metadata.registers.actors` mints
+  (`dfs.metadata.kv.regained`), or, if this node slept meanwhile, are judged
+  (`dfs.metadata.sync.rejoin`); rows that are gone cannot be too old.  `dfs.metadata.kv.actors` mints
   under another name from then on, so that a forgotten dot of ours is nobody's dot of today.  The
   digests lose what is discarded in the same batch, and nobody is told of rows that are gone.
 - A partition that waits is not waited for any more once it is empty.
 - A node that is out keeps its blobs: it is in again soon, and need not be given them then.
-- Journals of former members: `metadata.maps.journalmoves`.
+- Journals of former members: `dfs.metadata.maps.journalmoves`.
 """
 
 from collections.abc import Iterator, Sequence
 
+from dfs.base.hashing import PARTITIONS, digest
+from dfs.base.throttle import BandwidthLimit
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon.workers import Worker
 from dfs.env import Env, Priority
 from dfs.errors import Corrupt, DfsError
-from dfs.hashing import PARTITIONS, digest
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, rows_of
 from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.steps import Pause, Purge, Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
-from dfs.pace import BandwidthLimit
-from dfs.workers import Worker
 
 INTERVAL = 600.0
 FIRST = 60.0  # seconds after the start

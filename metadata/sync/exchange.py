@@ -1,9 +1,9 @@
 """One exchange of two homes: where a few partitions differ, and the rows that go both ways.
 
-`metadata.sync.antientropy` begins exchanges and answers them; `metadata.sync.pull` has one of its
+`dfs.metadata.sync.antientropy` begins exchanges and answers them; `dfs.metadata.sync.pull` has one of its
 own kind.
 
-Sans-IO: see `metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
+Sans-IO: see `dfs.metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
 """
 
 from collections.abc import Sequence
@@ -44,7 +44,7 @@ class ExchangeResult:
 
 
 class ExchangeSide(Protocol):
-    """What an exchange needs of its own node; `metadata.sync.antientropy.AntiEntropy`."""
+    """What an exchange needs of its own node; `dfs.metadata.sync.antientropy.AntiEntropy`."""
 
     me: int
     view: OrderedRows

@@ -14,7 +14,7 @@ In the store a hint is the row `h` target:u16 written:u64 number:u32 -> format:u
 written number finds it by its row.  The row `nhints` target:u16 -> (format, first, bytes, count,
 dirty since) goes with every change, so that nothing is scanned at the start.
 
-Sans-IO: see `metadata.sync.steps`.  Blobs have no hints: they never change, W homes acknowledge a
+Sans-IO: see `dfs.metadata.sync.steps`.  Blobs have no hints: they never change, W homes acknowledge a
 put, and anti-entropy brings what is missing.
 """
 
@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dfs import codec
+from dfs.base import codec
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, Corrupt, InvalidArgument, NotHome, RemoteProtocolError, StaleEpoch
 from dfs.metadata.digests import REGISTERS, Op, OrderedRows, partition_of_row

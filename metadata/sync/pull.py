@@ -1,10 +1,10 @@
-"""Pulling a partition that waits (`metadata.sync.rejoin`) from its other homes, and judging what is
+"""Pulling a partition that waits (`dfs.metadata.sync.rejoin`) from its other homes, and judging what is
 old.
 
 What only this node has and is old may be the ghost of something that was deleted, and whose
 tombstone the others have purged since.  A ghost shows by nobody else knowing its dot.  So while a
 partition waits, a register that is old (23 h, `holds_back`) is merged with nothing: one new value
-beside a ghost would make the whole row look young.  `metadata.registers.rows` refuses such merges
+beside a ghost would make the whole row look young.  `dfs.metadata.kv.replica` refuses such merges
 with `Busy`, and the pull sets aside what the others have of such a row.
 
 When enough homes were asked, each of these rows becomes the merge of all answers and its own
@@ -12,7 +12,7 @@ register; if that has a ghost (a sibling whose dot none of the answers has seen)
 alone.  Nothing is taken for a ghost as long as one of the other homes has not answered, and when
 one of them waits itself it cannot tell: then everything is kept.
 
-Sans-IO: see `metadata.sync.steps`.  `now` is wall time in microseconds.
+Sans-IO: see `dfs.metadata.sync.steps`.  `now` is wall time in microseconds.
 """
 
 from collections.abc import Collection, Sequence
@@ -23,7 +23,7 @@ from typing import Any
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, NotHome, StaleEpoch, Unreachable
 from dfs.metadata.digests import REGISTERS, value_digest
-from dfs.metadata.registers import versions
+from dfs.metadata.kv import versions
 from dfs.metadata.sync.antientropy import AntiEntropy, members
 from dfs.metadata.sync.exchange import Exchange, Key
 from dfs.metadata.sync.steps import Call, Merge, ReplaceRows, Steps

@@ -3,24 +3,24 @@
 A node that was restored from a backup, lost its disk, or became a home again after it slept through
 a time in which it was none, lacks acknowledged writes and may hold registers whose tombstones the
 others have purged since.  (Who was seen to be no home drops its rows:
-`metadata.registers.regained`.)  Until it has compared a partition with the other homes it is
+`dfs.metadata.kv.regained`.)  Until it has compared a partition with the other homes it is
 *waiting* there: it answers no read, coordinates nothing, and gives away only registers that are
 younger than the grace of tombstones: those cannot have been purged.  So what it pushes is not all
 there is, and during a transition it vouches for nothing that it waits for
 (`AntiEntropy.push_partitions`).
 
 It takes merges, but none into an older register: that may be the ghost of something deleted, which
-would look young with a new value beside it.  `metadata.registers.rows` refuses such a merge with
-`Busy` until `metadata.sync.pull`, which does the comparing, has judged the row: a ghost is a
+would look young with a new value beside it.  `dfs.metadata.kv.replica` refuses such a merge with
+`Busy` until `dfs.metadata.sync.pull`, which does the comparing, has judged the row: a ghost is a
 sibling that nobody else knows of.  Ghosts are dropped if all other homes answered and none of them
 is waiting itself.  When other homes were restored too, nothing can be told apart, and it is kept.
 """
 
 from collections.abc import Callable, Iterable
 
+from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
-from dfs.hashing import PARTITIONS
 from dfs.metadata.digests import Op, OrderedRows
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions

@@ -1,7 +1,7 @@
 """One new name for each loss: a node that lost registers mints as another actor, once.
 
 A damaged table may hold dots of this node that nobody else has.  Until the loss is accepted
-(`metadata.sync.repair`) its rows can be neither read nor minted, so a start with losses, or with
+(`dfs.metadata.sync.repair`) its rows can be neither read nor minted, so a start with losses, or with
 tables that were quarantined long ago, needs no new name; each name stays in version vectors for
 ever. Before the first acceptance the node takes one.  Further losses of the same table need none: a
 table never changes, so all its dots are older than the name.
@@ -11,7 +11,7 @@ Row `nrenewed` of the store: (format, names of the damaged tables that were answ
 
 from collections.abc import Callable, Sequence
 
-from dfs import codec
+from dfs.base import codec
 from dfs.errors import Corrupt
 from dfs.metadata.digests import OrderedRows
 from dfs.metadata.sync.steps import Steps, WriteLocal

@@ -2,20 +2,20 @@
 
 Everything here ends in the same two steps.  Digests are recomputed from the rows, and a partition
 that may lack acknowledged writes is pulled from its other homes while it waits
-(`metadata.sync.pull`).
+(`dfs.metadata.sync.pull`).
 
 From the moment a loss is accepted until its digests are rebuilt, rows are missing that the sums
 still count: the partition looks equal to one that has everything.  So which digests are to be
 rebuilt is durable before the acceptance, in row `nrebuild`: (format, ((table, partition), ...)).
 
-Sans-IO: see `metadata.sync.steps`.
+Sans-IO: see `dfs.metadata.sync.steps`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS
 from dfs.errors import Corrupt
-from dfs.hashing import PARTITIONS
 from dfs.metadata.digests import (
     BLOBS,
     REGISTERS,

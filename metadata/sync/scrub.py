@@ -1,8 +1,8 @@
 """Reading every table of the store now and then, so that damage is found while copies are good."""
 
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.metadata.store.engine import Store
-from dfs.workers import Worker
 
 WEEK = 7 * 86400.0
 FIRST = 600.0  # seconds after the start

@@ -57,7 +57,7 @@ class ReplaceRows:
     """Put judged registers in the place of old ones, in a partition that waits; durable.
 
     Items are row, value digest of the old one, and the register (b"" = none at all).  The result
-    says for each whether the row was that and is replaced; see `metadata.sync.pull`.
+    says for each whether the row was that and is replaced; see `dfs.metadata.sync.pull`.
     """
 
     items: Sequence[tuple[bytes, bytes, bytes]]
@@ -67,7 +67,7 @@ class ReplaceRows:
 class CorrectDigests:
     """Correct the digests of a partition by {bucket: difference}, in turn with its writes; durable.
 
-    None makes lost sums readable first.  No result; see `metadata.digests.PartitionDigests`.
+    None makes lost sums readable first.  No result; see `dfs.metadata.digests.PartitionDigests`.
     """
 
     table: int
@@ -90,7 +90,7 @@ class WriteLocal:
 class AcceptLoss:
     """Let rows in [first, last) that damage hides read as absent, or as older; durable.
 
-    No result; see `metadata.store.engine.Store.accept_losses`.
+    No result; see `dfs.metadata.store.engine.Store.accept_losses`.
     """
 
     first: bytes

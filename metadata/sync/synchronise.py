@@ -1,7 +1,7 @@
 """Synchronisation of a metadata node with its peers: the shell that drives the generators.
 
-`Synchroniser` carries out the effects of `metadata.sync.steps` with real calls and the real store,
-and serves `sync.*`, `tomb.*`, `hints.*`.  The loops are in `metadata.sync.workers`.
+`Synchroniser` carries out the effects of `dfs.metadata.sync.steps` with real calls and the real store,
+and serves `sync.*`, `tomb.*`, `hints.*`.  The loops are in `dfs.metadata.sync.workers`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,8 +13,8 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DeadlineExceeded, DfsError, DiskFull, InvalidArgument
 from dfs.metadata.blobs import BlobService
 from dfs.metadata.digests import BLOBS, REGISTERS, Op, PartitionDigests
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.rows import DISCARD, MERGE, PURGE, RAW, SETTLE, Request
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import DISCARD, MERGE, PURGE, RAW, SETTLE, Request
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.exchange import ExchangeResult
@@ -44,10 +44,10 @@ Resting = Callable[[int, int], Awaitable[None]]  # bytes moved, bytes to go
 
 
 class RowWriter(Protocol):
-    """The node's one way to change registers; `metadata.registers.writer.Replica`."""
+    """The node's one way to change registers; `dfs.metadata.kv.writer.Replica`."""
 
     async def write(self, requests: Sequence[Request]) -> list[Any]:
-        """Carry out requests of `metadata.registers.rows` by the node's own map; durable on return.
+        """Carry out requests of `dfs.metadata.kv.replica` by the node's own map; durable on return.
 
         The replies, in order; a refused request's is its `DfsError`.
         """

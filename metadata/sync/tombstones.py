@@ -12,7 +12,7 @@ one.  The day does the same for hints, whose age is that of the write they carry
 is harmless: anti-entropy brings the tombstone back to those who purged it, and the next pass
 removes it again.
 
-Sans-IO: see `metadata.sync.steps`.  `now` is wall time in microseconds.
+Sans-IO: see `dfs.metadata.sync.steps`.  `now` is wall time in microseconds.
 """
 
 from collections.abc import Callable, Sequence

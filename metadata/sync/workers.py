@@ -18,12 +18,14 @@ from functools import partial
 
 import trio
 
-from dfs import codec
-from dfs.cluster.givenup import LostNodes
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS
+from dfs.base.throttle import BandwidthLimit
+from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, Unreachable
-from dfs.hashing import PARTITIONS
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, OrderedRows
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.antientropy import members
@@ -34,8 +36,6 @@ from dfs.metadata.sync.repair import ROW as REBUILD
 from dfs.metadata.sync.repair import rebuild, recall, remember, repair_lost
 from dfs.metadata.sync.steps import CorrectDigests, Ops, Steps, WriteLocal
 from dfs.metadata.sync.synchronise import Synchroniser
-from dfs.pace import BandwidthLimit
-from dfs.workers import Worker
 
 log = logging.getLogger(__name__)
 MIB = 1 << 20

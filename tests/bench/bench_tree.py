@@ -9,8 +9,8 @@ import time
 
 from dfs.volume import effects as fx
 from dfs.volume import entries, items, tree
+from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.effects import of_entry
-from dfs.volume.fold import build_checkpoint
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import View

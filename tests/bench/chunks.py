@@ -20,14 +20,14 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from dfs.base.clock import SystemClock
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
-from dfs.clock import SystemClock
 from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
 from dfs.env import Env
-from dfs.memory import tune_allocator
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.system.allocator import tune_allocator
 
 PORT = 17450
 CLUSTER = b"benchmark chunks"

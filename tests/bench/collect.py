@@ -17,8 +17,8 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from dfs.metadata.collect.counting import RootCounter
-from dfs.metadata.collect.counts import RefCounts
+from dfs.metadata.gc.counting import RootCounter
+from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume import items, tree
 from dfs.volume.node import decode
 

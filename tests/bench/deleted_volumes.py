@@ -14,10 +14,10 @@ from random import Random
 
 import trio
 
-from dfs.clock import SystemClock
-from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
-from dfs.testing.network import SimNetwork
-from dfs.testing.seeded import run_seeded
+from dfs.base.clock import SystemClock
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
 

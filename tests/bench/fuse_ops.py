@@ -17,8 +17,8 @@ from types import SimpleNamespace
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from dfs.client.posix.attributes import Attr
-from dfs.fuse.kernel.answers import FORMS
-from dfs.fuse.operations import Operations
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.kernel.replies import FORMS
 from dfs.volume import items
 from dfs.volume.items import DIR, REG, Inode
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from dfs.cluster.swim import TABLE, VERSION
-from dfs.testing.gossip import GossipSimulation, everywhere, key_of
+from dfs.gossip.messages import TABLE, VERSION
+from dfs.testing.gossip.simulation import GossipSimulation, everywhere, key_of
 
 STEADY = 30.0  # virtual seconds measured with nothing to tell
 CHANGES = 5

@@ -17,8 +17,8 @@ from types import SimpleNamespace
 
 import trio
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.metadata.journal.host import JournalHost
 from dfs.rpc.endpoint import RpcEndpoint

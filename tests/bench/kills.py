@@ -4,7 +4,7 @@
     .venv/bin/python tests/bench/kills.py --kills 10000
 
 The kernel takes back the request of a killed program if the mount has not read it.  A mount that was
-about to read it stands still if it waits for the next one (`fuse/alarm.py`), and since nothing else
+about to read it stands still if it waits for the next one (`fuse/pyfuse/alarm.py`), and since nothing else
 uses it, for as long as that takes.  Each program here looks for names that are not there, or makes
 directories and says so of each; it is killed at a random moment, and then the mount is watched.
 

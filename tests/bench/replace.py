@@ -20,15 +20,15 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.chunks import format as chunks
 from dfs.chunkserver.compaction import Compaction
 from dfs.chunkserver.segments import ChunkStoreOptions as SegmentOptions
 from dfs.chunkserver.segments import SegmentStore
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.metadata.store.engine import Store
-from dfs.rpc.processes import WorkerProcesses
 
 MIB = 1 << 20
 ROWS = 10  # small rows for each tree node

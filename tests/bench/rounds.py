@@ -25,7 +25,7 @@ import trio
 from localcluster import LocalCluster, end_in_order
 
 from dfs.admin.nodes import reach
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 
 TICK = 0.1  # seconds
 AFTER, BESIDE = 5.0, 10.0  # seconds after a round that count as its own; to compare with

@@ -15,10 +15,10 @@ from pathlib import Path
 import trio
 
 import dfs.rpc.client
-from dfs.authority import CertificateAuthority
-from dfs.clock import SystemClock
+from dfs.auth.authority import CertificateAuthority
+from dfs.auth.credentials import NODE, Credential, PeerIdentity
+from dfs.base.clock import SystemClock
 from dfs.env import Priority
-from dfs.rpc.credentials import NODE, Credential, PeerIdentity
 from dfs.rpc.endpoint import RpcEndpoint
 
 SECONDS = 1.5

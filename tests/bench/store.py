@@ -26,12 +26,12 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 import trio
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.rpc.processes import WorkerProcesses
 
 CACHE = 64 << 20
 # name, keys, bytes of a value, keys per batch

@@ -21,7 +21,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dfs.testing import linear
+from dfs.testing.client import linearizability
 from tests.contest.program import SLOT, unpacked
 
 STALE = 1.5  # seconds that a name, or data of an open file, may be old
@@ -148,8 +148,10 @@ class Judge:
                 elif call.what[0] in NAMES:
                     loose.append(call)
             found += [self.operation(c, changed) for c in self.settled(loose, None)]
-        found = [op for op in found if op.result is not linear.UNKNOWN or op.what[0] != "lookup"]
-        verdict = linear.check(found)
+        found = [
+            op for op in found if op.result is not linearizability.UNKNOWN or op.what[0] != "lookup"
+        ]
+        verdict = linearizability.check(found)
         self.undecided += verdict.undecided
         self.wrong += verdict.violations
 
@@ -197,11 +199,11 @@ class Judge:
             kind = {"EEXIST": "create", "EISDIR": "unlink", "ENOTDIR": "rmdir"}[result]
             names = [names[1], *[0] * (kind == "create")]
         if result in (None, *LOST):
-            result = linear.UNKNOWN
+            result = linearizability.UNKNOWN
         elif kind == "lookup" and result == "ok":
             result = call.value
         if kind == "rename" and result == "ok" and self.same(call):
-            result = linear.UNKNOWN
+            result = linearizability.UNKNOWN
         if result in POSITIVE or (kind == "lookup" and call.result == "ok"):
             involved = [n for n in names if isinstance(n, str)]
             known = [
@@ -212,7 +214,7 @@ class Judge:
             ]
             called = max(called - STALE, *known, -math.inf)
         what = (kind, *(n.encode() if isinstance(n, str) else n for n in names))
-        return linear.RecordedCall(call.who, what, result, called, call.returned)
+        return linearizability.RecordedCall(call.who, what, result, called, call.returned)
 
     def same(self, call):
         """Whether both names may have been the same file's, as far as its mount knew.

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from localcluster import LocalCluster, wait_gone
 
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

@@ -7,13 +7,13 @@ import sys
 import pytest
 from localcluster import wait_gone
 
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 
 PROGRAM = """
 import sys, time
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 ahead = int(sys.argv.pop(1)) * 3600 * 10**9
 SystemClock.time_ns = lambda self: time.time_ns() + ahead
 from dfs.fuse.program import main

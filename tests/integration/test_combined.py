@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.mountinfo import mounts
+from dfs.system.mountinfo import mounts
 
 ROOT = Path(__file__).resolve().parents[2]
 SHORT_RUN = ("--features", "all", "--seeds", "15,100", "--steps", "150")

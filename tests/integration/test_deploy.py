@@ -18,7 +18,7 @@ import yaml
 from containers import REPO, UID, Container, Machine, Volume
 
 from dfs.cluster.map import ROLES
-from dfs.datadir import read_map
+from dfs.daemon.datadir import read_map
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 

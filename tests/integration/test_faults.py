@@ -14,9 +14,9 @@ import trio
 from localcluster import wait_until
 from tiers import tiered
 
+from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
-from dfs.hashing import digest
 
 pytestmark = pytest.mark.mount
 

@@ -140,7 +140,7 @@ def test_the_wheel_records_the_commit(wheel):
 
 
 def test_no_module_uses_a_name_that_portable_pythons_lack():
-    """Use `dfs.linux` instead."""
+    """Use `dfs.system.linux` instead."""
     used = {
         f"{name}: {found[0]}"
         for name, file in sources().items()

@@ -35,7 +35,7 @@ def got(net, key, *options, beside=None):
 def homes_of(net, key):
     """Names of the homes of a user's key, in order."""
     from dfs.cluster.map import METADATA, ClusterMap
-    from dfs.metadata.registers.rows import partition_of_row, row_of
+    from dfs.metadata.kv.replica import partition_of_row, row_of
 
     current = ClusterMap.decode((net.dir / "map").read_bytes())
     row = current.read_replicas(METADATA, partition_of_row(row_of(0, key.encode())))

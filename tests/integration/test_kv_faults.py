@@ -17,9 +17,9 @@ from kvload import Load
 from localcluster import LocalCluster, free_ports, wait_gone, wait_until
 
 from dfs.cluster.map import METADATA
-from dfs.disk import disk_at
+from dfs.disk.real import disk_at
 from dfs.errors import DiskFull, InvalidArgument
-from dfs.metadata.registers.rows import partition_of_row, row_of
+from dfs.metadata.kv.replica import partition_of_row, row_of
 from dfs.metadata.store import manifest
 from dfs.metadata.store.table import open_table
 

@@ -24,8 +24,8 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.mountinfo import mounts, mounts_at
 from dfs.mountservice.client import MountRequest
+from dfs.system.mountinfo import mounts, mounts_at
 
 pytestmark = pytest.mark.mount
 

@@ -7,7 +7,7 @@ import trio
 from localcluster import LocalCluster
 
 from dfs.cluster.map import ClusterMap
-from dfs.metadata.collect.job import collect
+from dfs.metadata.gc.job import collect
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 import released
 from localcluster import LocalCluster
 
-from dfs.cli import ending
+from dfs.cli import runner
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = ("eacc23f", "7bc1a43")
@@ -49,7 +49,7 @@ def test_commands_and_flags_still_exist():
 
 def test_json_fields_still_exist_with_their_types(cluster, tmp_path, monkeypatch, capfd):
     def run(*words):  # in this process: starting Python would take most of the time
-        status = ending.run(list(words))
+        status = runner.run(list(words))
         return subprocess.CompletedProcess(words, status, *capfd.readouterr())
 
     monkeypatch.chdir(tmp_path)

@@ -15,7 +15,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Priority
 from dfs.errors import (
     Busy,
@@ -72,7 +72,7 @@ async def raw(address):
 
 
 def hello(cluster=CLUSTER):
-    from dfs.codec import pack
+    from dfs.base.codec import pack
 
     return frame.encode(frame.HELLO, 0, pack((1, cluster, "raw", b"")))
 
@@ -198,7 +198,7 @@ async def test_bad_addresses():
 
 SERVER = """
 import random, sys, trio
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
 async def hang(context, args, data):
     await trio.sleep_forever()

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from dfs.cli.ending import run
+from dfs.cli.runner import run
 
 pytestmark = pytest.mark.realtime
 

@@ -23,21 +23,23 @@ from functools import partial
 
 import trio
 
+from dfs.base.idmap import IdMap
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.paths import make_directories, read_path, resolve, write_path
 from dfs.client.posix import acl
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.fuse import invalidate, listing, mount, operations
-from dfs.fuse.inodes import InodeTable
+from dfs.fuse import mount
+from dfs.fuse.cache import invalidator
+from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.handlers import listing, operations
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.transport import KernelTransport
-from dfs.fuse.libfuse import LibfuseTransport
-from dfs.fuse.listen import Listener
 from dfs.fuse.mount import MountOptions, serve
-from dfs.idmap import IdMap
-from dfs.testing.fakehome import FakeLeader
+from dfs.fuse.pyfuse.listen import Listener
+from dfs.fuse.pyfuse.transport import LibfuseTransport
+from dfs.testing.client.fake_cluster import FakeLeader
 
 VOLUME = b"v" * 16
 FEW = 48 << 10  # bytes
@@ -197,7 +199,7 @@ async def main(mountpoint, *flags):
     if "few" in flags:
         operations.InodeTable = few
     if "deaf" in flags:
-        invalidate.Invalidator.__init__.__kwdefaults__["prune"] = deaf
+        invalidator.Invalidator.__init__.__kwdefaults__["prune"] = deaf
     if "large" in flags:
         listing.LargeListings.__init__.__defaults__ = (100,)
         operations.Operations.lookup = counting(operations.Operations.lookup)

@@ -17,7 +17,7 @@ from localcluster import wait_until
 from dfs.client.posix import acl
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import mounting
-from dfs.mountinfo import mounts, mounts_at
+from dfs.system.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.kernelcaches import drop_caches

@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 from localcluster import wait_until
 
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 
 pytestmark = pytest.mark.mount
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import Corrupt, StoreFailed, leaves
-from dfs.testing.processes import SimProcesses
-from dfs.testing.trusting import trusting_cache
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.simulator.unsynced_start_mutant import trusting_cache
 from tests.disklives import LIVES, store_life
 
 pytestmark = pytest.mark.mount

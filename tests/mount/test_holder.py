@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from dfs.fuse.holder import is_mounted
 from dfs.fuse.kernel.mounting import mount, unmount
-from dfs.mountinfo import mounts_at
+from dfs.fuse.survive.supervisor import is_mounted
+from dfs.system.mountinfo import mounts_at
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("needs no transport")]
 

@@ -76,7 +76,7 @@ MAKES = """if True:
 
 @pytest.mark.parametrize("held", [False, True])
 def test_a_mount_that_is_killed_inside_the_kernel_lets_everybody_go(mount, held):
-    """Its thread waits there for a directory, who has that waits for the mount; see `fuse.guard`.
+    """Its thread waits there for a directory, who has that waits for the mount; see `dfs.fuse.processes.guard`.
 
     `held`: so it does until the process is dead, too, that would have another one answer.
     """

@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 import dfs.blocking
+from dfs.base.formatting import local_time
+from dfs.base.ids import HISTORY_INO
 from dfs.cli.commands import cli
 from dfs.cli.context import explain
-from dfs.client.past.kept import reference
-from dfs.client.past.moments import utc_name
+from dfs.client.history.restore_points import reference
+from dfs.client.history.timespec import utc_name
 from dfs.client.registry import create_volume
-from dfs.ids import HISTORY_INO
-from dfs.words import local_time
 from tests.unit.client.past.support import ONLY_OURS, keep
 
 pytestmark = pytest.mark.mount

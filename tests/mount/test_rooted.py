@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 from tests.mount.differential import raises
 
 pytestmark = pytest.mark.mount

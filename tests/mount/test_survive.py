@@ -15,7 +15,7 @@ from localcluster import wait_gone, wait_until
 from tiers import tiered
 
 from dfs.admin.mounts import servers_of
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 from tests.mount.heldmount import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]

@@ -10,7 +10,7 @@ import pytest
 from localcluster import wait_gone, wait_until
 
 from dfs.fuse.kernel.mounting import unmount
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 from tests.mount.heldmount import Mount
 
 pytestmark = [
@@ -133,7 +133,7 @@ DEADLY = """
 import os, sys
 if "fuse" in " ".join(sys.orig_argv):
     from dfs.fuse.kernel.requests import Requests
-    from dfs.fuse.slate import Slate
+    from dfs.fuse.survive.handoff_log import Slate
     def die(when, data):
         if bytes(data).endswith(when.encode()) and not os.path.exists(f"{HERE}/{when}"):
             os.mkdir(f"{HERE}/{when}")

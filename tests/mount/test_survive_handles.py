@@ -10,7 +10,7 @@ import subprocess
 import pytest
 from localcluster import wait_until
 
-from dfs.mountinfo import mounts_at
+from dfs.system.mountinfo import mounts_at
 from tests.mount.heldmount import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]

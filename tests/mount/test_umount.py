@@ -12,8 +12,8 @@ import sys
 import pytest
 from localcluster import wait_gone, wait_until
 
-from dfs.admin.holders import copies, users
-from dfs.mountinfo import mounts_at
+from dfs.admin.mount_users import copies, users
+from dfs.system.mountinfo import mounts_at
 
 pytestmark = pytest.mark.mount
 HOLD = "import sys; {}; print('holds', flush=True); input()"

@@ -8,7 +8,7 @@ of versions, and a version is every content that it may have had then.
 
 from itertools import pairwise
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.volume import effects as fx
 from dfs.volume import entries, extents, items
 from tests.unit.client.support import VOLUME

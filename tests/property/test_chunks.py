@@ -6,11 +6,11 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dfs.base.hashing import PARTITIONS, partition_of
 from dfs.chunks import format as chunks
 from dfs.chunks.chunker import plan
 from dfs.chunkserver.index import ChunkEntry, ChunkIndex, different_partitions
-from dfs.hashing import PARTITIONS, partition_of
-from dfs.testing.chunkcluster import SALT
+from dfs.testing.clusters.chunk_cluster import SALT
 
 QUIET = settings(max_examples=60)
 

@@ -14,17 +14,17 @@ from functools import partial
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data import commits, contents, dirty, files, reader, writebuffer
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.files import Files
-from dfs.client.data.foresight import SyncPredictor
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import REST
 from dfs.client.data.quota import Quota
+from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.writebuffer import WriteBuffer
 from dfs.errors import DiskFull, FsError, NoQuorum
-from dfs.ids import ROOT_INO
-from dfs.testing.fakechunks import FakeChunks
+from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents, items
 from tests.conftest import run_seeded
 from tests.pinned import expect_violation

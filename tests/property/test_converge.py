@@ -7,9 +7,9 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.session.committer import Committer
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from dfs.volume import tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded

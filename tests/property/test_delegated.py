@@ -15,12 +15,12 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.orphans import REST
-from dfs.client.session import delegation
+from dfs.client.session import write_lease
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.testing.holder_mutants import broken
-from dfs.testing.oracle import DIR, LNK, REG
+from dfs.testing.client.lease_mutants import broken
+from dfs.testing.client.posix_model import DIR, LNK, REG
 from dfs.volume import items
 from dfs.volume.check import check
 from tests.conftest import run_seeded
@@ -145,7 +145,7 @@ class Delegated(Pair):
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     """A few operations fill a batch, so that several wait."""
-    monkeypatch.setattr(delegation, "BATCH_BYTES", 600)
+    monkeypatch.setattr(write_lease, "BATCH_BYTES", 600)
 
 
 @contextlib.asynccontextmanager

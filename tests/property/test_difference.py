@@ -4,9 +4,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.volume import tree
-from dfs.volume.difference import changes
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
+from dfs.volume.paged_diff import changes
 
 KEYS = st.integers(0, 300).map(lambda n: b"key%06d" % n)
 VALUES = st.integers(0, 60).map(lambda n: b"x" * n)

@@ -3,10 +3,10 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
 from dfs.volume import effects as fx
 from dfs.volume import entries
-from dfs.volume.fold import build_checkpoint
+from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.overlay import Overlay
 from dfs.volume.tree import build
 from dfs.volume.view import NodeCache, View

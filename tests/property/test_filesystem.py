@@ -7,12 +7,12 @@ import trio
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.files import Files
 from dfs.client.filesystem import Caller
 from dfs.client.posix import namespace
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.testing.oracle import DIR, FIFO, LNK, REG, PosixModel
+from dfs.testing.client.posix_model import DIR, FIFO, LNK, REG, PosixModel
 from dfs.volume import items, tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded

@@ -6,7 +6,7 @@ import tracemalloc
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.errors import DfsError, RemoteProtocolError, WrongCluster, WrongVersion
 from dfs.wire.connection import Connection, ConnectionRole
 from dfs.wire.frame import CAST, ERROR, HEADER_SIZE, HELLO, REPLY, REQUEST, FrameDecoder, encode

@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 from pyfuse3 import EntryAttributes, FileInfo, FUSEError, StatvfsData
 
 from dfs.errors import ConfigError
-from dfs.fuse.kernel import answers, notices
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import KernelLock
-from dfs.fuse.kernel.protocol import InitFeature, Opcode
+from dfs.fuse import notifications
+from dfs.fuse import protocol as wire
+from dfs.fuse.cache.validity import ListingCache
+from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import RequestDecoder
-from dfs.fuse.validity import ListingCache
+from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.protocol import InitFeature, Opcode
 
 u16, u32, u64, s32, s64 = c_uint16, c_uint32, c_uint64, c_int32, c_int64
 
@@ -158,9 +159,9 @@ def drive(coroutine):
 
 
 def node(ino=5):
-    entry = answers.ReplyAttributes()
+    entry = replies.ReplyAttributes()
     entry.entry_timeout = entry.attr_timeout = 1.5
-    for name in answers.ReplyAttributes.__slots__:
+    for name in replies.ReplyAttributes.__slots__:
         if name.startswith("st_"):
             setattr(entry, name, ino)
     return entry
@@ -259,7 +260,7 @@ def test_a_directory_is_opened_with_what_the_kernel_may_keep_of_it():
 def test_a_name_that_is_absent_may_be_so_for_a_while():
     absent = EntryAttributes()
     absent.entry_timeout, absent.attr_timeout = 11.0, 0.0
-    made = EntryOut.from_buffer_copy(answers.entry(absent))
+    made = EntryOut.from_buffer_copy(replies.entry(absent))
     assert (made.nodeid, made.entry_valid, made.entry_valid_nsec, made.attr_valid) == (0, 11, 0, 0)
 
 
@@ -273,7 +274,7 @@ def test_forgetting_many(forgotten):
     assert operations.called == ("forget", forgotten)
 
 
-@pytest.mark.parametrize("kind", [answers.ReplyAttributes, EntryAttributes])
+@pytest.mark.parametrize("kind", [replies.ReplyAttributes, EntryAttributes])
 @given(data=st.data())
 def test_attributes_are_what_the_kernel_reads(kind, data):
     entry = kind()
@@ -288,8 +289,8 @@ def test_attributes_are_what_the_kernel_reads(kind, data):
     for name, value in numbers.items():
         setattr(entry, f"st_{name}", value)
     entry.entry_timeout, entry.attr_timeout = 1.5, 2.25
-    made = EntryOut.from_buffer_copy(answers.entry(entry))
-    told = AttrOut.from_buffer_copy(answers.attributes(entry))
+    made = EntryOut.from_buffer_copy(replies.entry(entry))
+    told = AttrOut.from_buffer_copy(replies.attributes(entry))
     assert (made.nodeid, made.entry_valid, made.entry_valid_nsec) == (
         numbers["ino"],
         1,
@@ -307,10 +308,10 @@ def test_attributes_are_what_the_kernel_reads(kind, data):
     st.lists(st.tuples(st.binary(min_size=1, max_size=255), st.booleans())), st.integers(0, 4096)
 )
 def test_a_page_of_a_listing_has_what_fits(entries, room):
-    page, taken = answers.DirectoryPage(room), 0
-    bare = answers.NameOnlyEntry()
+    page, taken = replies.DirectoryPage(room), 0
+    bare = replies.NameOnlyEntry()
     for n, (name, is_bare) in enumerate(entries):
-        if not answers.add_entry(
+        if not replies.add_entry(
             page, name, bare.fill(n + 1, 8) if is_bare else node(n + 1), n + 10
         ):
             break
@@ -494,18 +495,18 @@ def test_notices_are_what_the_kernel_wants(tmp_path):
     def numbers(*fields):
         return b"".join(bytes(kind(value)) for kind, value in fields)
 
-    assert told(notices.invalidate_inode, 5) == (2, numbers((u64, 5), (s64, 0), (s64, 0)))
-    assert told(notices.invalidate_inode, 5, attr_only=True) == (
+    assert told(notifications.invalidate_inode, 5) == (2, numbers((u64, 5), (s64, 0), (s64, 0)))
+    assert told(notifications.invalidate_inode, 5, attr_only=True) == (
         2,
         numbers((u64, 5), (s64, -1), (s64, 0)),
     )
     head = numbers((u64, 5), (u32, 4), (u32, 1))  # expire only
-    assert told(notices.invalidate_entry, 5, NAME) == (3, head + NAMES[0])
+    assert told(notifications.invalidate_entry, 5, NAME) == (3, head + NAMES[0])
     head = numbers((u64, 5), (u64, 6), (u32, 4), (u32, 0))
-    assert told(notices.delete, 5, NAME, 6) == (6, head + NAMES[0])
-    assert told(notices.store, 5, 6, b"data") == (4, head + b"data")
+    assert told(notifications.delete, 5, NAME, 6) == (6, head + NAMES[0])
+    assert told(notifications.store, 5, 6, b"data") == (4, head + b"data")
     head = numbers((u32, 2), (u32, 0), (u64, 0), (u64, 3), (u64, 1 << 60))
-    assert told(notices.prune, [3, 1 << 60]) == (9, head)
+    assert told(notifications.prune, [3, 1 << 60]) == (9, head)
 
 
 def test_every_request_that_is_served_is_tested():

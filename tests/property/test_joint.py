@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from dfs.testing.joint_cores import SHAPES, JointSimulation
-from dfs.testing.joint_mutants import MUTANTS
+from dfs.testing.maps.joint_mutants import MUTANTS
+from dfs.testing.maps.joint_simulation import SHAPES, JointSimulation
 from tests.pinned import expect_violation
 
 TRACES = 300

@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfs.metadata.digests import REGISTERS, PartitionDigests, recompute
-from dfs.testing.sync_nodes import Rows, row_in
+from dfs.testing.sync.model_nodes import Rows, row_in
 
 changes = st.lists(
     st.tuples(st.integers(0, 2), st.integers(0, 12), st.none() | st.binary(max_size=3)), max_size=5

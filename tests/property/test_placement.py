@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dfs.base.hashing import PARTITIONS, digest
 from dfs.cluster import placement
 from dfs.cluster.placement import TOLERANCE, Candidate, Placer, achievable, balance, calibrate
-from dfs.hashing import PARTITIONS, digest
 from tests.pinned import violates
 
 PROBES = range(0, PARTITIONS, 61)  # enough partitions for laws that hold for each of them

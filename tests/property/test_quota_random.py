@@ -8,7 +8,7 @@ import trio
 
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
-from dfs.testing.seeded import run_seeded
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 from tests.unit.client.support import filesystem, new_home, read_file

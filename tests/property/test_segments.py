@@ -16,9 +16,9 @@ from dfs.chunkserver.records import TOMBSTONE
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
 from dfs.env import Env
 from dfs.errors import StoreFailed
-from dfs.testing.chunkcluster import SALT, SimClock
-from dfs.testing.disk import SimDisk
-from dfs.testing.seeded import run_seeded
+from dfs.testing.clusters.chunk_cluster import SALT, SimClock
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 
 OPS = ("put", "put", "put", "put", "sync", "touch", "delete", "delete", "drop")

@@ -12,7 +12,7 @@ import trio.testing
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.metadata.store import bloom, compaction, iterate
 from dfs.metadata.store.engine import Store
@@ -22,9 +22,9 @@ from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import StoreReader
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import SSTable
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
-from dfs.testing.seeded import run_seeded
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 

@@ -13,13 +13,13 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.session.succession import SessionRecovery
+from dfs.base.ids import ROOT_INO
+from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
-from dfs.fuse import held, unsaved
-from dfs.fuse.slate import HandoffLog
-from dfs.fuse.unsaved import LoggedChanges
-from dfs.ids import ROOT_INO
-from dfs.testing.seeded import run_seeded
+from dfs.fuse.survive import change_log, recovery
+from dfs.fuse.survive.change_log import LoggedChanges
+from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 from tests.unit.client.support import filesystem, new_home
@@ -98,7 +98,7 @@ async def live(seed):
     try:
         for life in range(LIVES):
             slate = HandoffLog(file, 1 << 22)
-            heir = held._Heir(slate, SessionRecovery())
+            heir = recovery._Heir(slate, SessionRecovery())
             options = {"flush": False, "delegate": True, "succession": heir}
             async with filesystem(home, seed=seed * 100 + life, **options) as fs:
                 changes = LoggedChanges(slate)
@@ -137,7 +137,7 @@ async def test_what_was_acknowledged_is_there(block):
 def forgetful(self, ino, upto):
     """Takes a commit for one of all that was written by its end."""
     numbers = self._written.pop(ino, ())
-    self._slate.drop(unsaved.WRITTEN, *numbers)
+    self._slate.drop(change_log.WRITTEN, *numbers)
 
 
 MUTANTS = {

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dfs.metadata.registers.versions import (
+from dfs.metadata.kv.versions import (
     EMPTY,
     _merged,
     covers,

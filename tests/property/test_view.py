@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.client.session.delegation import WriteLease
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
+from dfs.client.session.write_lease import WriteLease
 from dfs.volume import effects as fx
 from dfs.volume import entries, items, tree
-from dfs.volume.fold import build_checkpoint
+from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.node import Missing
 from dfs.volume.overlay import Overlay

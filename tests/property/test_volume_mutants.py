@@ -5,8 +5,8 @@ import inspect
 import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 
+from dfs.volume import conflict_window, extents, node, overlay, tree, treeedit, view
 from dfs.volume import effects as fx
-from dfs.volume import extents, node, overlay, tree, treeedit, view, window
 from dfs.volume.localtxn import LocalTxn
 from tests.pinned import expect_violation
 from tests.property import test_extents, test_tree, test_view
@@ -95,11 +95,13 @@ def patch_creates(target, effects, _apply=fx.apply):
         _apply(target, (e,))
 
 
-def no_ranges(self, seq, effects, _record=window.ConflictWindow.record):
+def no_ranges(self, seq, effects, _record=conflict_window.ConflictWindow.record):
     _record(self, seq, [e for e in effects if e[0] != fx.DELETE_RANGE])
 
 
-def no_groups(self, base, keys, groups=(), _changed_since=window.ConflictWindow.changed_since):
+def no_groups(
+    self, base, keys, groups=(), _changed_since=conflict_window.ConflictWindow.changed_since
+):
     return _changed_since(self, base, keys)
 
 
@@ -151,10 +153,16 @@ MUTANTS = [
     ),
     ("transaction", LocalTxn, "get", local_ranges_hide_nothing, (1, RESULT)),
     ("transaction", LocalTxn, "patch", local_patch_of_the_view, (2, "== reference(base, own)")),
-    ("window", window.ConflictWindow, "record", no_ranges, (0, "changed_since(base, [key], [])")),
     (
         "window",
-        window.ConflictWindow,
+        conflict_window.ConflictWindow,
+        "record",
+        no_ranges,
+        (0, "changed_since(base, [key], [])"),
+    ),
+    (
+        "window",
+        conflict_window.ConflictWindow,
         "changed_since",
         no_groups,
         (0, "changed_since(base, [], [key[:9]])"),

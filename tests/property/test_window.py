@@ -5,9 +5,9 @@ from unittest import mock
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dfs.volume import conflict_window, items
 from dfs.volume import effects as fx
-from dfs.volume import items, window
-from dfs.volume.window import ConflictWindow
+from dfs.volume.conflict_window import ConflictWindow
 
 KEYS = [
     *(items.inode_key(i) for i in (1, 2)),
@@ -78,7 +78,7 @@ def truth(history, base):
 
 def run(kind, script, limit, waiting):
     """The answers of two windows to one script: `kind`, and one that indexes at once."""
-    with mock.patch.object(window, "WAITING", waiting):
+    with mock.patch.object(conflict_window, "WAITING", waiting):
         w, eager = kind(0, limit), Eager(0, limit)
         seq, history = 0, []
         for what, number, effects in script:
@@ -117,12 +117,12 @@ def test_what_waits_is_bounded():
     w = ConflictWindow(0, 1 << 62)
     for seq in range(1, 5000):
         w.record(seq, [(fx.PUT, items.inode_key(seq), b"x" * 100)] * 3)
-        assert sum(len(effects) for _, effects in w._entries) <= window.WAITING
+        assert sum(len(effects) for _, effects in w._entries) <= conflict_window.WAITING
     assert w.changed_since(4998, [items.inode_key(4999)])
     values = [b"%05d" % n * 10_000 for n in range(30)]
     for value in values:
         w.record(4999, [(fx.PUT, KEYS[1], value)])
-        assert sum(len(e[2]) for _, effects in w._entries for e in effects) <= window.HELD
+        assert sum(len(e[2]) for _, effects in w._entries for e in effects) <= conflict_window.HELD
     w.record(5000, [(fx.PUT, KEYS[0], b"")])
     w.forget(5000)
     assert not w._entries

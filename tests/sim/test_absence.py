@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_absence
+from dfs.testing.maps import scenario_absence
 from tests.tiers import tiered
 
 

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
 async def test_a_partitioned_client_does_not_miss_the_file_of_a_new_one():

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_appends
+from dfs.testing.client import scenario_appends
 from tests.tiers import tiered
 
 SEEDS = range(3)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_chunks as scenario
+from dfs.testing.chunks import scenario_chunks as scenario
 from tests.tiers import tiered
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_collect
+from dfs.testing.gc import scenario_collect
 from tests.tiers import tiered
 
 

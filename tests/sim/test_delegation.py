@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_delegation
+from dfs.testing.leader import scenario_delegation
 
 SEEDS = 120
 BLOCK = 40

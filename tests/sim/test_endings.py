@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_endings
+from dfs.testing.gc import scenario_endings
 from tests.tiers import tiered
 
 

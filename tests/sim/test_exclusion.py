@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_exclusion
+from dfs.testing.leader import scenario_exclusion
 
 SEEDS = 120
 BLOCK = 40

@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import StoreFailed, leaves
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
-from dfs.testing.seeded import run_seeded
-from dfs.testing.trusting import trusting_cache
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.testing.simulator.unsynced_start_mutant import trusting_cache
 from tests.disklives import LIVES, chunk_life, journal_life, store_life
 from tests.pinned import expect_violation
 from tests.tiers import tiered

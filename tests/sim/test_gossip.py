@@ -2,8 +2,8 @@
 
 import pytest
 
-from dfs.testing.gossip import GossipSimulation, address_of, key_of
-from dfs.testing.scenario_gossip import ACTS, MUTANTS, play, run
+from dfs.testing.gossip.scenario_gossip import ACTS, MUTANTS, play, run
+from dfs.testing.gossip.simulation import GossipSimulation, address_of, key_of
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_home
+from dfs.testing.leader import scenario_home
 
 SEEDS = 300
 BLOCK = 40

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_homes
+from dfs.testing.leader import scenario_homes
 from tests.tiers import tiered
 
 

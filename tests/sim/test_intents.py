@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_intents
+from dfs.testing.leader import scenario_intents
 from tests.tiers import tiered
 
 

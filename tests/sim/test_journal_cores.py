@@ -1,9 +1,9 @@
-"""Journal replicas under the random scheduler of `dfs.testing.journal_cores`."""
+"""Journal replicas under the random scheduler of `dfs.testing.journal.simulation`."""
 
 import pytest
 
-from dfs.testing.journal_cores import run_cores
-from dfs.testing.journal_mutants import MUTANTS
+from dfs.testing.journal.mutants import MUTANTS
+from dfs.testing.journal.simulation import run_cores
 from tests.pinned import expect_violation
 
 # These take hundreds of schedules; tests/unit/metadata/journal/test_directed.py finds them at once.

@@ -1,11 +1,11 @@
-"""Whole journal hosts on a simulated network and disks; see `dfs.testing.scenario_journal`."""
+"""Whole journal hosts on a simulated network and disks; see `dfs.testing.journal.scenario_journal`."""
 
 import pytest
 
-from dfs.testing.disk import SimDisk
-from dfs.testing.journal_mutants import MUTANTS as CORE_MUTANTS
-from dfs.testing.network import SimEndpoint
-from dfs.testing.scenario_journal import MUTANTS, NAME, play, run
+from dfs.testing.journal.mutants import MUTANTS as CORE_MUTANTS
+from dfs.testing.journal.scenario_journal import MUTANTS, NAME, play, run
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimEndpoint
 from tests.pinned import expect_violation
 
 

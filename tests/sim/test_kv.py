@@ -1,11 +1,11 @@
-"""Registers under faults; see `dfs.testing.kv_cores`."""
+"""Registers under faults; see `dfs.testing.kv.simulation`."""
 
 import secrets
 
 import pytest
 
-from dfs.testing.kv_cores import run_cores
-from dfs.testing.scenario_kv import run
+from dfs.testing.kv.scenario_kv import run
+from dfs.testing.kv.simulation import run_cores
 from tests.tiers import tiered
 
 

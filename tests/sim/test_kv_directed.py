@@ -1,16 +1,16 @@
 """What random schedules of registers meet too seldom, step by step; and that a broken rule shows.
 
-See `dfs.testing.kv_directed`.
+See `dfs.testing.kv.directed`.
 """
 
 import pytest
 
-from dfs.testing.kv_directed import (
+from dfs.testing.kv.directed import (
     SCHEDULES,
     home_again,
     home_again_to_a_new_value,
 )
-from dfs.testing.kv_mutants import MUTANTS
+from dfs.testing.kv.mutants import MUTANTS
 from tests.pinned import violates
 
 
@@ -27,7 +27,7 @@ def test_former_homes_forget(schedule):
     schedule(None)
 
 
-# Each invariant of `dfs.testing.kv_checks`, and the mutants that violate it.
+# Each invariant of `dfs.testing.kv.checks`, and the mutants that violate it.
 VIOLATED = {
     "fresh": (
         "readfence-1",

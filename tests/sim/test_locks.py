@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_locks
+from dfs.testing.client import scenario_locks
 from tests.tiers import tiered
 
 KINDS = len(scenario_locks.LIVES)

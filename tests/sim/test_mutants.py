@@ -6,7 +6,7 @@
 import pytest
 
 from dfs.cli.check_cmd import scenarios
-from dfs.testing.kv_directed import SCHEDULES
+from dfs.testing.kv.directed import SCHEDULES
 from tests.pinned import expect_violation
 
 SCENARIOS = scenarios()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_orphans
+from dfs.testing.client import scenario_orphans
 from tests.tiers import tiered
 
 SEEDS = range(3)

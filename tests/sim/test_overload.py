@@ -2,8 +2,8 @@
 
 import pytest
 
-from dfs.testing import scenario_overload
-from dfs.testing.scenario_overload import OverloadShape
+from dfs.testing.client import scenario_overload
+from dfs.testing.client.scenario_overload import OverloadShape
 
 # A quarter of the full load, on daemons that are four times slower still: the queues are as long.
 SMALL = OverloadShape(shared=3, alone=2, idle=10, slowdown=50, seconds=45)

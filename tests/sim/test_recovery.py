@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_recovery
+from dfs.testing.maps import scenario_recovery
 
 
 def test_no_run_goes_wrong():

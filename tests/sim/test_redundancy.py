@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_redundancy
+from dfs.testing.maps import scenario_redundancy
 
 
 @pytest.mark.full

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing import scenario_rollback, scenario_rounds
+from dfs.testing.leader import scenario_rollback, scenario_rounds
 
 SEEDS = 80
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 import pytest
 
 from dfs.cli.check_cmd import scenarios
-from dfs.testing import scenario_joint
+from dfs.testing.maps import scenario_joint
 from tests.pinned import expect_violation
 
 SCENARIOS = scenarios()
@@ -16,7 +16,7 @@ SCENARIOS = scenarios()
 def test_every_scenario_has_the_interface(name):
     scenario = SCENARIOS[name]
     assert name == scenario.NAME
-    assert scenario.__name__ == f"dfs.testing.scenario_{name}"
+    assert scenario.__name__.endswith(f".scenario_{name}")
     assert (scenario.__doc__ or "").strip()
     assert scenario.MUTANTS
     if isinstance(scenario.MUTANTS, Mapping):

@@ -12,16 +12,16 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.disk.groupsync import GroupSync
 from dfs.env import Env
 from dfs.errors import StoreFailed
-from dfs.groupsync import GroupSync
 from dfs.metadata.store import manifest, wal
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
-from dfs.testing.seeded import run_seeded
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
 

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from dfs.testing import scenario_succession
+from dfs.testing.leader import scenario_succession
 
 SEEDS = 80
 BLOCK = 40

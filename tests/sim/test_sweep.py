@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from dfs.testing import scenario_sweep
+from dfs.testing.gc import scenario_sweep
 from tests.tiers import tiered
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from dfs.errors import DfsError
 from dfs.metadata.digests import partition_of_row
-from dfs.testing.scenario_sync import HOUR, SyncViolation, node_class, play
-from dfs.testing.sync_maps import NOW, first_map
-from dfs.testing.sync_nodes import key_row, run
+from dfs.testing.sync.model_nodes import key_row, run
+from dfs.testing.sync.scenario_sync import HOUR, SyncViolation, node_class, play
+from dfs.testing.sync.small_maps import NOW, first_map
 from tests.tiers import tiered
 
 

@@ -5,15 +5,15 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.quota import set_limits
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.client.usage import VolumeUsage, survey
 from dfs.cluster.map import METADATA
 from dfs.errors import Fenced, NoQuorum
-from dfs.ids import ROOT_INO
-from dfs.metadata.home.routing import VolumeDispatcher
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from tests.unit.client.support import write_file
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from dfs.auth.grants import Grants, merge_siblings, status_for
+from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME, USER_SPACE
 from dfs.errors import Corrupt
-from dfs.grants import Grants, merge_siblings, status_for
-from dfs.ids import CLUSTER_SPACE, SYSTEM_VOLUME, USER_SPACE
 from dfs.wire.catalogue import METHODS
 
 READ, WRITE, OTHER = (bytes([i]) * 16 for i in (1, 2, 3))

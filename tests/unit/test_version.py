@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from hatchling.builders.wheel import WheelBuilder
 
 from dfs.cli.commands import cli
-from dfs.commit import RECORD, find_commit
+from dfs.system.git_commit import RECORD, find_commit
 from dfs.version import VERSION, describe
 
 ROOT = Path(__file__).resolve().parents[2]

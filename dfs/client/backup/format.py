@@ -36,10 +36,10 @@ from typing import Any, NamedTuple
 
 from blake3 import blake3
 
+from dfs.base.codec import Buffer, pack, unpack
+from dfs.base.hashing import DIGEST_SIZE
 from dfs.chunks import format as chunks
-from dfs.codec import Buffer, pack, unpack
 from dfs.errors import Corrupt, DfsError, InvalidArgument, RemoteProtocolError, WrongVersion
-from dfs.hashing import DIGEST_SIZE
 from dfs.volume import items, validation
 from dfs.volume.effects import DELETE, PUT, Effect
 

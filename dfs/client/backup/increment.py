@@ -19,12 +19,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from dfs.base.hashing import digest
 from dfs.client import states
 from dfs.client.backup.following import ReceiveRecord, SourceSettings
 from dfs.client.backup.format import StreamHead
 from dfs.client.backup.receiving import ReceiveResult
 from dfs.client.backup.sending import differences
-from dfs.client.past.kept import RestorePoints, read_restore_points
+from dfs.client.history.restore_points import RestorePoints, read_restore_points
 from dfs.client.registry import (
     PENDING,
     RECEIVING,
@@ -35,13 +36,12 @@ from dfs.client.registry import (
     change_params,
 )
 from dfs.client.rollback import roll_back
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.fixed import FixedSession
-from dfs.client.session.marking import force_checkpoint
 from dfs.client.settings import KINDS, VolumeSettings, read_settings
 from dfs.client.snapshots import check_there, delete_snapshot
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
-from dfs.hashing import digest
 from dfs.volume import items
 from dfs.volume.entries import FOREIGN
 from dfs.volume.tree import EMPTY

@@ -18,14 +18,14 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.codec import pack, unpack
 from dfs.chunks.format import ChunkHeader
 from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader, effect
-from dfs.client.backup.landing import IncomingChunks
+from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.sending import chunk_of, inline_size
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import Session
 from dfs.client.settings import VolumeSettings, read_settings
-from dfs.codec import pack, unpack
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
 from dfs.volume import items
 from dfs.volume.view import Txn, View

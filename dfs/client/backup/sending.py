@@ -12,16 +12,16 @@ from typing import Protocol
 
 import trio
 
+from dfs.base.codec import Buffer
+from dfs.base.formatting import printable
 from dfs.client.backup.format import Change, StreamHead, StreamWriter
-from dfs.client.past.places import TreePaths
+from dfs.client.history.tree_paths import TreePaths
 from dfs.client.session.fixed import FixedSession
-from dfs.codec import Buffer
 from dfs.errors import DfsError, FsError, NoQuorum
 from dfs.volume import items
-from dfs.volume.difference import changes
 from dfs.volume.node import Missing
+from dfs.volume.paged_diff import changes
 from dfs.volume.tree import EMPTY, Difference
-from dfs.words import printable
 
 AT_ONCE = 1024  # items looked at in one go
 ITEMS = 800  # in one frame, which becomes a transaction

@@ -9,7 +9,7 @@ import trio
 
 from dfs.client.backup.following import settings_params
 from dfs.client.backup.format import StreamHead
-from dfs.client.past.kept import RestorePoints, read_restore_points
+from dfs.client.history.restore_points import RestorePoints, read_restore_points
 from dfs.client.pins import Pin, pin
 from dfs.client.registry import Registry
 from dfs.client.session.fixed import FixedSession
@@ -18,7 +18,7 @@ from dfs.client.snapshots import flush_volume
 from dfs.client.states import State, until
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.volume import items
-from dfs.volume.history import PARAMETER
+from dfs.volume.retention import PARAMETER
 
 SENT_PARAMS = (
     "chunk_size",
@@ -82,7 +82,7 @@ async def source(
 ) -> AsyncIterator[SendSource]:
     """A state of a volume for the length of the block.
 
-    `at`: a snapshot or a time, as of `dfs.client.past`; default: now, with all that was written
+    `at`: a snapshot or a time, as of `dfs.client.history`; default: now, with all that was written
     before, which is kept under a name meanwhile.  If the block fails that stays, for a day, so that
     what was sent can be continued: `resume` is a `ResumeToken`.  `lasting` says then whether anybody has
     a part of it.  `since`: only what has changed since that state.

@@ -8,8 +8,8 @@ from typing import Any
 from dfs.client import states
 from dfs.client.backup.following import ReceiveRecord, SourceSettings
 from dfs.client.backup.format import Cut, StreamHead, StreamReader
+from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.increment import apply_increment, staging_name
-from dfs.client.backup.landing import IncomingChunks
 from dfs.client.backup.receiving import ReceiveResult, StreamReceiver, read_cursor
 from dfs.client.backup.source import ResumeToken
 from dfs.client.chunks.client import ChunkClient
@@ -24,18 +24,22 @@ from dfs.client.registry import (
     check_name,
     complete,
 )
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.settings import VolumeSettings
 from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
-from dfs.volume import history
+from dfs.volume import retention
 from dfs.volume.entries import FOREIGN
 from dfs.volume.view import Txn
 
 MakeChunks = Callable[[Mapping[str, Any]], ChunkClient]  # for a volume with these parameters
-_CHOSEN = {"compress": bool, "class": str, history.PARAMETER: str}  # what travels, besides numbers
+_CHOSEN = {
+    "compress": bool,
+    "class": str,
+    retention.PARAMETER: str,
+}  # what travels, besides numbers
 _NUMBERS = ("chunk_size", "quota_bytes", "quota_inodes")
 
 
@@ -192,7 +196,7 @@ def _params(head: StreamHead) -> dict[str, Any]:
             found[key] = value
     if (offer := SourceSettings.of(head)) is not None and offer.settings.secret:
         found[SEALED_KEY] = offer.settings.secret  # marks the volume as encrypted
-    history.policy_of(found)  # or the collector would find out
+    retention.policy_of(found)  # or the collector would find out
     return found
 
 

@@ -21,21 +21,21 @@ from weakref import WeakValueDictionary, finalize
 
 import trio
 
-from dfs.buffers import immutable
+from dfs.base.buffers import immutable
+from dfs.base.clock import Clock
+from dfs.base.gc_epochs import gc_cycle_of
+from dfs.base.ids import with_copies
 from dfs.chunks import format as chunks
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.chunks.touch import ChunkTouch
-from dfs.clock import Clock
-from dfs.cluster import chunkhomes
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import DfsError, StaleEpoch
-from dfs.ids import with_copies
-from dfs.rounds import gc_cycle_of
 from dfs.rpc.descriptors import boot_id as this_machine
-from dfs.threads import ThreadPool
+from dfs.system.threads import ThreadPool
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -140,7 +140,7 @@ class ChunkClient:
 
         COMPAT(0.1): without `chunk_id`, for a chunk with the cluster's number of copies.
         """
-        return chunkhomes.quorum(cluster, chunk_id)
+        return chunk_replicas.quorum(cluster, chunk_id)
 
     # ------------------------------------------------------------------------------------ writing
 

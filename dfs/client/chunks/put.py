@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from dfs.base.gc_epochs import gc_epoch_of
 from dfs.client.chunks.reader import learn_map
-from dfs.cluster import chunkhomes
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority
 from dfs.errors import DfsError, DiskFull, NoQuorum, Outdated, StaleEpoch, Unreachable
-from dfs.rounds import gc_epoch_of
 
 if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
@@ -65,10 +65,10 @@ class ChunkPut:
     def aim(self) -> None:
         """Choose the servers and the quorum by the newest map."""
         self.map = cluster = self.client.get_map()
-        homes, others = chunkhomes.preference(cluster, self.chunk_id)
+        homes, others = chunk_replicas.preference(cluster, self.chunk_id)
         self.preference = (*homes, *others)
         self.copies, self.wanted = len(homes), self.client.quorum(cluster, self.chunk_id)
-        self.hosts = chunkhomes.host_quorum(cluster, homes, self.wanted)
+        self.hosts = chunk_replicas.host_quorum(cluster, homes, self.wanted)
 
     def start(self) -> None:
         """Send to all the homes of the newest map, but those that have it already."""

@@ -1,6 +1,6 @@
 """Reading chunks: the best replica first, every block verified, another replica when one fails.
 
-Chunks on a disk of our own host are read from it directly, see `dfs.client.chunks.shortcut`; what
+Chunks on a disk of our own host are read from it directly, see `dfs.client.chunks.short_circuit`; what
 follows is for the others.
 
 Order: the chunkserver of our own host, then the homes by how fast they answered lately (with some
@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from dfs.base.clock import Clock
 from dfs.chunks import format as chunks
-from dfs.client.chunks.shortcut import ShortCircuitReader
-from dfs.clock import Clock
-from dfs.cluster import chunkhomes
+from dfs.client.chunks.short_circuit import ShortCircuitReader
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import (
@@ -37,7 +37,7 @@ from dfs.errors import (
     StaleEpoch,
 )
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.rpc.silence import unresponsive_nodes_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
@@ -79,7 +79,7 @@ class ChunkReader:
     def order(self, chunk_id: bytes) -> list[int]:
         """Every server that may have the chunk, the one to ask first in front."""
         cluster = self._get_map()
-        homes, others = chunkhomes.preference(cluster, chunk_id)
+        homes, others = chunk_replicas.preference(cluster, chunk_id)
         first = len(homes)
         random, silence = self._random.random, self._silence
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from dfs.base.clock import Clock
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
-from dfs.clock import Clock
 from dfs.errors import DfsError
 
 

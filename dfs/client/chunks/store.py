@@ -7,7 +7,7 @@ from typing import Protocol
 
 import trio
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.env import Buffers
 from dfs.errors import InvalidArgument
 
@@ -75,7 +75,7 @@ class ChunkStore(Protocol):
         """Send a prepared chunk; returns once W servers have it.  May be called again if it failed.
 
         The commit that names it has to tell how old it is (`oldest` of `Session.transact`), or it
-        could be collected before: that is the stamp that is returned (`dfs.rounds`), or, if it is
+        could be collected before: that is the stamp that is returned (`dfs.base.gc_epochs`), or, if it is
         0 because no round of the collector has begun, when this was called (`Clock.elapsed_ns`).
         `least`: copies with an older stamp do not count.
         """

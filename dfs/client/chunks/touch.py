@@ -10,14 +10,14 @@ from typing import Any
 
 import trio
 
+from dfs.base.clock import Clock
+from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
 from dfs.client.chunks.reader import learn_map
-from dfs.clock import Clock
-from dfs.cluster import chunkhomes
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError
-from dfs.rounds import gc_cycle_of, gc_epoch_of
-from dfs.rpc.silence import unresponsive_nodes_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 TIMEOUT = 20.0
 PATIENCE = 2.0  # seconds without an answer after which the silent servers are not waited for
@@ -53,7 +53,7 @@ class ChunkTouch:
         self._rounds = {chunk_id: [] for chunk_id in wanted}
         by_node: dict[int, list[bytes]] = {}
         for chunk_id in self._rounds:
-            for node in chunkhomes.replicas_of(cluster, chunk_id):
+            for node in chunk_replicas.replicas_of(cluster, chunk_id):
                 by_node.setdefault(node, []).append(chunk_id)
         self._left = {node: tuple(asked) for node, asked in by_node.items()}
         stamp = self._clock.time_ns()

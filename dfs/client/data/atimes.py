@@ -10,10 +10,10 @@ import logging
 
 import trio
 
+from dfs.base.ids import HISTORY_INO
 from dfs.client.posix.attributes import Attr, patch_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.ids import HISTORY_INO
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.view import Txn

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import trio
 
-from dfs.codec import Buffer
+from dfs.base.codec import Buffer
 from dfs.errors import DfsError
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of a part

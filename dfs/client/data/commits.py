@@ -29,12 +29,12 @@ from dfs.client.data.quota import Quota
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import fs_error, get_inode
-from dfs.client.session.sent import CommitTrace
+from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume.commitsize import TooLarge
 from dfs.volume.localtxn import LocalTxn
-from dfs.volume.lockasks import WAIT
+from dfs.volume.lock_requests import WAIT
 from dfs.volume.locks import END, EXCLUSIVE, LockTarget, RangeLock
 from dfs.volume.view import Txn
 
@@ -85,7 +85,7 @@ class FileCommitter:
         """Commit a few dirty bytes without waiting, under the delegation; False where it cannot be.
 
         `settling`: the caller then waits for the session to `sync`, in the same step.
-        A crash still leaves a prefix of what was done here: see `dfs.client.session.delegation`.
+        A crash still leaves a prefix of what was done here: see `dfs.client.session.write_lease`.
         """
         buffer = file.buffer
         if not buffer.size:

@@ -9,8 +9,8 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
 from dfs.volume import extents, holes, items
-from dfs.volume.floor import KeyRangeIndex, last_before
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn
 
 INLINE = 4 << 10  # bytes up to which a commit needs no chunk

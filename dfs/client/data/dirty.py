@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import trio
 
+from dfs.base.clock import Clock
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
-from dfs.client.session.unsaved import ChangeRecorder
-from dfs.clock import Clock
+from dfs.client.session.change_recorder import ChangeRecorder
 
 MAX_DIRTY = 96 << 20  # bytes of all files, uncommitted or on their way, beyond which writers wait
 

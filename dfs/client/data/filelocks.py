@@ -18,7 +18,7 @@ from dfs.client.data.handles import FileHandle, HandleTable
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.volume.lockasks import DONE, TAKE, TEST, WAIT
+from dfs.volume.lock_requests import DONE, TAKE, TEST, WAIT
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 

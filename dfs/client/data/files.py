@@ -31,25 +31,25 @@ from typing import Any
 
 import trio
 
+from dfs.base.codec import Buffer
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET, ChunkCache
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import FileContents
 from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
-from dfs.client.data.foresight import SyncPredictor
 from dfs.client.data.handles import FileHandle
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.data.reader import FileReader
 from dfs.client.data.spill import InlineSpiller
+from dfs.client.data.sync_prediction import SyncPredictor
 from dfs.client.data.truncation import Truncator
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.writebuffer import WINDOW, ChunkUpload
 from dfs.client.posix.attributes import Attr, fs_error, get_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
-from dfs.codec import Buffer
 from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.items import Inode
@@ -511,7 +511,7 @@ class Files:
             self._maybe_forget(file)
 
     def start_predicted_commits(self) -> None:
-        """Begin the commits that somebody is about to wait for; see `dfs.client.data.foresight`.
+        """Begin the commits that somebody is about to wait for; see `dfs.client.data.sync_prediction`.
 
         To be called when what was written is answered.
         """

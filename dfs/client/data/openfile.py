@@ -9,7 +9,7 @@ from dfs.client.data.writebuffer import DirtySegment, WriteBuffer
 
 if TYPE_CHECKING:
     from dfs.client.data.handles import FileHandle
-    from dfs.client.session.sent import CommitTrace
+    from dfs.client.session.commit_trace import CommitTrace
     from dfs.errors import FsError
     from dfs.volume import extents
 
@@ -34,7 +34,7 @@ class OpenFile:
         self.mtime = 0  # of the newest write that is not committed
         self.dirty_since = 0.0
         self.looks = 0  # commits so far
-        self.writes = 0  # since the last sync; see `dfs.client.data.foresight`
+        self.writes = 0  # since the last sync; see `dfs.client.data.sync_prediction`
         self.syncs = 0  # of something written
         self.before = 0  # writes before the last sync, 0 = there was none
         self.rhythm = 0  # writes after which a sync is expected, 0 = who knows

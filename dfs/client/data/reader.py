@@ -4,13 +4,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
+from dfs.base.codec import Buffer
 from dfs.client.data.cache import ChunkCache, join
 from dfs.client.data.contents import find_extents, scan_extents
 from dfs.client.data.handles import READAHEAD_MAX, FileHandle
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
-from dfs.codec import Buffer
 from dfs.errors import DfsError
 from dfs.volume import extents
 from dfs.volume.items import extent_key

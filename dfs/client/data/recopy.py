@@ -13,15 +13,15 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import copies_of, with_copies
 from dfs.chunks.format import ChunkHeader
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data.contents import FileContents
-from dfs.client.data.redundancy import read_copies
+from dfs.client.data.replication import read_copies
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound, Outdated
-from dfs.ids import copies_of, with_copies
 from dfs.volume import extents, items
 from dfs.volume.items import GROUP_SIZE
 from dfs.volume.salvage import LOST_CHUNK

@@ -1,11 +1,11 @@
 """Spill: small synced writes go to a chunk together, and not through the journal one by one.
 
 A small write that is synced becomes an inline extent.  Witnesses make that durable, so its batch
-is in no hurry (`dfs.client.session.delegation`).  Before the batch leaves, extents of it that
+is in no hurry (`dfs.client.session.write_lease`).  Before the batch leaves, extents of it that
 follow each other in a file are put into one chunk, and replaced in the same batch, which holds
 final values only.  So the bytes of a log reach neither journal nor tree: no fold has to write them,
 and no compaction to take them out again.  Files share no chunk: one that stays would keep the bytes
-of another that must be gone (`dfs.client.past.purge`), and their room.
+of another that must be gone (`dfs.client.history.purge`), and their room.
 
 What is written while the chunks are on their way leaves with the batch, inline.  The next spill
 takes it along, mostly before a fold has come to it.

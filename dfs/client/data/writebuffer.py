@@ -16,8 +16,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
+from dfs.base.codec import Buffer
 from dfs.client.chunks.store import PreparedChunk
-from dfs.codec import Buffer
 from dfs.volume.extents import plan_pack
 
 WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk

@@ -8,8 +8,8 @@ import errno
 import os
 from collections.abc import Container
 
+from dfs.base.codec import Buffer
 from dfs.client.posix import acl
-from dfs.codec import Buffer
 from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import holes, items

@@ -12,10 +12,10 @@ import errno
 from collections.abc import Callable
 from typing import Any
 
+from dfs.base.formatting import human_size
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import FsError
 from dfs.volume import items
-from dfs.words import human_size
 
 Get = Callable[[bytes], bytes | None]
 

@@ -24,6 +24,7 @@ import errno
 from collections.abc import Callable
 from typing import NamedTuple
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import (
     FLAG_XATTRS,
@@ -37,7 +38,6 @@ from dfs.client.posix.attributes import (
 )
 from dfs.client.posix.limits import VolumeLimits
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG, EntryRecord, Inode

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, Fenced, VolumeDeleted
 from dfs.volume import entries

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 
 log = logging.getLogger(__name__)

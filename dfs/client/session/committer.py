@@ -29,16 +29,16 @@ from typing import Any
 
 import trio
 
-from dfs.client.session.delegation import LeaseBatch
-from dfs.client.session.holder import LeaseHolder
-from dfs.client.session.homes import ATTEMPT_TIMEOUT
+from dfs.base.gc_epochs import CYCLE_BASE
 from dfs.client.session.intents import IntentSender
+from dfs.client.session.lease_holder import LeaseHolder
+from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import StallMonitor
-from dfs.client.session.standing import SessionState
+from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission, select_for_request
 from dfs.client.session.waiter import ResultCallback, ResultWaiter
+from dfs.client.session.write_lease import LeaseBatch
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
-from dfs.rounds import CYCLE_BASE
 
 log = logging.getLogger(__name__)
 

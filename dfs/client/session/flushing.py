@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import ATTEMPT_TIMEOUT, VolumeRouter
-from dfs.client.session.standing import SessionState
+from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, Fenced, InvalidArgument, UnknownMethod, VolumeDeleted
 
 log = logging.getLogger(__name__)

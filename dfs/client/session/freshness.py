@@ -2,8 +2,8 @@
 
 import trio
 
+from dfs.base.clock import Clock
 from dfs.client.session.waiter import ResultWaiter
-from dfs.clock import Clock
 
 FRESH_SECONDS = 1.5  # seconds a confirmed answer keeps a view fresh
 

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dfs.client.session.delegation import WriteLease
-from dfs.client.session.homes import ATTEMPT_TIMEOUT
-from dfs.client.session.standing import SessionState
+from dfs.base.codec import pack
+from dfs.base.gc_epochs import CYCLE_BASE
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.write_lease import WriteLease
 from dfs.cluster.map import METADATA
-from dfs.codec import pack
 from dfs.errors import DeadlineExceeded, DfsError, InvalidArgument
-from dfs.ids import SYSTEM_VOLUME
-from dfs.rounds import CYCLE_BASE
 from dfs.volume.effects import Effect
 from dfs.volume.validation import validate
 

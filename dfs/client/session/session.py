@@ -10,7 +10,7 @@ entries to the `JournalFeed`, which applies them in order.  An operation is a pu
 the view and may be run any number of times.
 
 The view is *fresh* while the last confirmed answer was asked for less than 1.5 s ago, or 12 s while
-the session holds the volume's delegation (`dfs.client.session.delegation`): then nobody else can
+the session holds the volume's delegation (`dfs.client.session.write_lease`): then nobody else can
 change it, and operations are committed here first.  A view that is not fresh answers nothing:
 operations wait for an answer that is new enough for them (`Freshness.covers`) until the deadline,
 then EIO.
@@ -27,22 +27,22 @@ from typing import Any, TypeVar
 
 import trio
 
-from dfs import ids
+from dfs.base import ids
 from dfs.client.connect import Cluster
 from dfs.client.session import closing
+from dfs.client.session.change_recorder import ChangeRecorder, Ranges
+from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.committer import BeforeCommit, Committer
-from dfs.client.session.delegation import LEASE_SECONDS
 from dfs.client.session.flushing import FlushResponder
-from dfs.client.session.holder import LeaseHolder
-from dfs.client.session.holding import OpenOrphans, query_open_orphans
-from dfs.client.session.locks import LockClient
-from dfs.client.session.sent import CommitTrace
+from dfs.client.session.lease_holder import LeaseHolder
+from dfs.client.session.lock_client import LockClient
+from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.stall import STALLED, no_space_error
-from dfs.client.session.standing import OnChange, OnClosed, OnFenced, Renew, SessionState
+from dfs.client.session.state import OnChange, OnClosed, OnFenced, Renew, SessionState
 from dfs.client.session.submission import Submission
-from dfs.client.session.succession import SessionRecovery
-from dfs.client.session.unsaved import ChangeRecorder, Ranges
 from dfs.client.session.watcher import Watcher
+from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing

@@ -14,7 +14,7 @@ import trio
 
 from dfs.client.capacity import stalled_by_disks
 from dfs.client.connect import Cluster
-from dfs.client.session.homes import VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Iterable
 
-from dfs.client.session.sent import CommitTrace
+from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.waiter import ResultWaiter
 from dfs.volume import commitsize
 from dfs.volume import effects as fx

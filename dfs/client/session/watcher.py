@@ -16,10 +16,10 @@ import trio
 
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
-from dfs.client.session.holder import NO_LEASE, LeaseHolder
-from dfs.client.session.homes import ATTEMPT_TIMEOUT, blocker_is_alive
+from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
+from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
-from dfs.client.session.standing import SessionState
+from dfs.client.session.state import SessionState
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,

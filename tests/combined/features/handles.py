@@ -2,7 +2,7 @@
 
 import os
 
-from dfs import linux
+from dfs.system import linux
 from tests.combined.actions import Action, Pick, rule
 from tests.combined.compare import Mismatch, expect, read_all
 from tests.combined.features.files import SIZES, Unlink, any_path, existing_path, write

@@ -4,9 +4,9 @@ import re
 
 from manual.reference.markdown import fenced, table
 
-from dfs.arguments import OPTIONS, make_parser
-from dfs.cli import configured
+from dfs.cli import mount_config
 from dfs.cli.mount_cmd import mount
+from dfs.daemon.arguments import OPTIONS, make_parser
 
 INTRODUCTION = """
 # Configuration
@@ -147,12 +147,12 @@ def daemon_options():
 
 
 def mount_options():
-    for name, o in configured.options_of(mount).items():
+    for name, o in mount_config.options_of(mount).items():
         choices = getattr(o.type, "choices", None)
         yield row(
             name, o.help, is_flag=o.is_flag, choices=choices, metavar=o.metavar, multiple=o.multiple
         )
-    for name in configured.ENVIRONMENT:
+    for name in mount_config.ENVIRONMENT:
         value, text = KEY_OPTIONS[name]
         yield f"`{name}`", value, "none", text
 

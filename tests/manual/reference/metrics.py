@@ -10,7 +10,7 @@ from manual.pages import ROOT
 from manual.reference.markdown import table
 
 SOURCES = {
-    "dfs/metrics.py": "Both daemons",
+    "dfs/daemon/metrics.py": "Both daemons",
     "metadata/metrics.py": "Metadata nodes",
     "chunkserver/metrics.py": "Chunkservers",
     "fuse/metrics.py": "Mounts",

@@ -1,7 +1,7 @@
 """Who keeps a mount from going."""
 
-from dfs.admin import holders
-from dfs.mountinfo import MountEntry
+from dfs.admin import mount_users
+from dfs.system.mountinfo import MountEntry
 
 
 def test_the_number_of_a_mount_that_is_gone_may_be_another_ones(monkeypatch):
@@ -10,7 +10,7 @@ def test_the_number_of_a_mount_that_is_gone_may_be_another_ones(monkeypatch):
         MountEntry("0:77", "/tmp/x", "tmpfs", "tmpfs"),
         MountEntry("0:77", "/a", "fuse.dfs", "dfs:a"),
     ]
-    monkeypatch.setattr(holders, "mounts", lambda _pid="self": there)
-    assert holders.copies(gone) == []
+    monkeypatch.setattr(mount_users, "mounts", lambda _pid="self": there)
+    assert mount_users.copies(gone) == []
     there.append(gone._replace(point="/elsewhere"))
-    assert holders.copies(gone)[0] == holders.MountCopy("/elsewhere", None)
+    assert mount_users.copies(gone)[0] == mount_users.MountCopy("/elsewhere", None)

@@ -14,11 +14,11 @@ from dfs.admin import join
 from dfs.admin import machine as here
 from dfs.admin.founding import members
 from dfs.admin.invitations import Invitation
-from dfs.admin.papers import issue
-from dfs.authority import CertificateAuthority
+from dfs.admin.node_credentials import issue
+from dfs.auth.authority import CertificateAuthority
 from dfs.cli.commands import cli
 from dfs.cluster.map import METADATA
-from dfs.datadir import read_map
+from dfs.daemon.datadir import read_map
 from dfs.errors import ConfigError
 
 ADDRESS = "tcp://10.0.0.9:7401"

@@ -10,7 +10,6 @@ import time
 
 import pytest
 
-from dfs import linux, mountinfo
 from dfs.admin import local
 from dfs.admin.local import (
     ClusterDir,
@@ -24,9 +23,10 @@ from dfs.admin.local import (
 from dfs.admin.processes import replacement_advice
 from dfs.admin.spec import local_nodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.datadir import MARKER, DirectoryMarker, read_marker
+from dfs.daemon.datadir import MARKER, DirectoryMarker, read_marker
 from dfs.errors import ConfigError
-from dfs.mountinfo import MountEntry
+from dfs.system import linux, mountinfo
+from dfs.system.mountinfo import MountEntry
 
 
 @pytest.fixture

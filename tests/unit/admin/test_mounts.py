@@ -10,7 +10,7 @@ import pytest
 
 from dfs.admin import mounts, unmount
 from dfs.errors import ConfigError, DfsError
-from dfs.mountinfo import MountEntry as Mounted
+from dfs.system.mountinfo import MountEntry as Mounted
 
 
 class Mount:

@@ -4,12 +4,12 @@ import pytest
 from click.testing import CliRunner
 from fakecluster import FakeCluster
 
-from dfs.admin import newcomers
+from dfs.admin import self_join
 from dfs.cli.commands import cli
-from dfs.cluster.change import Remove, apply_edits
+from dfs.cluster.change_plan import Remove, apply_edits
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.datadir import read_map, read_marker
-from dfs.disk import RealDisk
+from dfs.daemon.datadir import read_map, read_marker
+from dfs.disk.real import RealDisk
 from dfs.errors import ConfigError, Unreachable
 
 
@@ -17,7 +17,7 @@ from dfs.errors import ConfigError, Unreachable
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster(4)
     made.patch(monkeypatch, "dfs.admin.members")
-    monkeypatch.setattr(newcomers, "_POLL", 0.001)
+    monkeypatch.setattr(self_join, "_POLL", 0.001)
     (tmp_path / "cluster.json").write_text("{}")
     (tmp_path / "map").write_bytes(made.map.encode())
     return made

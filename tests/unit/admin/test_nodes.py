@@ -8,8 +8,8 @@ import trio
 from dfs.admin.nodes import majority_runs, statuses, wait_for_ping, wait_until_serving
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, DeadlineExceeded
-from dfs.testing.chunkcluster import SimClock, cluster_map
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map
+from dfs.testing.simulator.network import SimNetwork
 
 MAP = cluster_map(3)
 NODE = MAP.nodes[0]

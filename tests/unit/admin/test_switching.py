@@ -3,8 +3,8 @@
 import pytest
 from fakecluster import FakeCluster
 
-from dfs.admin import switching
-from dfs.authority import FILE, CertificateAuthority, new_key
+from dfs.admin import securing
+from dfs.auth.authority import FILE, CertificateAuthority, new_key
 from dfs.errors import AlreadyExists, ConfigError, DfsError, Unreachable
 
 
@@ -50,8 +50,8 @@ class Cluster(FakeCluster):
 @pytest.fixture
 def cluster(monkeypatch):
     made = Cluster()
-    made.patch(monkeypatch, "dfs.admin.switching")
-    monkeypatch.setattr(switching, "is_local", lambda _address: False)
+    made.patch(monkeypatch, "dfs.admin.securing")
+    monkeypatch.setattr(securing, "is_local", lambda _address: False)
     return made
 
 
@@ -61,30 +61,30 @@ async def test_a_node_that_is_down_is_named_and_the_next_attempt_goes_on(cluster
     cluster.down.add(away)
     for _ in range(2):
         with pytest.raises(DfsError, match=r"node2 metadata.*start it, then repeat") as told:
-            await switching.begin(file)
+            await securing.begin(file)
         assert away in str(told.value)
     cluster.down.clear()
     with pytest.raises(ConfigError, match=r"have no credential yet.*`dfs cluster secure`"):
-        await switching.finish(file)
-    await switching.begin(file)
+        await securing.finish(file)
+    await securing.begin(file)
     assert len(cluster.given) == 6
     assert len({pem.split(b"-----BEGIN")[2] for pem in cluster.given.values()}) == 1
     assert not (tmp_path / FILE).exists()
     cluster.down.add(away)
     with pytest.raises(DfsError, match=r"node2 metadata.*start it, then repeat"):
-        await switching.finish(file)
+        await securing.finish(file)
     cluster.down.clear()
-    await switching.finish(file)
+    await securing.finish(file)
     assert len(cluster.strict) == 6
 
 
 async def test_who_goes_on_elsewhere_makes_no_second_authority(cluster, tmp_path):
     cluster.dies = cluster.map.nodes[-1].chunk_addr
     with pytest.raises(DfsError, match="repeat"):
-        await switching.begin(tmp_path / "cluster.json")
+        await securing.begin(tmp_path / "cluster.json")
     cluster.dies = ""
     (tmp_path / "other").mkdir()
     with pytest.raises(ConfigError, match=rf"started with another cluster file.*{FILE}"):
-        await switching.begin(tmp_path / "other" / "cluster.json")
-    await switching.begin(tmp_path / "cluster.json")
+        await securing.begin(tmp_path / "other" / "cluster.json")
+    await securing.begin(tmp_path / "cluster.json")
     assert len(cluster.given) == 6

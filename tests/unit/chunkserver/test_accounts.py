@@ -2,6 +2,7 @@
 
 import pytest
 
+from dfs.auth.grants import Grants
 from dfs.chunkserver import accounts
 from dfs.chunkserver.accounts import (
     CHARGE_LIFETIME,
@@ -11,7 +12,6 @@ from dfs.chunkserver.accounts import (
     UserAccounts,
 )
 from dfs.errors import DiskFull
-from dfs.grants import Grants
 
 ALICE, BOB = Grants(b"a1", user="alice"), Grants(b"b1", user="bob")
 MIB = 1 << 20

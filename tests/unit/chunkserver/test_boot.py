@@ -6,14 +6,14 @@ import random
 import pytest
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.chunkserver.boot import ChunkBoot, ChunkserverSuperseded
-from dfs.clock import SystemClock
+from dfs.daemon.gossip_driver import next_boot
 from dfs.env import Env
-from dfs.rpc.gossip import next_boot
-from dfs.testing.disk import SimDisk
-from dfs.testing.mapcluster import MapCluster
-from dfs.testing.network import SimNetwork
-from dfs.testing.processes import SimProcesses
+from dfs.testing.clusters.changing_cluster import MapCluster
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.processes import SimProcesses
 
 
 async def run_cluster(body):

@@ -12,8 +12,8 @@ from dfs.chunkserver.ledger import SegmentLedger
 from dfs.chunkserver.records import PUT, TOMBSTONE, Hole, SegmentRecord
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentSpace, SegmentStore
 from dfs.env import Env
-from dfs.testing.chunkcluster import SALT, SimClock
-from dfs.testing.disk import SimDisk
+from dfs.testing.clusters.chunk_cluster import SALT, SimClock
+from dfs.testing.simulator.disk import SimDisk
 
 SMALL = ChunkStoreOptions(segment_size=100_000, reserve=0, least_dead=10_000)
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 import trio
 
+from dfs.base.hashing import partition_of
+from dfs.base.ids import copies_of
 from dfs.client.chunks.renewal import renew_chunks
-from dfs.cluster import givenup
-from dfs.cluster.chunkhomes import replicas_of
+from dfs.cluster import lost_nodes
+from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
-from dfs.hashing import partition_of
-from dfs.ids import copies_of
 from tests.unit.chunkserver.test_moves import kept_cluster, with_out
 
 
@@ -193,7 +193,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
 @pytest.mark.full
 @pytest.mark.parametrize("copies", [1, 2])
 async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, monkeypatch):
-    monkeypatch.setattr(givenup, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
+    monkeypatch.setattr(lost_nodes, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():
             node.catch_up.peer_status = lambda number: (
@@ -206,5 +206,5 @@ async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, mo
         cluster.crash(1)
         await trio.sleep(100)
         assert bool(cluster.lacking()) == (copies == 1)
-        await trio.sleep(givenup.LOST_AFTER)
+        await trio.sleep(lost_nodes.LOST_AFTER)
         assert not cluster.lacking()

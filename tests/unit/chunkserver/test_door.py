@@ -3,10 +3,10 @@
 import random
 from types import SimpleNamespace
 
-from dfs.chunkserver.door import ShortCircuitServer
-from dfs.disk import RealDisk
+from dfs.auth.grants import Grants
+from dfs.chunkserver.short_circuit import ShortCircuitServer
+from dfs.disk.real import RealDisk
 from dfs.env import Env, RequestContext
-from dfs.grants import Grants
 
 
 def test_only_unrestricted_clients_learn_the_socket_and_its_token(tmp_path):

@@ -9,8 +9,8 @@ import trio
 from dfs.chunkserver.service import ChunkNode
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
-from dfs.testing.chunkcluster import ChunkCluster, SimClock
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
+from dfs.testing.simulator.network import SimNetwork
 from tests.unit.chunkserver.test_moves import kept_cluster
 
 

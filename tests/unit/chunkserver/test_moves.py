@@ -7,18 +7,18 @@ from dataclasses import replace
 import pytest
 import trio
 
+from dfs.base.hashing import partition_of
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
-from dfs.cluster import absence, givenup
-from dfs.cluster.joint import ChunkProgress, blockers_of, has
+from dfs.cluster import lost_nodes, mark_out
+from dfs.cluster.joint_quorum import ChunkProgress, blockers_of, has
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import Corrupt
-from dfs.hashing import partition_of
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.chunkcluster import SALT, ChunkCluster, SimClock, inline
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock, inline
+from dfs.testing.simulator.network import SimNetwork
 from tests.pinned import violates
 
 
@@ -326,7 +326,7 @@ async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
 
 def with_out(cluster, *numbers):
     """The next map, in which the chunkservers of these numbers are out."""
-    return ClusterMap.decode(absence.with_out(cluster.map.encode(), (), numbers))
+    return ClusterMap.decode(mark_out.with_out(cluster.map.encode(), (), numbers))
 
 
 @pytest.mark.full
@@ -523,7 +523,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
 
 @pytest.mark.full
 async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever(monkeypatch):
-    monkeypatch.setattr(givenup, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
+    monkeypatch.setattr(lost_nodes, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         there = cluster.map
@@ -534,7 +534,7 @@ async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for
         )
         staying = (replace(n, chunk_weight=1.0) for n in there.nodes if n.number != 2)
         cluster.publish(there.begin(staying, leaving=[2]))
-        await trio.sleep(givenup.LOST_AFTER + 200)
+        await trio.sleep(lost_nodes.LOST_AFTER + 200)
         assert not cluster.lacking()
 
 

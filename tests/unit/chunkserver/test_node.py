@@ -6,6 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from dfs.base.gc_epochs import gc_epoch_of
+from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver import quarantine
 from dfs.chunkserver.segments import ChunkStoreOptions
@@ -23,11 +25,9 @@ from dfs.errors import (
     StaleEpoch,
     StoreFailed,
 )
-from dfs.hashing import partition_of
-from dfs.rounds import gc_epoch_of
-from dfs.testing.chunkcluster import SALT, ChunkCluster, SimClock
-from dfs.testing.disk import SimDisk
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
 
 
 @asynccontextmanager

@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 import trio
 
+from dfs.base.gc_epochs import gc_epoch_of
+from dfs.base.hashing import crc32
 from dfs.chunks import format as chunks
 from dfs.chunkserver import records
 from dfs.chunkserver.ledger import SegmentLedger, SegmentUsage
 from dfs.chunkserver.records import TOMBSTONE, SegmentRecord
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore, allocate_record
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
-from dfs.hashing import crc32
-from dfs.rounds import gc_epoch_of
-from dfs.testing.chunkcluster import SALT, SimClock
-from dfs.testing.disk import SimDisk
+from dfs.testing.clusters.chunk_cluster import SALT, SimClock
+from dfs.testing.simulator.disk import SimDisk
 
 DATA = Path(__file__).parents[2] / "data"
 SMALL = ChunkStoreOptions(segment_size=100_000, reserve=0, hint_every=50_000, inline=4096)
@@ -293,7 +293,7 @@ async def test_a_tombstone_outlives_what_it_kills():
 
 
 async def test_segments_go_whatever_the_stamps_of_their_tombstones():
-    """Stamps may be rounds, which are above every time of day; see `dfs.rounds`."""
+    """Stamps may be rounds, which are above every time of day; see `dfs.base.gc_epochs`."""
     kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     ids = [await kit.put(30_000, stamp=gc_epoch_of(1)) for _ in range(6)]

@@ -12,8 +12,8 @@ from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.chunkserver.writes import PendingRecord
 from dfs.env import Env
 from dfs.errors import DiskFull
-from dfs.testing.chunkcluster import SALT, SimClock
-from dfs.testing.disk import SimDisk
+from dfs.testing.clusters.chunk_cluster import SALT, SimClock
+from dfs.testing.simulator.disk import SimDisk
 
 
 class Busy:

@@ -14,22 +14,22 @@ from click.testing import CliRunner
 from dfs.admin.nodes import partitions_without_quorum, system_genesis
 from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
+from dfs.base.formatting import human_size
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli import check_cmd, context
 from dfs.cli.commands import COMMANDS, cli
-from dfs.cli.ending import run as run_to_end
 from dfs.cli.plan import words
+from dfs.cli.runner import run as run_to_end
 from dfs.cli.status import _print_versions as print_versions
 from dfs.cli.status import _redundancy as redundancy_lines
 from dfs.client import opening
-from dfs.cluster.absence import with_out
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
+from dfs.cluster.mark_out import with_out
 from dfs.cluster.placement import TOLERANCE, Placer, balance
 from dfs.cluster.tables import candidates
 from dfs.errors import ConfigError, NoQuorum, Unreachable
-from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.home.delegation import SESSION_TIMEOUT
+from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.volume import entries
-from dfs.words import human_size
 
 CLUSTER = ClusterMap.create(bytes(range(16)), local_nodes(3, 3, 7400))
 

@@ -5,14 +5,14 @@ import os
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.cli.download import GetTransfer
-from dfs.cli.place import VolumeLocation
+from dfs.cli.location import VolumeLocation
 from dfs.cli.problems import ErrorReporter
 from dfs.client.paths import make_directories, resolve, write_path
-from dfs.client.session.homes import VolumeSilent
+from dfs.client.session.router import VolumeSilent
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError, NoQuorum
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home
 
 

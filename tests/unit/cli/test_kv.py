@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from fakecluster import FakeCluster
 
 from dfs.cli.commands import cli
-from dfs.cli.ending import run as run_to_end
+from dfs.cli.runner import run as run_to_end
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, Unreachable
 
 

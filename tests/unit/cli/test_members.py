@@ -11,13 +11,15 @@ import pytest
 from click.testing import CliRunner
 from fakecluster import FakeCluster
 
-from dfs import codec
 from dfs.admin import changes, members
 from dfs.admin.local import ClusterDir
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
 from dfs.client.membership import STAGED
 from dfs.cluster import settings
-from dfs.cluster.change import Drain, SetWeight, edit_from_fields
+from dfs.cluster.change_plan import Drain, SetWeight, edit_from_fields
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import (
     ConfigError,
@@ -28,8 +30,6 @@ from dfs.errors import (
     Unreachable,
     WrongVersion,
 )
-from dfs.hashing import PARTITIONS
-from dfs.ids import CLUSTER_SPACE
 
 REGISTER = (CLUSTER_SPACE, STAGED)
 FAR = ("--metadata", "tcp://10.0.0.9:7400", "--chunk", "tcp://10.0.0.9:7401")

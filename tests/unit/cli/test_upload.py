@@ -5,12 +5,12 @@ import threading
 
 import pytest
 
-from dfs.cli.place import VolumeLocation
+from dfs.base.ids import ROOT_INO
+from dfs.cli.location import VolumeLocation
 from dfs.cli.preserve import copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.upload import PutTransfer
 from dfs.client.paths import read_path, resolve
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, names, new_home, read_file
 
 ROOT = VolumeLocation("v", b"/", directory=True)

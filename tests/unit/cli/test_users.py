@@ -8,11 +8,11 @@ from click.testing import CliRunner
 from fakecluster import FakeCluster
 
 from dfs.admin.users import UserAdmin
-from dfs.authority import CertificateAuthority
+from dfs.auth.authority import CertificateAuthority
+from dfs.auth.grants import Grants
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound
-from dfs.grants import Grants
-from dfs.ids import CLUSTER_SPACE
 
 ALICE = (CLUSTER_SPACE, b"user/alice")
 

@@ -7,7 +7,7 @@ import trio
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
-from dfs.testing.fakehome import FakeLeader
+from dfs.testing.client.fake_cluster import FakeLeader
 
 VOLUME = b"v" * 16
 PARAMS = {"salt": b"s" * 16, "n": 3, "w": 2, "class": "strict", "name": "test"}

@@ -8,12 +8,12 @@ import mmap
 
 import pytest
 
-from dfs.buffers import immutable
+from dfs.base.buffers import immutable
+from dfs.base.ids import ROOT_INO
 from dfs.client.kv import MAX_VALUE
 from dfs.client.paths import put_file, read_path
 from dfs.client.volume import Volume
 from dfs.errors import InvalidArgument
-from dfs.ids import ROOT_INO
 from tests.unit.client.past.support import past
 from tests.unit.client.support import filesystem, new_home
 from tests.unit.client.test_kv import world

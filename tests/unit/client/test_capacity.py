@@ -2,6 +2,7 @@
 
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.client.capacity import (
     ENOUGH,
     MAP_INTERVAL,
@@ -10,7 +11,6 @@ from dfs.client.capacity import (
     ClusterWatch,
 )
 from dfs.client.connect import Cluster
-from dfs.clock import SystemClock
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Unreachable
 

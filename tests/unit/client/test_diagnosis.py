@@ -4,11 +4,11 @@ import errno
 
 import pytest
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client import opening
 from dfs.client.diagnosis import reason
-from dfs.client.session.homes import VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError, NoQuorum, VolumeNotFound, WrongCluster
-from dfs.ids import SYSTEM_VOLUME
 from tests.unit.client.past.support import past
 
 

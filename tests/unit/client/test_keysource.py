@@ -12,7 +12,7 @@ from dfs.client.opening import open_volume
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
 from dfs.errors import ConfigError, Forbidden
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 
 KEY = bytes(range(32))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import trio
 
+from dfs.base.hashing import digest, partition_of
 from dfs.client.connect import Cluster
 from dfs.client.kv import BLIND, KV, MAX_VALUE, Entry
 from dfs.cluster.map import METADATA, ClusterMap
@@ -21,10 +22,9 @@ from dfs.errors import (
     TooManySiblings,
     Unreachable,
 )
-from dfs.hashing import digest, partition_of
 from dfs.rpc.blobs import BlobClient
-from dfs.testing.chunkcluster import SimClock, cluster_map
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map
+from dfs.testing.simulator.network import SimNetwork
 
 Answer = Callable[[int, str, tuple[Any, ...]], Any]
 

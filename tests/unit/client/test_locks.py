@@ -5,11 +5,11 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
-from dfs.client.session.locallocks import LocalLocks, PendingLockRequest
+from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.volume.lockasks import DONE, FREE, QUEUED, TAKE, WAIT, make_request
+from dfs.volume.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
 

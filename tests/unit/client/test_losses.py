@@ -9,13 +9,13 @@ import pytest
 
 from dfs.client import losses, opening
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.copies import find_missing
+from dfs.client.chunks.replica_check import find_missing
 from dfs.client.losses import lost_files
 from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.cluster.map import CHUNK
-from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 
 MIB = 1 << 20

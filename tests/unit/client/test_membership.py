@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 from fakecluster import FakeCluster
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.membership import STAGED, Membership
-from dfs.cluster.change import (
+from dfs.cluster.change_plan import (
     Add,
     Drain,
     NewNode,
@@ -19,7 +20,6 @@ from dfs.cluster.change import (
 )
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NoQuorum, StaleEpoch, Unreachable
-from dfs.ids import CLUSTER_SPACE
 
 REGISTER = (CLUSTER_SPACE, STAGED)
 

@@ -4,8 +4,8 @@ import errno
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
 

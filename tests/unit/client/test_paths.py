@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import paths
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home
 
 

@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from dfs.client import pins
-from dfs.client.past.kept import reference
+from dfs.client.history.restore_points import reference
 from dfs.client.registry import delete_volume, list_volumes, open_registry
 from dfs.client.snapshots import list_snapshots
 from dfs.client.states import until
 from dfs.errors import FsError, InUse
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.round import GcCycle
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
 from tests.unit.client.past.support import past
 
 

@@ -8,12 +8,13 @@ import pytest
 import trio
 from fakecluster import FakeCluster
 
-from dfs.authority import CertificateAuthority
+from dfs.auth.authority import CertificateAuthority
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client.connect import ClusterRef, load_map
 from dfs.client.filesystem import FileSystem
 from dfs.client.opening import list_volumes, registry
 from dfs.client.registry import open_registry
-from dfs.client.session.homes import VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import open_session
 from dfs.cluster.map import ClusterMap
 from dfs.errors import (
@@ -28,9 +29,8 @@ from dfs.errors import (
     VolumeDeleted,
     VolumeNotFound,
 )
-from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.fakehome import FakeLeader
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.client.fake_cluster import FakeLeader
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
 def new_home():

@@ -7,16 +7,16 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import rollback
 from dfs.client.data.quota import read_limits, set_limits
 from dfs.client.registry import open_registry
 from dfs.client.rollback import roll_back
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import Fenced, FsError, InUse, NotFound
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.test_snapshots import read, write
 
@@ -100,7 +100,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
     If it did not notice, it would write that into the file as it was.
     """
     if blind:
-        monkeypatch.setattr("dfs.client.session.standing._timeline", lambda _: 0)
+        monkeypatch.setattr("dfs.client.session.state._timeline", lambda _: 0)
     async with make_whole_cluster(Random(3)) as world:
         await world.create_volume("v")
         async with (

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import encryption, rollback, settings
 from dfs.client.backup import increment, source
 from dfs.client.backup.following import SETTINGS_KEY
@@ -22,8 +23,7 @@ from dfs.client.snapshots import (
     list_snapshots,
 )
 from dfs.errors import Forbidden, FsError, InUse, InvalidArgument
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 from tests.unit.client.backup.streams import reading, registry, send, take
 from tests.unit.client.support import names

@@ -6,9 +6,10 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import snapshots, states
 from dfs.client.registry import open_registry
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import (
     MAX_SNAPSHOTS,
@@ -20,8 +21,7 @@ from dfs.client.snapshots import (
 )
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, FsError, InUse, InvalidArgument, NotFound, VolumeNotFound
-from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.entries import NEXT
 from dfs.volume.view import Missing, NodeCache, View
@@ -100,7 +100,7 @@ async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monk
     The home of the system volume finds that out; one that does not would let the old tree in.
     """
     if blind:
-        monkeypatch.setattr("dfs.volume.window.ConflictWindow.mark", lambda *_: None)
+        monkeypatch.setattr("dfs.volume.conflict_window.ConflictWindow.mark", lambda *_: None)
     marks = []
 
     async def sleepy(cluster, volume, **options):

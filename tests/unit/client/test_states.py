@@ -5,14 +5,14 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.states import State
 from dfs.errors import InvalidArgument, VolumeNotFound
-from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items, validation
 from dfs.volume.entries import NEXT
 

@@ -7,10 +7,10 @@ import io
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.paths import read_path, walk
 from dfs.client.volume import File, Volume
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from tests.unit.client.session.test_delegation import delegating, holder
 from tests.unit.client.support import VOLUME, filesystem
 

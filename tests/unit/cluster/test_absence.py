@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.cluster.absence import OUT_AFTER, Observation, OutageHistory, decide, with_out
-from dfs.cluster.change import Drain, Remove, SetWeight, Undrain, apply_edits, plan
+from dfs.cluster.change_plan import Drain, Remove, SetWeight, Undrain, apply_edits, plan
 from dfs.cluster.edits import NewNode, admit_node
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.mark_out import OUT_AFTER, Observation, OutageHistory, decide, with_out
 from dfs.errors import ConfigError
 from dfs.metadata.maps.steps import check_step
-from dfs.testing.chunkcluster import cluster_map
+from dfs.testing.clusters.chunk_cluster import cluster_map
 
 FIVE = cluster_map(5)
 NOBODY = (frozenset(), frozenset())

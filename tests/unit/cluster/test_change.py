@@ -3,8 +3,9 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from dfs import codec
-from dfs.cluster.change import (
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS
+from dfs.cluster.change_plan import (
     Add,
     Drain,
     NewNode,
@@ -22,9 +23,8 @@ from dfs.cluster.change import (
 from dfs.cluster.edits import replacement_weights
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError, RemoteProtocolError
-from dfs.hashing import PARTITIONS
 from dfs.metadata.maps.steps import check_step
-from dfs.testing.joint_cores import member
+from dfs.testing.maps.joint_simulation import member
 
 
 def spread_out(i, **changes):

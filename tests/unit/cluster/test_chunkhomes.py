@@ -3,20 +3,20 @@
 from collections import Counter
 from dataclasses import replace
 
-from dfs.cluster import chunkhomes
+from dfs.base.hashing import PARTITIONS, digest
+from dfs.base.ids import copies_of, with_copies
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK
-from dfs.hashing import PARTITIONS, digest
-from dfs.ids import copies_of, with_copies
-from dfs.testing.chunkcluster import cluster_map
+from dfs.testing.clusters.chunk_cluster import cluster_map
 
 
 def test_fewer_are_the_first_homes_and_more_have_all_of_them():
     m = cluster_map(7)
     for p in range(0, PARTITIONS, 17):
         row = m.replicas(CHUNK, p)
-        assert chunkhomes.partition_replicas(m, p) == row
+        assert chunk_replicas.partition_replicas(m, p) == row
         for copies in range(1, 8):
-            found = chunkhomes.partition_replicas(m, p, copies)
+            found = chunk_replicas.partition_replicas(m, p, copies)
             assert len(set(found)) == len(found) == copies
             assert found[:3] == row[:copies]
 
@@ -25,7 +25,7 @@ def test_each_number_of_copies_is_spread_evenly():
     m = cluster_map(7)
     for copies in (1, 2, 5):
         held = Counter(
-            x for p in range(PARTITIONS) for x in chunkhomes.partition_replicas(m, p, copies)
+            x for p in range(PARTITIONS) for x in chunk_replicas.partition_replicas(m, p, copies)
         )
         ideal = PARTITIONS * copies / 7
         assert all(0.9 * ideal < n < 1.1 * ideal for n in held.values()), held
@@ -36,7 +36,7 @@ def test_there_are_no_more_homes_than_servers_that_take_chunks():
     nodes = (replace(n, chunk_weight=0.0) if n.number == 2 else n for n in m.nodes)
     drained = m.begin(nodes)
     for p in range(0, PARTITIONS, 101):
-        assert sorted(chunkhomes.partition_replicas(drained, p, 9)) == [1, 3, 4, 5]
+        assert sorted(chunk_replicas.partition_replicas(drained, p, 9)) == [1, 3, 4, 5]
 
 
 def test_a_new_server_takes_its_share_and_little_else_moves():
@@ -44,8 +44,8 @@ def test_a_new_server_takes_its_share_and_little_else_moves():
     for copies in (1, 2, 5):
         moved = sum(
             len(
-                set(chunkhomes.partition_replicas(more, p, copies))
-                - set(chunkhomes.partition_replicas(few, p, copies))
+                set(chunk_replicas.partition_replicas(more, p, copies))
+                - set(chunk_replicas.partition_replicas(few, p, copies))
             )
             for p in range(PARTITIONS)
         )
@@ -56,14 +56,14 @@ def test_the_id_says_how_many_and_where():
     m = cluster_map(5)
     plain = digest(b"data")
     assert copies_of(plain) == 0
-    assert chunkhomes.quorum(m, plain) == m.w == 2
+    assert chunk_replicas.quorum(m, plain) == m.w == 2
     for copies, quorum in ((1, 1), (2, 2), (4, 3), (5, 3)):
         chunk_id = with_copies(plain, copies)
         assert (len(chunk_id), copies_of(chunk_id)) == (32, copies)
-        homes, others = chunkhomes.preference(m, chunk_id)
+        homes, others = chunk_replicas.preference(m, chunk_id)
         assert len(homes) == copies
         assert sorted(homes + others) == [1, 2, 3, 4, 5]
-        assert chunkhomes.quorum(m, chunk_id) == quorum
+        assert chunk_replicas.quorum(m, chunk_id) == quorum
     assert copies_of(plain[:24] + b"\0copies" + bytes([200])) == 0
 
 
@@ -72,7 +72,7 @@ def test_further_copies_go_to_hosts_that_have_none():
     for p in range(0, PARTITIONS, 17):
         for copies in range(1, 11):
             on_host = Counter(
-                m.node(x).host for x in set(chunkhomes.partition_replicas(m, p, copies))
+                m.node(x).host for x in set(chunk_replicas.partition_replicas(m, p, copies))
             )
             assert on_host.total() == copies
             assert len(on_host) == min(copies, 5)

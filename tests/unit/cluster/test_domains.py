@@ -8,13 +8,13 @@ import pytest
 
 from dfs.admin.members import new_node, place_by_host
 from dfs.admin.spec import read_spec
-from dfs.cluster.change import Add, apply_edits, edit_fields, edit_from_fields, plan
+from dfs.cluster.change_plan import Add, apply_edits, edit_fields, edit_from_fields, plan
 from dfs.cluster.domains import avoidable_sharing, sharing_warning
 from dfs.cluster.edits import SetDomains
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError
 from dfs.metadata.maps.steps import check_step
-from dfs.testing.chunkcluster import cluster_map
+from dfs.testing.clusters.chunk_cluster import cluster_map
 
 
 def domains_of(tmp_path, *nodes):

@@ -2,9 +2,9 @@ from dataclasses import replace
 
 import pytest
 
-from dfs import codec
-from dfs.cluster.absence import with_out
-from dfs.cluster.joint import (
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS, digest, partition_of
+from dfs.cluster.joint_quorum import (
     BITMAP_SIZE,
     ChunkProgress,
     MetadataProgress,
@@ -16,10 +16,10 @@ from dfs.cluster.joint import (
     missing_for_stable,
 )
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
+from dfs.cluster.mark_out import with_out
 from dfs.errors import ConfigError, RemoteProtocolError
-from dfs.hashing import PARTITIONS, digest, partition_of
-from dfs.testing.chunkcluster import cluster_map
-from dfs.testing.joint_cores import PARTITION, VOLUME, member
+from dfs.testing.clusters.chunk_cluster import cluster_map
+from dfs.testing.maps.joint_simulation import PARTITION, VOLUME, member
 
 MAP = ClusterMap.create(bytes(16), map(member, (1, 2, 3)))
 ONE = MAP.begin(map(member, (4, 5, 6)), leaving=[1, 2, 3])

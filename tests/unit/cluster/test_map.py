@@ -4,7 +4,8 @@ from struct import pack
 
 import pytest
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.cluster import placement
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import (
@@ -16,7 +17,6 @@ from dfs.cluster.map import (
     ReplicationParams,
 )
 from dfs.errors import ConfigError, Corrupt, WrongVersion
-from dfs.hashing import PARTITIONS, digest, partition_of
 
 GOLDEN = Path(__file__).parents[2] / "data" / "cluster-map-1.bin"
 CLUSTER = digest(b"cluster")[:16]

@@ -6,11 +6,20 @@ from random import Random
 import pytest
 from tiers import tiered
 
-from dfs.cluster.change import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, apply_edits
+from dfs.base.hashing import PARTITIONS
+from dfs.cluster.change_plan import (
+    Add,
+    Drain,
+    NewNode,
+    Remove,
+    Replace,
+    SetWeight,
+    Undrain,
+    apply_edits,
+)
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError
-from dfs.hashing import PARTITIONS
-from dfs.testing.joint_cores import member
+from dfs.testing.maps.joint_simulation import member
 
 PROBES = range(0, PARTITIONS, 97)
 

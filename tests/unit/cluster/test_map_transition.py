@@ -5,7 +5,9 @@ from struct import pack
 
 import pytest
 
-from dfs import codec
+from dfs.base import codec
+from dfs.base.hashing import PARTITIONS, digest
+from dfs.base.ids import NODE_BITS
 from dfs.cluster.map import (
     CHUNK,
     METADATA,
@@ -16,8 +18,6 @@ from dfs.cluster.map import (
     Transition,
 )
 from dfs.errors import ConfigError, Corrupt
-from dfs.hashing import PARTITIONS, digest
-from dfs.ids import NODE_BITS
 
 GOLDEN = Path(__file__).parents[2] / "data" / "cluster-map-2.bin"
 CLUSTER = digest(b"cluster")[:16]

@@ -4,7 +4,7 @@ from itertools import combinations
 import pytest
 
 from dfs.cluster.voting import next_voters, wanted_voters
-from dfs.testing.joint_cores import member
+from dfs.testing.maps.joint_simulation import member
 
 NODES = [member(i) for i in range(1, 10)]
 

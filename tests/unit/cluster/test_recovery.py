@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from dfs.cluster import chunkhomes
-from dfs.cluster.change import plan
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.cluster import chunk_replicas
+from dfs.cluster.change_plan import plan
 from dfs.cluster.edits import Add, NewNode, Remove, admit_node, apply_edits
 from dfs.cluster.eras import ERA
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode, ReplicationParams
 from dfs.cluster.recovery import has_quorum, recovered
 from dfs.errors import ConfigError
-from dfs.ids import SYSTEM_VOLUME
 from dfs.metadata.maps.steps import check_step
 
 
@@ -38,7 +38,7 @@ def test_one_survivor_holds_everything_and_the_others_are_banned():
     assert (m.epoch, m.voters, m.transition) == (ERA, (2,), None)
     assert [number for number, _ in m.removed] == [1, 3]
     assert {row for table in m.tables for row in table} == {(2,)}
-    assert chunkhomes.quorum(m, bytes(32)) == 1
+    assert chunk_replicas.quorum(m, bytes(32)) == 1
     assert ClusterMap.decode(m.encode()).tables == m.tables
     assert recovered(m, 2).epoch == 2 * ERA
 

@@ -6,9 +6,18 @@ from pathlib import Path
 
 import pytest
 
-from dfs import codec
-from dfs.cluster import swimcore as m
-from dfs.cluster.swim import (
+from dfs.base import codec
+from dfs.errors import RemoteProtocolError
+from dfs.gossip import swim as m
+from dfs.gossip.dissemination import FANOUT, ROOM
+from dfs.gossip.effects import (
+    DuplicateNodeSeen,
+    LocalVitals,
+    MemberChanged,
+    OtherMapSeen,
+    SendGossip,
+)
+from dfs.gossip.messages import (
     ACK,
     ALIVE,
     DEAD,
@@ -32,19 +41,10 @@ from dfs.cluster.swim import (
     key_role,
     member_key,
 )
-from dfs.cluster.swimcore import Swim
-from dfs.cluster.swimeffects import (
-    DuplicateNodeSeen,
-    LocalVitals,
-    MemberChanged,
-    OtherMapSeen,
-    SendGossip,
-)
-from dfs.cluster.swimrumours import Rumours
-from dfs.cluster.swimsuspicion import Suspicion, shortest
-from dfs.cluster.swimteller import FANOUT, ROOM
-from dfs.errors import RemoteProtocolError
-from dfs.testing.gossip_mutants import core_class
+from dfs.gossip.rumours import Rumours
+from dfs.gossip.suspicion import Suspicion, shortest
+from dfs.gossip.swim import Swim
+from dfs.testing.gossip.mutants import core_class
 
 GOLDEN = Path(__file__).parents[2] / "data" / "gossip-v1.txt"
 

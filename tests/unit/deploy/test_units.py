@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dfs.admin.local import LAUNCH
-from dfs.datadir import DIRECTORIES, PROGRAMS
+from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 UNITS = sorted((DEPLOY / "systemd").glob("*.service"))

@@ -4,9 +4,9 @@ from random import Random
 
 import pytest
 
-from dfs.affirm import resync, resync_range
+from dfs.disk.resync import resync, resync_range
 from dfs.errors import StoreFailed
-from dfs.testing.disk import BLOCK, SimDisk
+from dfs.testing.simulator.disk import BLOCK, SimDisk
 
 
 def failed(seed, *parts):

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from dfs.codec import pack, unpack
+from dfs.base.codec import pack, unpack
 from dfs.errors import RemoteProtocolError
 
 # Each of the arrays claims as many elements as the input has bytes.
 _CLAIMS = """
 import resource
-from dfs.codec import unpack
+from dfs.base.codec import unpack
 from dfs.errors import RemoteProtocolError
 size, depth = 1 << 20, 1000
 data = b"\\xdd" + size.to_bytes(4, "big")

@@ -9,15 +9,15 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dfs import arguments
 from dfs.admin.machine import template
-from dfs.arguments import OPTIONS, make_parser, parse_arguments
-from dfs.cli import configured
+from dfs.cli import mount_config
 from dfs.cli.commands import cli
 from dfs.cli.mount_cmd import mount
 from dfs.client import encryption
-from dfs.configfile import FILE
+from dfs.daemon import arguments
+from dfs.daemon.arguments import OPTIONS, make_parser, parse_arguments
 from dfs.errors import ConfigError
+from dfs.system.configfile import FILE
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/configuration.md"
 
@@ -40,12 +40,12 @@ def daemon(tmp_path, *options, role="metadata"):
 
 
 def test_the_example_and_the_page_have_every_option(write, tmp_path, monkeypatch):
-    monkeypatch.setattr("dfs.rpc.identity.pwd.getpwnam", lambda _: os.stat("/"))
+    monkeypatch.setattr("dfs.auth.local_trust.pwd.getpwnam", lambda _: os.stat("/"))
     text = re.sub(r"^#(?=[a-z\[])", "", template(FILE), flags=re.MULTILINE)
     monkeypatch.setitem(OPTIONS, "local-users", str)  # its users are not here
     write(text)
     assert check(tmp_path).output == f"{tmp_path / FILE} is good\n"
-    mounts = {*configured.options_of(mount), *configured.ENVIRONMENT}
+    mounts = {*mount_config.options_of(mount), *mount_config.ENVIRONMENT}
     assert {*re.findall(r"^([a-z-]+) = ", text, re.MULTILINE)} == {*OPTIONS, *mounts}
     page = {*re.findall(r"^\| `([a-z-]+)` \|", PAGE.read_text(), re.MULTILINE)}
     assert page == {*OPTIONS, *mounts}
@@ -64,7 +64,7 @@ def test_every_option_of_a_daemon_may_stand_there(monkeypatch):
     make_parser("metadata")
     which = {"--help", "--data", "--map", "--config"}
     assert {name.removeprefix("--") for name in {*found} - which} == OPTIONS.keys()
-    assert set(configured.ENVIRONMENT.values()) == {encryption.FILE, encryption.COMMAND}
+    assert set(mount_config.ENVIRONMENT.values()) == {encryption.FILE, encryption.COMMAND}
 
 
 def test_a_flag_wins_over_the_environment_and_that_over_the_file(write, tmp_path, monkeypatch):
@@ -132,7 +132,7 @@ def mounted(tmp_path, monkeypatch):
         spy = click.Command(
             "mount", params=mount.params, callback=lambda **all_: found.update(all_)
         )
-        spy.__class__ = configured.ConfiguredCommand
+        spy.__class__ = mount_config.ConfiguredCommand
         words = [f"--cluster={tmp_path}", *options, volume, str(tmp_path)]
         done = CliRunner().invoke(spy, words, catch_exceptions=False)
         assert done.exit_code == 0, done.output

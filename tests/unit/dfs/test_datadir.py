@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.datadir import read_marker
+from dfs.daemon.datadir import read_marker
 from dfs.errors import ConfigError
 
 

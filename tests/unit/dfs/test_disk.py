@@ -7,11 +7,11 @@ import subprocess
 import pytest
 import trio
 
-from dfs.buffers import PAGE, allocate_aligned
-from dfs.disk import RWF_DONTCACHE, RealDisk, disk_at, translate
+from dfs.base.buffers import PAGE, allocate_aligned
+from dfs.disk.real import RWF_DONTCACHE, RealDisk, disk_at, translate
 from dfs.errors import Busy, ConfigError, DiskFull, NotFound, StoreFailed
-from dfs.testing.contract_disk import DiskContract, FullDiskContract
-from dfs.threads import ThreadPool
+from dfs.system.threads import ThreadPool
+from dfs.testing.contracts.disk import DiskContract, FullDiskContract
 
 
 class TestRealDisk(DiskContract):

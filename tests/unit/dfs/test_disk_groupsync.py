@@ -5,9 +5,9 @@ from random import Random
 import pytest
 import trio
 
+from dfs.disk.groupsync import GroupSync
 from dfs.errors import StoreFailed
-from dfs.groupsync import GroupSync
-from dfs.testing.disk import SimDisk
+from dfs.testing.simulator.disk import SimDisk
 
 
 class Recorder:

@@ -12,10 +12,10 @@ from random import Random
 import pytest
 import trio
 
+from dfs.daemon.cpu_share import FAIR, CpuShare
+from dfs.daemon.job_pool import WorkerProcesses
 from dfs.errors import DfsError, NotFound
-from dfs.rpc.leftovers import FAIR, CpuShare
-from dfs.rpc.processes import WorkerProcesses
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.processes import SimProcesses
 
 
 def make_module(tmp_path, monkeypatch):
@@ -130,7 +130,7 @@ async def test_children_wait_for_the_next_jobs_and_after_a_while_only_one_does(
     tmp_path, monkeypatch
 ):
     make_module(tmp_path, monkeypatch)
-    monkeypatch.setattr("dfs.rpc.processes.REST", 0.2)
+    monkeypatch.setattr("dfs.daemon.job_pool.REST", 0.2)
     async with WorkerProcesses(count=2) as processes, trio.open_nursery() as tidying:
         pids = []
 
@@ -165,7 +165,7 @@ def test_children_die_with_their_parent(tmp_path, monkeypatch):
     code = (
         "import sys, trio\n"
         f"sys.path[:0] = [{str(tmp_path)!r}, {str(root)!r}]\n"
-        "from dfs.rpc.processes import WorkerProcesses\n"
+        "from dfs.daemon.job_pool import WorkerProcesses\n"
         "async def main():\n"
         "    p = WorkerProcesses(2)\n"
         "    a = await p.run('jobs_for_test:sleepy', 1)\n"

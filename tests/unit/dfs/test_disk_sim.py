@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dfs.disk import disk_at
+from dfs.disk.real import disk_at
 from dfs.errors import DiskFull, StoreFailed
-from dfs.testing.contract_disk import DiskContract, FullDiskContract
-from dfs.testing.disk import SimDisk
+from dfs.testing.contracts.disk import DiskContract, FullDiskContract
+from dfs.testing.simulator.disk import SimDisk
 
 
 class TestSimDisk(DiskContract):

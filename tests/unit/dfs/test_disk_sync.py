@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from dfs.disk import STALL, RealDisk
+from dfs.disk.real import STALL, RealDisk
 
 pytestmark = pytest.mark.realtime
 
@@ -15,7 +15,7 @@ _now = [0.0]
 @pytest.fixture(autouse=True)
 def medium_time(monkeypatch):
     """A sync takes as long as the test says, however busy the machine is."""
-    monkeypatch.setattr("dfs.disk.perf_counter", lambda: _now[0])
+    monkeypatch.setattr("dfs.disk.real.perf_counter", lambda: _now[0])
 
 
 async def places(disk, seconds, count):

@@ -6,9 +6,9 @@ import click
 import pytest
 
 from dfs.cli.times import duration
-from dfs.client.past import moments
+from dfs.client.history import timespec
 from dfs.errors import InvalidArgument
-from dfs.volume import history
+from dfs.volume import retention
 
 DAY, NOW = 86400, 2_000_000_000 * 10**9
 
@@ -20,8 +20,8 @@ DAY, NOW = 86400, 2_000_000_000 * 10**9
 )  # fmt: skip
 def test_all_readers_agree(text, seconds):
     assert duration(text) == seconds
-    assert history.parse(f"1s:{text}")[0].span == seconds * 10**9
-    assert moments.parse(f"{text} ago", NOW, UTC) == NOW - seconds * 10**9
+    assert retention.parse(f"1s:{text}")[0].span == seconds * 10**9
+    assert timespec.parse(f"{text} ago", NOW, UTC) == NOW - seconds * 10**9
 
 
 def test_months_and_plain_numbers():
@@ -34,9 +34,9 @@ def test_a_capital_m_is_refused_as_ambiguous():
     with pytest.raises(click.BadParameter, match="write 6m or 6mo"):
         duration("6M")
     with pytest.raises(InvalidArgument, match="write 6m or 6mo"):
-        history.parse("1s:6M")
+        retention.parse("1s:6M")
     with pytest.raises(InvalidArgument, match="write 6m or 6mo"):
-        moments.parse("6M ago", NOW)
+        timespec.parse("6M ago", NOW)
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1h", "1x", "1h30", "nan", "1e9s", "999y", "9" * 5000])
@@ -46,7 +46,7 @@ def test_what_is_no_duration_is_refused(text):
 
 
 def test_policies_are_stored_as_older_collectors_read_them():
-    assert history.storable("60m:2w") == "60m:2w"
-    assert history.storable("1h30m:6mo 1d:1y") == "90m:180d 1d:1y"
+    assert retention.storable("60m:2w") == "60m:2w"
+    assert retention.storable("1h30m:6mo 1d:1y") == "90m:180d 1d:1y"
     with pytest.raises(InvalidArgument, match="too precise"):
-        history.storable("1s:1y1s")
+        retention.storable("1s:1y1s")

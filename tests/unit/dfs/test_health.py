@@ -5,10 +5,9 @@ from random import Random
 import pytest
 import trio
 
-from dfs.codec import pack
-from dfs.env import Env
-from dfs.errors import StoreFailed, Unreachable
-from dfs.health import (
+from dfs.base.codec import pack
+from dfs.base.disk_limits import DiskLimits, DiskWatch
+from dfs.daemon.health import (
     ENDED,
     FAILURES,
     Health,
@@ -18,11 +17,12 @@ from dfs.health import (
     watch_disk,
     watch_map,
 )
-from dfs.limits import DiskLimits, DiskWatch
+from dfs.daemon.workers import Worker
+from dfs.env import Env
+from dfs.errors import StoreFailed, Unreachable
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.chunkcluster import SimClock, cluster_map
-from dfs.testing.disk import SimDisk
-from dfs.workers import Worker
+from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map
+from dfs.testing.simulator.disk import SimDisk
 
 
 def healthy():

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dfs.base.idmap import LAST, IdMap
 from dfs.errors import ConfigError
-from dfs.idmap import LAST, IdMap
 
 
 def test_both_ways():

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dfs.base.disk_limits import UNCHECKED_BYTES, UNCHECKED_WRITES, DiskLevel, DiskLimits, DiskWatch
 from dfs.errors import ConfigError, DiskFull
-from dfs.limits import UNCHECKED_BYTES, UNCHECKED_WRITES, DiskLevel, DiskLimits, DiskWatch
 from tests.pinned import violates
 
 G = 1 << 30

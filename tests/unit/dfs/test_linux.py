@@ -1,4 +1,4 @@
-"""`dfs.linux` behaves like the functions that some builds of Python lack."""
+"""`dfs.system.linux` behaves like the functions that some builds of Python lack."""
 
 import os
 import select
@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from dfs import linux
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
+from dfs.system import linux
 
 
 def test_a_process_is_signalled_and_awaited_through_its_descriptor():

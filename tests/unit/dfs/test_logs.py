@@ -9,7 +9,7 @@ import time
 def test_stamps_are_those_of_utc_wherever_it_runs(tmp_path):
     path = tmp_path / "log"
     program = (
-        "import logging; from dfs.logs import start_logging; start_logging('info', r'%s');"
+        "import logging; from dfs.system.logs import start_logging; start_logging('info', r'%s');"
         "logging.getLogger('a').info('up'); logging.getLogger('a').debug('details')"
     )
     began = time.gmtime()

@@ -8,10 +8,10 @@ import weakref
 import pytest
 import trio
 
-from dfs.memory import TRIM_INTERVAL, trim_heap_periodically
+from dfs.system.allocator import TRIM_INTERVAL, trim_heap_periodically
 
 PROGRAM = """
-from dfs.memory import tune_allocator
+from dfs.system.allocator import tune_allocator
 import resource
 assert tune_allocator()
 def faults():
@@ -34,7 +34,7 @@ def test_large_buffers_are_kept_for_reuse():
 
 HOLES = """
 from pathlib import Path
-from dfs.memory import give_back, tune_allocator
+from dfs.system.allocator import give_back, tune_allocator
 assert tune_allocator()
 def resident():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096

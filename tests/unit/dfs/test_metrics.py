@@ -4,8 +4,7 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
-from dfs.errors import ConfigError
-from dfs.metrics import (
+from dfs.daemon.metrics import (
     COUNTER,
     GAUGE,
     MAX_CONNECTIONS,
@@ -15,6 +14,7 @@ from dfs.metrics import (
     parse_listen,
     render,
 )
+from dfs.errors import ConfigError
 
 pytestmark = pytest.mark.realtime
 

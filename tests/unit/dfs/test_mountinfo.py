@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from dfs import mountinfo
+from dfs.system import mountinfo
 
 TEXT = (
     rb"""22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/root rw

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from dfs.notify import ALIVE, READY, notify, status, watchdog
+from dfs.system.systemd import ALIVE, READY, notify, status, watchdog
 
 
 @pytest.mark.parametrize("abstract", [False, True])

@@ -2,7 +2,14 @@
 
 import pytest
 
-from dfs.pace import LONGEST_REST, MAX_SPEEDUP, WINDOW, BandwidthLimit, RateMeter, Tranquility
+from dfs.base.throttle import (
+    LONGEST_REST,
+    MAX_SPEEDUP,
+    WINDOW,
+    BandwidthLimit,
+    RateMeter,
+    Tranquility,
+)
 from tests.pinned import violates
 
 

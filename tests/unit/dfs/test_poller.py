@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.lowlevel import current_task
 
-from dfs.poller import STREAK, WATCHED, current_poller
+from dfs.system.poller import STREAK, WATCHED, current_poller
 
 pytestmark = pytest.mark.realtime
 PATIENCE = 20  # seconds after which a leader that has missed something is stopped
@@ -74,7 +74,7 @@ async def test_more_readers_than_are_watched_are_all_served(pair):
 
 
 async def test_a_trio_that_is_made_otherwise_is_only_slower(pair, monkeypatch, caplog):
-    monkeypatch.setattr("dfs.poller.current_task", object)
+    monkeypatch.setattr("dfs.system.poller.current_task", object)
     assert await rally(await enabled(), pair(), 10) >= 20
     assert "RPC latency is higher with trio" in caplog.text
 

@@ -2,7 +2,7 @@
 
 import logging
 
-from dfs.repeats import LINES, LogLimiter
+from dfs.system.log_limiter import LINES, LogLimiter
 
 
 def test_a_message_is_logged_so_often_in_a_minute():

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from dfs import timeslice
-from dfs.rpc.processes import WorkerProcesses
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.system import timeslice
 
 pytestmark = pytest.mark.skipif(
     tuple(map(int, os.uname().release.split(".")[:2])) < (6, 12)
@@ -30,7 +30,11 @@ async def test_a_worker_process_does_not_have_the_wish_of_its_daemon():
     assert timeslice.set_timeslice(timeslice.SHORT)
     try:
         async with WorkerProcesses() as processes:
-            assert await processes.run("dfs.timeslice:get_timeslice") == usual != timeslice.SHORT
+            assert (
+                await processes.run("dfs.system.timeslice:get_timeslice")
+                == usual
+                != timeslice.SHORT
+            )
     finally:
         timeslice.set_timeslice(timeslice.DEFAULT)
 

@@ -6,11 +6,12 @@ import textwrap
 
 import pytest
 
-from dfs import authority, configfile, usertext
 from dfs.admin.invitations import Invitation
-from dfs.authority import CertificateAuthority
+from dfs.auth import authority
+from dfs.auth.authority import CertificateAuthority
 from dfs.client.connect import ClusterRef
 from dfs.errors import ConfigError
+from dfs.system import configfile, usertext
 from tests.unit.rpc.support import ID, make_credential
 
 SAVED = {

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs import codec
-from dfs.clock import SystemClock
+from dfs.base import codec
+from dfs.base.clock import SystemClock
+from dfs.base.throttle import BandwidthLimit
+from dfs.daemon.workers import STATUS, ObservedLoop, Worker, handlers, lines
 from dfs.env import RequestContext
 from dfs.errors import Busy, InvalidArgument, NotFound
-from dfs.pace import BandwidthLimit
 from dfs.wire.catalogue import CHECKS
-from dfs.workers import STATUS, ObservedLoop, Worker, handlers, lines
 
 ENV = SimpleNamespace(clock=SystemClock(), random=random.Random(1))
 CONTEXT = RequestContext("test", 0, float("inf"), 1)

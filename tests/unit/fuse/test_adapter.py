@@ -14,17 +14,17 @@ import trio
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.errors import ConfigError, FsError, NoQuorum
-from dfs.fuse.answering import fuse_handler
-from dfs.fuse.grouped import GroupedOperations
-from dfs.fuse.invalidate import Invalidator
-from dfs.fuse.kernel import answers
-from dfs.fuse.kernel import protocol as wire
+from dfs.fuse import protocol as wire
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.validity import SHORT
+from dfs.fuse.handlers.operations import HANDLERS, Operations
+from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.ids.grouped import GroupedOperations
+from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import _Fields
 from dfs.fuse.mount import MountOptions, check_system
 from dfs.fuse.mountpoint import check_mountpoint
-from dfs.fuse.operations import HANDLERS, Operations
 from dfs.fuse.program import ReadyNotifier, main
-from dfs.fuse.validity import SHORT
 from tests.unit.client.support import filesystem, new_home, write_file
 
 
@@ -375,7 +375,7 @@ async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does
         operations = GroupedOperations(fs, Told())
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.setxattr(ino, b"security.capability", b"all")
-        new = answers.ReplyAttributes()
+        new = replies.ReplyAttributes()
         new.st_mode, new.st_uid = 0o755, 7
         await operations.setattr(ino, new, _Fields(change), None, SimpleNamespace(pid=0, uid=0))
         assert len(await fs.listxattr(ino)) == left

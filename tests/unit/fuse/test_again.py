@@ -8,11 +8,11 @@ import pytest
 import trio
 from pyfuse3 import FUSEError
 
-from dfs.fuse.again import replay_request
-from dfs.fuse.kernel import answers
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.protocol import Opcode
-from dfs.fuse.operations import Operations
+from dfs.fuse import protocol as wire
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.kernel import replies
+from dfs.fuse.protocol import Opcode
+from dfs.fuse.survive.replay import replay_request
 from tests.unit.client.support import filesystem, new_home
 from tests.unit.fuse.test_adapter import Told
 
@@ -27,8 +27,8 @@ class Names:
 
     async def lookup(self, parent, name, _who):
         assert parent == PARENT
-        found = answers.ReplyAttributes()
-        for field in answers.ReplyAttributes.__slots__:
+        found = replies.ReplyAttributes()
+        for field in replies.ReplyAttributes.__slots__:
             setattr(found, field, 0)
         found.st_ino = self.names.get(name.decode(), 0)
         return found

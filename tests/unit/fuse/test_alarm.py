@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from dfs.fuse.alarm import PERIOD, ReadAlarm
+from dfs.fuse.pyfuse.alarm import PERIOD, ReadAlarm
 
 
 @pytest.fixture

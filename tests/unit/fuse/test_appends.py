@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.fuse.appends import AppendTracker
+from dfs.fuse.cache.appends import AppendTracker
+from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
-from dfs.fuse.sizes import StaleSizes
 
 INO, THREAD, HANDLE = 7, 5, 3
 

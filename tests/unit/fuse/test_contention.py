@@ -1,6 +1,6 @@
 """Opens of names that are replaced or removed meanwhile, as the kernel makes them.
 
-The tests remove names without the handlers, so that `dfs.fuse.lingering` does not keep the files.
+The tests remove names without the handlers, so that `dfs.fuse.cache.lingering` does not keep the files.
 """
 
 import contextlib
@@ -11,8 +11,8 @@ import pyfuse3
 import pytest
 import trio
 
-from dfs.fuse import contention, sizes
-from dfs.fuse.operations import Operations
+from dfs.fuse.cache import pins, stale_sizes
+from dfs.fuse.handlers.operations import Operations
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
@@ -74,7 +74,7 @@ async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_ag
         await ops._fs.unlink(1, b"f")
         handle = await opened(ops, third)
         assert bytes(await ops.read(handle, 0, 100)) == b"third"
-        await trio.sleep(3 * contention.PIN_SECONDS)
+        await trio.sleep(3 * pins.PIN_SECONDS)
         # What was held is let go: the one that nobody opened is gone, and nothing is held any more.
         assert await opened(ops, second) == "ESTALE"
         assert not ops.contention._held
@@ -90,7 +90,7 @@ async def test_nothing_is_held_while_no_open_fails():
         ops.contention.open_failed()
         ino = await look_up(ops, b"f")
         assert ops._fs.files.is_open(ino)
-        await trio.sleep(2 * contention.PIN_SECONDS)
+        await trio.sleep(2 * pins.PIN_SECONDS)
         assert not ops._fs.files._files
         await look_up(ops, b"f")
         assert not ops._fs.files._files
@@ -102,19 +102,19 @@ async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped
         await make(ops, b"f", b"first")
         ops.contention.open_failed()
         ino = await look_up(ops, b"f")
-        await trio.sleep(contention.PIN_SECONDS / 2)
+        await trio.sleep(pins.PIN_SECONDS / 2)
         trio.lowlevel.current_clock().jump(5)
-        await trio.sleep(contention.PIN_SECONDS / 2)
+        await trio.sleep(pins.PIN_SECONDS / 2)
         await replace(ops, b"second")
         handle = await opened(ops, ino)
         assert bytes(await ops.read(handle, 0, 100)) == b"first"
         await ops.release(handle)
-        await trio.sleep(2 * contention.PIN_SECONDS)
+        await trio.sleep(2 * pins.PIN_SECONDS)
         assert not ops._fs.files._files
 
 
 async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(monkeypatch):
-    monkeypatch.setattr(contention, "MAX_PINS", 3)
+    monkeypatch.setattr(pins, "MAX_PINS", 3)
     home = new_home()
     async with mount(home) as ops:
         ops.contention.open_failed()
@@ -123,10 +123,10 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
             await make(ops, name, b"x")
             ino = await look_up(ops, name)
             await ops._fs.unlink(1, name)
-        await trio.sleep(contention.PIN_SECONDS / 2)
+        await trio.sleep(pins.PIN_SECONDS / 2)
         assert len(ops.contention._held) <= 3
         assert isinstance(await opened(ops, ino), int)
-        await trio.sleep(2 * contention.PIN_SECONDS)
+        await trio.sleep(2 * pins.PIN_SECONDS)
         left = await ops._fs.session.read(
             lambda txn: txn.scan(items.group(items.ADMIN_INO, items.ORPHAN), limit=10)
         )
@@ -180,9 +180,9 @@ async def test_the_second_attempt_opens_what_it_found_though_another_mount_remov
             await ops.release(handle)
             if not last:
                 await other.unlink(1, b"f", Root)
-            await trio.sleep(2 * contention.PIN_SECONDS)
+            await trio.sleep(2 * pins.PIN_SECONDS)
             assert await opened(ops, second) == "ESTALE"
-            await trio.sleep(sizes.RETRY_WINDOW)
+            await trio.sleep(stale_sizes.RETRY_WINDOW)
 
 
 async def test_who_is_sent_back_for_a_new_size_opens_what_he_finds_though_that_is_replaced():

@@ -1,14 +1,14 @@
 """A mount looks for the next request as long as that pays."""
 
-from dfs.fuse.kernel import eagerness
-from dfs.fuse.kernel.eagerness import MAX_SKIPS, BusyPoller
+from dfs.fuse.kernel import busy_poll
+from dfs.fuse.kernel.busy_poll import MAX_SKIPS, BusyPoller
 
 
 class Device:
     def __init__(self, monkeypatch, processors):
         self.now, self.there_from, self.polls = 0.0, float("inf"), 0
-        monkeypatch.setattr(eagerness, "perf_counter", lambda: self.now)
-        monkeypatch.setattr(eagerness.os, "sched_getaffinity", lambda _pid: range(processors))
+        monkeypatch.setattr(busy_poll, "perf_counter", lambda: self.now)
+        monkeypatch.setattr(busy_poll.os, "sched_getaffinity", lambda _pid: range(processors))
         self.eagerness = BusyPoller(self.ready)
 
     def ready(self, _timeout):

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
+from dfs.base.ids import ROOT_INO
 from dfs.cli.mount_cmd import mount
-from dfs.fuse.operations import Operations
+from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.program import parse
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
 

@@ -8,15 +8,15 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.client.session.succession import SessionRecovery
-from dfs.fuse import held
+from dfs.client.session.recovery import SessionRecovery
+from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.kepthandles import LoggedHandles
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.protocol import Opcode
-from dfs.fuse.operations import Operations
-from dfs.fuse.slate import HandoffLog, HandoffLogFull
-from dfs.fuse.unsaved import WRITTEN
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.protocol import Opcode
+from dfs.fuse.survive import recovery
+from dfs.fuse.survive.change_log import WRITTEN
+from dfs.fuse.survive.handle_log import LoggedHandles
+from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
 from tests.unit.fuse.test_adapter import Told
 
@@ -35,7 +35,7 @@ def arrive(desk, unique, opcode=Opcode.OPEN):
 
 async def test_a_handle_that_nobody_was_told_of_is_closed(file):
     slate = HandoffLog(file)
-    desk = held.LoggedRequestBuffer(slate)
+    desk = recovery.LoggedRequestBuffer(slate)
     inodes = LoggedHandles(slate, lambda: desk.at_hand, 0)
     arrive(desk, 4)
     inodes.opened(1, 77, os.O_RDWR)
@@ -44,7 +44,7 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
     inodes.opened(2, 77, os.O_RDWR)  # and then it was killed
 
     slate = HandoffLog(file)
-    desk = held.LoggedRequestBuffer(slate)
+    desk = recovery.LoggedRequestBuffer(slate)
     closed = []
 
     async def release(number):
@@ -65,19 +65,19 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
 
 async def test_who_makes_an_inode_is_known_after_another_request_was_read(file):
     slate = HandoffLog(file)
-    desk = held.LoggedRequestBuffer(slate)
+    desk = recovery.LoggedRequestBuffer(slate)
     arrive(desk, 4, Opcode.MKDIR)
     desk.park(wire.HEAD.size, trio.lowlevel.current_task())
     arrive(desk, 6)
     desk.minted(99)
-    assert [n for n, _ in slate.records(held.MINTED)] == [4]
+    assert [n for n, _ in slate.records(recovery.MINTED)] == [4]
     desk.answered(4)
     desk.minted(100)
-    assert [n for n, _ in slate.records(held.MINTED)] == [6]
+    assert [n for n, _ in slate.records(recovery.MINTED)] == [6]
 
 
 async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
-    desk = held.LoggedRequestBuffer(HandoffLog(file))
+    desk = recovery.LoggedRequestBuffer(HandoffLog(file))
     arrive(desk, 4, Opcode.WRITE)
     desk.park(wire.HEAD.size, trio.lowlevel.current_task())
     arrive(desk, 6, Opcode.FSYNC)
@@ -95,7 +95,7 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
 
         async def process():
             """Serve, and find that the file was changed elsewhere."""
-            desk = held.LoggedRequestBuffer(HandoffLog(file))
+            desk = recovery.LoggedRequestBuffer(HandoffLog(file))
             operations = Operations(fs, Told())
             operations.expect(desk.astray, desk.gone)
             await operations.lookup(1, b"f", caller)
@@ -113,20 +113,22 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
         desk, operations = await process()  # the other one was killed
         arrive(desk, 6)
         assert (await operations.open(ino, os.O_RDONLY, caller)).fh
-        assert held.LoggedRequestBuffer(HandoffLog(file)).astray == [7]  # it may not come to answer
+        assert recovery.LoggedRequestBuffer(HandoffLog(file)).astray == [
+            7
+        ]  # it may not come to answer
         desk.answered(6)
-        assert held.LoggedRequestBuffer(HandoffLog(file)).astray == []
+        assert recovery.LoggedRequestBuffer(HandoffLog(file)).astray == []
 
 
 def test_who_left_changes_is_named_however_many_died_since(file):
     slate = HandoffLog(file)
-    first = held._Heir(slate, SessionRecovery())
+    first = recovery._Heir(slate, SessionRecovery())
     first.before_open(b"owner")
     first.after_open([])
     for n in range(9):  # each is killed before it serves
-        assert b"owner" in held._Heir(slate, SessionRecovery()).predecessors
-        held._Heir(slate, SessionRecovery()).before_open(b"%d" % n)
-    assert held._Heir(slate, SessionRecovery()).predecessors[0] == b"8"
+        assert b"owner" in recovery._Heir(slate, SessionRecovery()).predecessors
+        recovery._Heir(slate, SessionRecovery()).before_open(b"%d" % n)
+    assert recovery._Heir(slate, SessionRecovery()).predecessors[0] == b"8"
 
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
@@ -136,10 +138,10 @@ CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
 async def process(home, file, seed, *, delegate=False):
     """The one after those that have left something in the file."""
     slate = HandoffLog(file)
-    heir = held._Heir(slate, SessionRecovery())
+    heir = recovery._Heir(slate, SessionRecovery())
     options = {"flush": False, "delegate": delegate, "succession": heir}
     async with filesystem(home, seed=seed, **options) as fs:
-        desk, changes = held.LoggedRequestBuffer(slate), held._Changes(slate)
+        desk, changes = recovery.LoggedRequestBuffer(slate), recovery._Changes(slate)
         changes.desk, fs.files.dirty.unsaved = desk, changes
         fs.session.keep(changes)
         desk.operations = Operations(fs, Told())
@@ -194,7 +196,7 @@ async def test_what_was_done_and_not_answered_is_known_though_others_use_the_nam
         else:
             assert (await operations.lookup(1, b"a", CALLER)).st_ino == made[-1]
         desk.answered(4)
-        assert not [*HandoffLog(file).records(held.DID)]
+        assert not [*HandoffLog(file).records(recovery.DID)]
 
 
 REMOVALS = {
@@ -281,7 +283,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
         info = await operations.open(ino, os.O_RDONLY, CALLER)
         assert bytes(await operations.read(info.fh, 0, 100)) == b"content"
         await operations.contention.unpin_all()
-        assert not [*HandoffLog(file).records(held.AWAITED)]
+        assert not [*HandoffLog(file).records(recovery.AWAITED)]
 
 
 class Killed(BaseException):

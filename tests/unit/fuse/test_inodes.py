@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from dfs.fuse.inodes import PER_INODE, InodeTable
+from dfs.fuse.cache.inodes import PER_INODE, InodeTable
 from dfs.volume.items import entry_key
 
 A, B = entry_key(1, 100), entry_key(5, 7)

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.fuse.invalidate import PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
+from dfs.fuse.cache.invalidator import PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
 
 
 class Kernel:

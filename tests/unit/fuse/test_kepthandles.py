@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from dfs.errors import FsError
-from dfs.fuse.inoderecords import InodeRecords
-from dfs.fuse.kepthandles import LoggedHandles
-from dfs.fuse.keptlocks import LoggedLocks
-from dfs.fuse.kernel.locks import KernelLock
-from dfs.fuse.slate import HandoffLog
+from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.survive.handle_log import LoggedHandles
+from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.fuse.survive.inode_records import InodeRecords
+from dfs.fuse.survive.lock_log import LoggedLocks
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 OWNER, PID = 7, 1234

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from dfs.fuse import lineage as module
-from dfs.fuse.lineage import RETENTION_NS, SessionFiles, session_files
+from dfs.fuse import session_files as module
+from dfs.fuse.session_files import RETENTION_NS, SessionFiles, session_files
 
 NOW = 10**18
 A, B, C = (bytes([i]) * 16 for i in range(3))

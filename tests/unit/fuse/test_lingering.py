@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.operations import Operations
+from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
 from tests.unit.fuse.test_adapter import Told
 

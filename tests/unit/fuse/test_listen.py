@@ -7,8 +7,8 @@ import signal
 import pytest
 import trio
 
-from dfs.fuse.alarm import ReadAlarm
-from dfs.fuse.listen import STREAK, Listener, devices, first_wait
+from dfs.fuse.pyfuse.alarm import ReadAlarm
+from dfs.fuse.pyfuse.listen import STREAK, Listener, devices, first_wait
 
 pytestmark = pytest.mark.realtime
 

@@ -5,8 +5,8 @@ import ctypes
 import pyfuse3
 import pytest
 
-from dfs.fuse import bare
-from dfs.fuse.listing import LARGE, SHARE, LargeListing, LargeListings
+from dfs.fuse.handlers.listing import LARGE, SHARE, LargeListing, LargeListings
+from dfs.fuse.pyfuse import bare
 from tests.pinned import violates
 
 

@@ -7,14 +7,14 @@ import fcntl
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.errors import FsError
-from dfs.fuse.barrier import LockBarrier
-from dfs.fuse.inodes import InodeTable
-from dfs.fuse.kernel.locks import KernelLock
-from dfs.fuse.locks import MountLocks
-from dfs.fuse.sizes import StaleSizes
-from dfs.ids import ROOT_INO
+from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.cache.stale_sizes import StaleSizes
+from dfs.fuse.locking.barrier import LockBarrier
+from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
 

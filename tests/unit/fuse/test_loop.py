@@ -11,10 +11,10 @@ import trio
 from pyfuse3 import FUSEError
 
 from dfs.errors import ConfigError
-from dfs.fuse.kernel import protocol as wire
+from dfs.fuse import protocol as wire
 from dfs.fuse.kernel.loop import STREAK, RequestLoop
-from dfs.fuse.kernel.protocol import InitFeature, Opcode
-from dfs.fuse.listen import first_wait
+from dfs.fuse.protocol import InitFeature, Opcode
+from dfs.fuse.pyfuse.listen import first_wait
 
 pytestmark = pytest.mark.realtime
 READ, LOCK = Opcode.READ, Opcode.SETLKW

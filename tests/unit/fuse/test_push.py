@@ -6,8 +6,8 @@ import os
 import pyfuse3
 import pytest
 
-from dfs.fuse.operations import Operations
-from dfs.fuse.push import LIMIT
+from dfs.fuse.cache.prefill import LIMIT
+from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
 

@@ -6,7 +6,7 @@ import pytest
 
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.errors import FsError
-from dfs.fuse.removed import RemovedInodes
+from dfs.fuse.cache.removed import RemovedInodes
 from dfs.volume.items import DIR, FIFO, Inode
 
 

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.kernel import protocol as wire
-from dfs.fuse.kernel.locks import KernelLock
+from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel.requests import RequestDecoder
-from dfs.fuse.locks import MountLocks
-from dfs.fuse.operations import Operations
+from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.mount_locks import MountLocks
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
 

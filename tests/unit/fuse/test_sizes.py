@@ -3,8 +3,8 @@
 import pytest
 import trio
 
-from dfs.fuse.pidless import CAREFUL
-from dfs.fuse.sizes import (
+from dfs.fuse.cache.pidless import CAREFUL
+from dfs.fuse.cache.stale_sizes import (
     ABSENT_RETRY_WINDOW,
     LATE_REPLY_WINDOW,
     MAX_TRACKED,

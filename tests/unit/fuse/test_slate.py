@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from dfs.errors import ConfigError
-from dfs.fuse import slate as module
-from dfs.fuse.slate import SPACES, HandoffLog, HandoffLogFull
+from dfs.fuse.survive import handoff_log as module
+from dfs.fuse.survive.handoff_log import SPACES, HandoffLog, HandoffLogFull
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ import os
 import pytest
 import trio
 
-from dfs.client.session.succession import SessionRecovery
+from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
-from dfs.fuse.slate import HandoffLog
-from dfs.fuse.unsaved import LoggedChanges
+from dfs.fuse.survive.change_log import LoggedChanges
+from dfs.fuse.survive.handoff_log import HandoffLog
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 

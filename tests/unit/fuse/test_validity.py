@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.client.session.delegation import LEASE_SECONDS
-from dfs.fuse import validity
-from dfs.fuse.operations import Operations
-from dfs.fuse.validity import SHORT, CacheValidity, ListingCache
-from dfs.ids import HISTORY_INO, ROOT_INO
+from dfs.base.ids import HISTORY_INO, ROOT_INO
+from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.fuse.cache import validity
+from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
+from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.test_adapter import Told
 

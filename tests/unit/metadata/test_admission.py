@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.authority import FILE, CertificateAuthority, new_key
+from dfs.auth.authority import FILE, CertificateAuthority, new_key
 from dfs.cluster.map import ClusterMap
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
 from dfs.metadata.admission import LONGEST, MOST, Admission
-from dfs.testing.chunkcluster import cluster_map
+from dfs.testing.clusters.chunk_cluster import cluster_map
 
 *_, LAST = cluster_map(4).nodes
 MAP = ClusterMap.create(

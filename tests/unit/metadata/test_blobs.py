@@ -6,16 +6,16 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest
 from dfs.env import Env, RequestContext
 from dfs.errors import Corrupt, DiskFull, InvalidArgument
-from dfs.hashing import digest
 from dfs.metadata import blobs as module
 from dfs.metadata.blobs import PREFIX, REPLY, BlobService
 from dfs.metadata.digests import BLOBS, PartitionDigests, partition_of_row, recompute
 from dfs.metadata.store.engine import Store
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 CONTEXT = RequestContext("test", 0, 0.0, 0)
 

@@ -6,10 +6,10 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.registry import create_volume
-from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.collect.report import GcReport
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.gc.report import GcReport
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
 async def test_another_node_collects_after_the_one_that_did_has_died():

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 from blake3 import blake3
 
+from dfs.base.hashing import digest
 from dfs.errors import Corrupt
-from dfs.hashing import digest
 from dfs.metadata import digests as module
 from dfs.metadata.digests import (
     BLOBS,

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import DfsError, leaves
-from dfs.testing.homecluster import MetadataCluster
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.metadata_cluster import MetadataCluster
+from dfs.testing.simulator.network import SimNetwork
 
 VOLUME = b"v" * 16
 

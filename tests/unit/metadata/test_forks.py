@@ -5,13 +5,13 @@ from random import Random
 
 from dfs.admin.nodes import statuses
 from dfs.admin.status import summarise
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.fsck import fsck
 from dfs.client.registry import open_volume_by_name
 from dfs.cluster.forks import ANY_JOURNAL, Fork
 from dfs.cluster.map import METADATA
-from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.collect.report import GcReport
-from dfs.testing.wholecluster import make_whole_cluster, whole_map
+from dfs.metadata.gc.report import GcReport
+from dfs.testing.clusters.whole_cluster import make_whole_cluster, whole_map
 
 
 async def test_a_fork_is_reported_and_suspends_garbage_collection():

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.cli.context import explain
-from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA
+from dfs.daemon.gossip_driver import DaemonLoad, DuplicateNodeError, GossipDriver
 from dfs.errors import ConfigError
 from dfs.metadata.presence import MetadataPresence
-from dfs.rpc.gossip import DaemonLoad, DuplicateNodeError, GossipDriver
 from dfs.rpc.mapkeeper import CATCH_UP, MapKeeper
-from dfs.testing.mapcluster import MapCluster, first_map
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import MapCluster, first_map
+from dfs.testing.simulator.network import SimNetwork
 
 DEAD = 60.0  # virtual seconds in which a member that is gone is surely found dead
 

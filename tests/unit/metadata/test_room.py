@@ -4,13 +4,13 @@ import pytest
 import trio
 from synccluster import Cluster
 
+from dfs.base.disk_limits import DiskLimits, DiskWatch
+from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, DiskFull
-from dfs.hashing import digest
-from dfs.limits import DiskLimits, DiskWatch
 from dfs.metadata.digests import BLOBS, REGISTERS
-from dfs.metadata.registers.rows import HINT, MERGE
-from dfs.testing.sync_nodes import key_row
+from dfs.metadata.kv.replica import HINT, MERGE
+from dfs.testing.sync.model_nodes import key_row
 
 TOTAL = 1_000_000
 LIMITS = DiskLimits(near=85, backfill=90, full=95, floor=0)

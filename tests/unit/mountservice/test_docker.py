@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import ConfigError, InUse, InvalidArgument, NoQuorum
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import parse

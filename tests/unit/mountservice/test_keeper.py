@@ -7,12 +7,12 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InUse, NoQuorum
-from dfs.mountservice.book import MountList
-from dfs.mountservice.keeper import MountManager
 from dfs.mountservice.machine import DEAD, GONE
+from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
+from dfs.mountservice.mount_list import MountList
 
 
 class Process:

@@ -1,8 +1,8 @@
 """The record of the mounts that containers have inside dfs mounts."""
 
-from dfs.mountinfo import KIND, MountEntry
 from dfs.mountservice import nesting
 from dfs.mountservice.nesting import NestedMount
+from dfs.system.mountinfo import KIND, MountEntry
 
 DISK = MountEntry("8:1", "/", "ext4", "/dev/sda1", 1, 1)
 DATA = MountEntry("0:50", "/data", KIND, "dfs:data", 10, 9)

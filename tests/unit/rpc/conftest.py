@@ -2,7 +2,7 @@ from urllib.parse import quote
 
 import pytest
 
-from dfs.authority import CertificateAuthority
+from dfs.auth.authority import CertificateAuthority
 from tests.unit.rpc.support import ID, make_credential
 
 

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.auth.credentials import NODE, Credential, PeerIdentity
+from dfs.base.clock import SystemClock
 from dfs.errors import Forbidden, Unreachable
-from dfs.rpc.credentials import NODE, Credential, PeerIdentity
 from dfs.rpc.endpoint import RpcEndpoint
 
 ID = b"c" * 16

@@ -2,9 +2,9 @@
 
 import pytest
 
+from dfs.daemon import arrivals as module
+from dfs.daemon.arrivals import ArrivalLog
 from dfs.errors import InvalidArgument
-from dfs.rpc import arrivals as module
-from dfs.rpc.arrivals import ArrivalLog
 
 
 class Daemon:

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.errors import DeadlineExceeded, NotFound, Unreachable
-from dfs.rpc.asking import HEAD_START, STRAGGLER_TIMEOUT, all_answers, first_answer
+from dfs.rpc.hedging import HEAD_START, STRAGGLER_TIMEOUT, all_answers, first_answer
 
 HANGS = 30.0  # seconds
 

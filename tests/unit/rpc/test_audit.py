@@ -6,11 +6,11 @@ import os
 
 import pytest
 
-from dfs.clock import SystemClock
+from dfs.auth.audit import AuditLog
+from dfs.auth.credentials import NODE, OPERATOR
+from dfs.base.clock import SystemClock
+from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
 from dfs.errors import ConfigError
-from dfs.ids import CLUSTER_SPACE, USER_SPACE
-from dfs.rpc.audit import AuditLog
-from dfs.rpc.credentials import NODE, OPERATOR
 from dfs.volume import entries
 from tests.unit.rpc.support import refusal, serving
 

@@ -6,14 +6,14 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
 from dfs.errors import Busy, Corrupt, DiskFull, NoQuorum, NotFound, Unreachable
-from dfs.hashing import digest, partition_of
 from dfs.rpc import blobs as module
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
-from dfs.testing.network import SimNetwork
+from dfs.testing.simulator.network import SimNetwork
 
 
 class Store:

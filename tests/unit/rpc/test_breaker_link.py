@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Priority
 from dfs.errors import Busy, DeadlineExceeded, Unreachable
 from dfs.rpc.breaker import CLOSED, ERRORS, OPEN

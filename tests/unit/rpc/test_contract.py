@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.authority import CertificateAuthority
-from dfs.clock import SystemClock
-from dfs.poller import current_poller
+from dfs.auth.authority import CertificateAuthority
+from dfs.base.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.testing.contract import EndpointPair, RpcContract
-from dfs.testing.network import SimNetwork
+from dfs.system.poller import current_poller
+from dfs.testing.contracts.rpc import EndpointPair, RpcContract
+from dfs.testing.simulator.network import SimNetwork
 from tests.unit.rpc.support import make_credential
 
 

@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 import pytest
 from conftest import run_seeded
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import DfsError, Unreachable
-from dfs.testing.contract import EndpointPair, RpcContract
-from dfs.testing.network import SimEndpoint, SimNetwork
+from dfs.testing.contracts.rpc import EndpointPair, RpcContract
+from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from tests.pinned import violates
 
 

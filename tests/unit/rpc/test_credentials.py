@@ -9,13 +9,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.authority import CertificateAuthority
-from dfs.client.connect import ClusterRef, connect, load_map
-from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
-from dfs.env import Priority
-from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
-from dfs.grants import Grants
-from dfs.rpc.credentials import (
+from dfs.auth.authority import CertificateAuthority
+from dfs.auth.credentials import (
     FILE,
     NODE,
     OPERATOR,
@@ -26,8 +21,13 @@ from dfs.rpc.credentials import (
     GuestCredential,
     PeerIdentity,
 )
-from dfs.rpc.secure import TlsChannel
-from dfs.rpc.users import UNKNOWN
+from dfs.auth.grants import Grants
+from dfs.client.connect import ClusterRef, connect, load_map
+from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
+from dfs.env import Priority
+from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
+from dfs.rpc.grant_cache import UNKNOWN
+from dfs.rpc.tls import TlsChannel
 from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import SENDERS
 from dfs.wire.connection import Connection, ConnectionRole, ConnectionState, encode_value
@@ -125,7 +125,7 @@ async def test_a_credential_of_another_cluster_is_refused(credential, tmp_path):
 
 async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypatch, tmp_path):
     future = tuple(dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (9000, 9999))
-    monkeypatch.setattr("dfs.authority._ALWAYS", future)
+    monkeypatch.setattr("dfs.auth.authority._ALWAYS", future)
     authority = CertificateAuthority.create(ID)
     ours, theirs = (make_credential(authority, tmp_path / name) for name in ("a1", "b2"))
     async with serving(theirs) as (_, address, client, _):

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from dfs.codec import pack
+from dfs.auth.local_trust import LocalTrust
+from dfs.base.codec import pack
 from dfs.errors import NotFound, RemoteProtocolError, Unreachable
 from dfs.rpc import descriptors
 from dfs.rpc.descriptors import Descriptor, DescriptorClient, DescriptorServer, decode, encode
-from dfs.rpc.identity import LocalTrust
 
 pytestmark = pytest.mark.realtime
 GOLDEN = Path(__file__).parents[2] / "data" / "descriptors-v1.txt"

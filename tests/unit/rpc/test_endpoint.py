@@ -5,7 +5,7 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import Unreachable
 from dfs.rpc.endpoint import RpcEndpoint
 

@@ -8,15 +8,15 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
-from dfs.cluster.swim import VERSION
-from dfs.cluster.swimcore import Swim
+from dfs.daemon.gossip_driver import DaemonLoad, DuplicateNodeError, GossipDriver, next_boot
 from dfs.errors import Corrupt, LocalProtocolError
+from dfs.gossip.messages import VERSION
+from dfs.gossip.swim import Swim
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.gossip import DaemonLoad, DuplicateNodeError, GossipDriver, next_boot
-from dfs.testing.disk import SimDisk
-from dfs.testing.network import SimNetwork
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
 
 PATIENCE = 60.0  # real seconds; a healthy run needs about one, a loaded machine may need many
 

@@ -9,13 +9,13 @@ import otheruser
 import pytest
 import trio
 
-from dfs import daemon
-from dfs.clock import SystemClock
+from dfs.auth import local_trust
+from dfs.auth.credentials import LENIENT, NODE
+from dfs.auth.local_trust import LocalTrust, find_user
+from dfs.base.clock import SystemClock
+from dfs.daemon import lifecycle
 from dfs.errors import ConfigError, Forbidden
-from dfs.rpc import identity
-from dfs.rpc.credentials import LENIENT, NODE
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.identity import LocalTrust, find_user
 
 pytestmark = pytest.mark.realtime
 STRANGER = 12345
@@ -24,7 +24,7 @@ CLUSTER = b"c" * 16
 # Greets and asks in one breath, and is gone before anybody could look.
 HIT_AND_RUN = f"""
 import socket, sys
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.wire.connection import PROTOCOL
 from dfs.wire.frame import CAST, HELLO, encode
 hello = encode(HELLO, 0, pack((PROTOCOL, {CLUSTER!r}, "x", b"")))
@@ -37,7 +37,7 @@ for _ in range(int(sys.argv[2])):
 # Takes a port and answers whatever it is asked.
 IMPOSTOR = f"""
 import random, sys, trio
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
 
 def ask(context, args, data):
@@ -67,7 +67,7 @@ def connected(host="127.0.0.1", family=socket.AF_INET):
         return client, listener.accept()[0]
 
 
-@pytest.mark.parametrize("search", [find_user, identity._search])
+@pytest.mark.parametrize("search", [find_user, local_trust._search])
 @pytest.mark.parametrize("end", [("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)])
 def test_both_ends_know_whose_the_other_is(search, end):
     client, server = connected(*end)
@@ -85,12 +85,12 @@ def test_ipv4_inside_ipv6_is_the_same_connection():
                 client.connect((host, port))
                 server, _ = listener.accept()
                 with server:
-                    assert identity.is_loopback(server)
+                    assert local_trust.is_loopback(server)
                     for sock in (client, server):
-                        assert find_user(sock) == identity._search(sock) == os.geteuid()
+                        assert find_user(sock) == local_trust._search(sock) == os.geteuid()
 
 
-@pytest.mark.parametrize("search", [find_user, identity._search])
+@pytest.mark.parametrize("search", [find_user, local_trust._search])
 def test_a_socket_without_a_process_is_not_roots(search):
     client, server = connected()
     with server:
@@ -111,14 +111,16 @@ async def test_only_ends_on_this_machine_are_asked_for(monkeypatch):
         nobody = LocalTrust(frozenset())
         assert "uid 0" in await nobody.find_untrusted(server)
         assert await LocalTrust(frozenset(), everybody=True).find_untrusted(server) == ""
-        monkeypatch.setattr(identity, "_ends", lambda _: ((b"\x0a\0\0\1", 1), (b"\x0a\0\0\2", 2)))
+        monkeypatch.setattr(
+            local_trust, "_ends", lambda _: ((b"\x0a\0\0\1", 1), (b"\x0a\0\0\2", 2))
+        )
         assert await nobody.find_untrusted(server) == ""
 
 
 async def test_who_has_no_number_here_is_nobodys_friend(monkeypatch):
     client, server = connected()
     with client, server:
-        monkeypatch.setattr(identity, "find_user", lambda _: 65534)
+        monkeypatch.setattr(local_trust, "find_user", lambda _: 65534)
         told = await LocalTrust(frozenset({65534})).find_untrusted(server)
         assert "uid 65534" in told
         assert "only 'any' admits it" in told
@@ -153,9 +155,9 @@ async def test_users_and_groups_are_named():
 )
 def test_whom_a_daemon_lets_in(monkeypatch, tmp_path, options, variable, users, everybody):
     os.chown(tmp_path, 77, -1)  # the owner of the data may do with it what he likes
-    monkeypatch.setenv(identity.VARIABLE, variable or "")
-    args = daemon.parse_arguments("metadata", ["--data", str(tmp_path), *options])
-    trust = daemon.choose_trust(args)
+    monkeypatch.setenv(local_trust.VARIABLE, variable or "")
+    args = lifecycle.parse_arguments("metadata", ["--data", str(tmp_path), *options])
+    trust = lifecycle.choose_trust(args)
     assert (trust.users, trust.everybody) == (users | {os.geteuid()}, everybody)
     assert LocalTrust.of_environment() == trust  # as its workers have it
 
@@ -165,30 +167,30 @@ def test_a_daemon_that_requires_credentials_does_not_trust_every_local_user(
     monkeypatch, tmp_path, credential, switching
 ):
     """A sidecar proxy connects over loopback on behalf of clients that have no credential."""
-    monkeypatch.setenv(identity.VARIABLE, "")
+    monkeypatch.setenv(local_trust.VARIABLE, "")
     if switching:
         (tmp_path / LENIENT).touch()
-    args = daemon.parse_arguments("metadata", ["--data", str(tmp_path), "--insecure-listen-any"])
-    assert daemon.choose_trust(args, credential(NODE, "a1")).everybody == switching
+    args = lifecycle.parse_arguments("metadata", ["--data", str(tmp_path), "--insecure-listen-any"])
+    assert lifecycle.choose_trust(args, credential(NODE, "a1")).everybody == switching
 
 
 def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypatch, tmp_path):
     """`dfs cluster secure` restarts daemons that trusted every local user until then."""
 
     def run_until_moved(_role, _make, args):
-        assert daemon.choose_trust(args).everybody
-        raise daemon.RestartRequired("the credential has changed")
+        assert lifecycle.choose_trust(args).everybody
+        raise lifecycle.RestartRequired("the credential has changed")
 
     def execve(_program, _argv, environment):
-        raise SystemExit(environment[identity.VARIABLE])
+        raise SystemExit(environment[local_trust.VARIABLE])
 
-    monkeypatch.setenv(identity.VARIABLE, "")
-    monkeypatch.setattr(daemon, "_run", run_until_moved)
-    monkeypatch.setattr(daemon, "start_logging", lambda _level: None)
-    monkeypatch.setattr(daemon.faulthandler, "enable", lambda: None)
+    monkeypatch.setenv(local_trust.VARIABLE, "")
+    monkeypatch.setattr(lifecycle, "_run", run_until_moved)
+    monkeypatch.setattr(lifecycle, "start_logging", lambda _level: None)
+    monkeypatch.setattr(lifecycle.faulthandler, "enable", lambda: None)
     monkeypatch.setattr(os, "execve", execve)
     with pytest.raises(SystemExit) as restarted:
-        daemon.main("metadata", None, ["--data", str(tmp_path), "--insecure-listen-any"])
+        lifecycle.main("metadata", None, ["--data", str(tmp_path), "--insecure-listen-any"])
     assert restarted.value.code == ""
 
 

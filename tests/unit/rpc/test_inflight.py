@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import Busy
 from dfs.rpc.budget import WriteBudget, WriteCharge
 from tests.pinned import violates

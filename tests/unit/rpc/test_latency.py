@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dfs.rpc.latency import HALF_LIFE, LONGEST, MARGIN, PASSES, Latency, latencies_of
-from dfs.testing.chunkcluster import SimClock
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.simulator.network import SimNetwork
 
 ADDRESS = "tcp://node:1"
 

@@ -5,14 +5,14 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
-from dfs.daemon import FORK, read_fork_alarm
-from dfs.disk import RealDisk
+from dfs.daemon.lifecycle import FORK, read_fork_alarm
+from dfs.disk.real import RealDisk
 from dfs.env import RequestContext
 from dfs.errors import Busy, Corrupt, ForkedMap, StaleEpoch, WrongCluster
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.network import SimNetwork
+from dfs.testing.simulator.network import SimNetwork
 
 CLUSTER = bytes(16)
 

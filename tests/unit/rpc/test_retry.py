@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import Busy, Corrupt, Unreachable
 from dfs.rpc.retry import pause, retry
 

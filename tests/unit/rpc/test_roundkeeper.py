@@ -7,11 +7,11 @@ import pytest
 import trio
 import trio.testing
 
+from dfs.daemon.gc_cycle import FILE, GcCycleKeeper
 from dfs.errors import Corrupt
-from dfs.rpc.roundkeeper import FILE, GcCycleKeeper
-from dfs.testing.chunkcluster import SimClock
-from dfs.testing.disk import SimDisk
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
 
 
 async def test_a_round_is_known_after_a_power_cut():

@@ -6,9 +6,9 @@ import pytest
 import trio
 from conftest import run_seeded
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
-from dfs.testing.network import SimNetwork
+from dfs.testing.simulator.network import SimNetwork
 
 
 def make(seed=1, **knobs):

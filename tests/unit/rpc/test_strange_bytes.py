@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dfs.admin.invitations import Invitation
+from dfs.auth.credentials import NODE, PeerIdentity
+from dfs.auth.grants import Grants, merge_siblings
 from dfs.errors import ConfigError, Corrupt, DfsError, Forbidden
-from dfs.grants import Grants, merge_siblings
-from dfs.rpc.credentials import NODE, PeerIdentity
 from tests.unit.rpc.support import serving
 
 QUICK = settings(

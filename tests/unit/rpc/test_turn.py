@@ -5,9 +5,9 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.turn import MessageBatch
+from dfs.rpc.message_batch import MessageBatch
 
 
 def test_a_function_is_called_once_at_the_end():

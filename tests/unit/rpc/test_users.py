@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.auth.grants import Grants
+from dfs.base.clock import SystemClock
 from dfs.errors import DeadlineExceeded, Forbidden, Unreachable
-from dfs.grants import Grants
 from dfs.rpc.client import CONNECT_TIMEOUT
-from dfs.rpc.users import HEAD_START, GrantCache
+from dfs.rpc.grant_cache import HEAD_START, GrantCache
 
 ALICE = Grants(b"\x01\x02", volumes={b"v" * 16: ("photos", True)})
 

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dfs.testing.linear import (
+from dfs.testing.client.linearizability import (
     EXCHANGE,
     NOREPLACE,
     OK,

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from dfs.volume import floor, items, tree
-from dfs.volume.floor import KeyRangeIndex, before, last_before
+from dfs.volume import items, predecessor, tree
 from dfs.volume.node import Missing
+from dfs.volume.predecessor import KeyRangeIndex, before, last_before
 from dfs.volume.view import NodeCache, View
 from tests.pinned import expect_violation
 
@@ -58,12 +58,12 @@ def test_it_is_what_a_scan_finds_last():
 
 
 def test_many_removed_items_are_passed_over(monkeypatch):
-    monkeypatch.setattr(floor, "MAX_SKIPPED", 2)
+    monkeypatch.setattr(predecessor, "MAX_SKIPPED", 2)
     compare(range(40), removed=0.9, ranges=0)
 
 
 def test_the_comparison_sees_removed_items_of_the_tree(monkeypatch):
-    monkeypatch.setattr(floor, "_counts", lambda _view, _key: True)
+    monkeypatch.setattr(predecessor, "_counts", lambda _view, _key: True)
     expect_violation(lambda seed: compare([seed]), 0, "assert last_before(")
 
 
@@ -111,7 +111,7 @@ def test_a_stretch_is_what_a_scan_finds():
 
 
 def test_keys_far_from_each_other_are_found(monkeypatch):
-    monkeypatch.setattr(floor, "AT_HAND", 2)
+    monkeypatch.setattr(predecessor, "AT_HAND", 2)
     compare_stretches(range(40))
 
 
@@ -130,12 +130,12 @@ def test_the_comparison_of_stretches_can_fail(monkeypatch, mutant):
 
 
 def test_of_many_items_some_are_looked_at(monkeypatch):
-    monkeypatch.setattr(floor, "SAMPLE", 10)
+    monkeypatch.setattr(predecessor, "SAMPLE", 10)
     for seed in range(30):
         view, _ = view_of(random.Random(seed), removed=0, ranges=0)
         whole = dict(view.scan(key_of(0), key_of(SPOTS)))
         sample, each = KeyRangeIndex(view, key_of(0), key_of(SPOTS)).sample()
         assert each > 1
-        assert len(sample) <= floor.SAMPLE + 1
+        assert len(sample) <= predecessor.SAMPLE + 1
         assert dict(sample).items() <= whole.items()
         assert len(whole) / 2 < each * len(sample) < 2 * len(whole)

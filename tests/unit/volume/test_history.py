@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.volume.history import DEFAULT, Tier, least_useful, parse, policy_of, surplus
+from dfs.volume.retention import DEFAULT, Tier, least_useful, parse, policy_of, surplus
 
 S = 10**9
 M, H, D = 60 * S, 3600 * S, 86400 * S

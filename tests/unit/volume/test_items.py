@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.errors import Corrupt
 from dfs.volume import items
 from dfs.volume.items import Inode

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from dfs.volume import tree
+from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.effects import DELETE, DELETE_RANGE, PATCH, PUT, SET
-from dfs.volume.fold import build_checkpoint
 from dfs.volume.items import (
     EXTENT,
     F_SIZE,

@@ -4,14 +4,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.errors import InvalidArgument
 from dfs.volume import effects as fx
 from dfs.volume import items
-from dfs.volume.fold import build_checkpoint
+from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.items import Inode
 from dfs.volume.validation import MAX_EFFECTS, validate
-from dfs.volume.window import ConflictWindow
 from tests.unit.volume.samples import CHUNK, INODE, SAMPLES
 
 KEY, VALUE = SAMPLES["inode"]

@@ -5,10 +5,10 @@ import pytest
 from dfs.errors import Corrupt
 from dfs.volume import effects as fx
 from dfs.volume import items, tree
+from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.effects import writes
 from dfs.volume.node import Missing
 from dfs.volume.nodecache import NodeCache
-from dfs.volume.window import ConflictWindow
 
 A, B = items.entry_key(1, 10), items.entry_key(1, 20)
 DIR = items.group(1, items.ENTRY)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.codec import pack
+from dfs.base.codec import pack
 from dfs.errors import (
     Corrupt,
     LocalProtocolError,

@@ -6,14 +6,14 @@ from random import Random
 
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.backup.format import StreamReader
 from dfs.client.backup.sending import StreamSender
 from dfs.client.backup.source import source
 from dfs.client.backup.target import receive
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.registry import open_registry
-from dfs.ids import ROOT_INO
-from dfs.testing.chunkcluster import inline
+from dfs.testing.clusters.chunk_cluster import inline
 
 
 class Parts:

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import states
 from dfs.client.backup import sending
 from dfs.client.backup.format import Cut
@@ -16,10 +17,9 @@ from dfs.client.fsck import fsck
 from dfs.client.session.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots
 from dfs.errors import DfsError, FsError
-from dfs.ids import ROOT_INO
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.round import GcCycle
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.backup.streams import Parts, fill, registry, send, take
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from dfs.base.codec import pack
 from dfs.chunks import format as chunks
 from dfs.client.backup import format as stream
 from dfs.client.backup.checking import check
 from dfs.client.backup.format import MAGIC, Cut, PartEnd, StreamChunk, StreamHead, StreamWriter
-from dfs.codec import pack
 from dfs.errors import Corrupt, WrongVersion
 from dfs.volume import items
 from tests.unit.client.backup.streams import reading

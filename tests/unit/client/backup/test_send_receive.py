@@ -6,6 +6,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.backup import sending
 from dfs.client.backup.format import TAIL, Cut, StreamWriter
 from dfs.client.backup.receiving import ReceiveResult
@@ -14,7 +15,7 @@ from dfs.client.backup.target import token
 from dfs.client.fsck import fsck
 from dfs.client.paths import list_directory, resolve
 from dfs.client.registry import open_volume_by_name
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, find_snapshot, list_snapshots
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import (
@@ -26,9 +27,8 @@ from dfs.errors import (
     NotFound,
     VolumeNotFound,
 )
-from dfs.ids import ROOT_INO
-from dfs.metadata.home.foreign import UnusedSessionIds
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.leader.foreign import UnusedSessionIds
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.entries import FOREIGN, TIMELINE
 from tests.unit.client.backup.streams import Parts, fill, reading, registry, send, take

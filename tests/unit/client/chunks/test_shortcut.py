@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 import trio
 
-from dfs.buffers import PAGE, allocate, allocate_aligned
+from dfs.base.buffers import PAGE, allocate, allocate_aligned
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import partition_of
 from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
-from dfs.client.chunks import shortcut
+from dfs.client.chunks import short_circuit
 from dfs.client.chunks.client import ChunkClient
-from dfs.clock import SystemClock
 from dfs.cluster.map import CHUNK, ClusterMap, ClusterNode, ReplicationParams
-from dfs.disk import RealDisk
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import InvalidArgument, NotFound
-from dfs.hashing import partition_of
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 
@@ -323,7 +323,7 @@ async def test_a_bad_header_is_reported_too(tmp_path):
 
 
 async def test_places_are_forgotten_in_order_of_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(shortcut, "PLACES", 2)
+    monkeypatch.setattr(short_circuit, "PLACES", 2)
     async with world(tmp_path) as w:
         rng = random.Random(3)
         datas = [rng.randbytes(70_000) for _ in range(4)]
@@ -374,37 +374,37 @@ def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
         now += took
         return args
 
-    monkeypatch.setattr(shortcut, "perf_counter", clock)
-    quick = shortcut._Quick()
-    for _ in range(shortcut.READS):
+    monkeypatch.setattr(short_circuit, "perf_counter", clock)
+    quick = short_circuit._Quick()
+    for _ in range(short_circuit.READS):
         assert not quick.inline(4096)
         assert quick.timed(pull, 1, 2) == (1, 2)
     assert quick.inline(4096)
-    assert quick.inline(shortcut.SHORT)
-    assert not quick.inline(shortcut.SHORT + 1)
+    assert quick.inline(short_circuit.SHORT)
+    assert not quick.inline(short_circuit.SHORT + 1)
     took = 1.0  # one stall, and it has to prove itself again
     quick.timed(pull)
     took = 0.0001
-    for _ in range(shortcut.READS - 1):
+    for _ in range(short_circuit.READS - 1):
         assert not quick.inline(4096)
         quick.timed(pull)
     quick.timed(pull)
     assert quick.inline(4096)
     took = 0.005  # slow, but no stall: when most of the last ones were
-    for n in range(shortcut.READS):
-        assert quick.inline(4096) == (n < shortcut.READS // 2)
+    for n in range(short_circuit.READS):
+        assert quick.inline(4096) == (n < short_circuit.READS // 2)
         quick.timed(pull)
 
 
 async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monkeypatch):
-    monkeypatch.setattr(shortcut, "perf_counter", lambda: 0.0)  # whatever this machine is like
+    monkeypatch.setattr(short_circuit, "perf_counter", lambda: 0.0)  # whatever this machine is like
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
         local = w.client._reader.short_circuit
         assert not local._quick.inline(4096)
-        for k in range(shortcut.READS + 1):  # the slow way, on threads
+        for k in range(short_circuit.READS + 1):  # the slow way, on threads
             assert bytes(await w.client.read(chunk_id, 65_536 + k, 100)) == data[65_536 + k :][:100]
         (place,) = local._places.values()
         os.posix_fadvise(place.file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -423,7 +423,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
     tmp_path, monkeypatch, mutant
 ):
     if mutant == "unverified":
-        monkeypatch.setattr(shortcut, "_pull", _unverified)
+        monkeypatch.setattr(short_circuit, "_pull", _unverified)
     if mutant == "never revoked":
         monkeypatch.setattr(DescriptorServer, "revoke", lambda _self, _number: None)
     if mutant == "never reported":
@@ -431,7 +431,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         async def good(*_args):
             return False
 
-        monkeypatch.setattr(shortcut.ShortCircuitReader, "_is_bad", good)
+        monkeypatch.setattr(short_circuit.ShortCircuitReader, "_is_bad", good)
     wrong = []
     async with world(tmp_path, 2) as w:
         rng = random.Random(2)

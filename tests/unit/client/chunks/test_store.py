@@ -8,8 +8,8 @@ import trio
 
 from dfs.client.chunks.store import PreparedChunk
 from dfs.errors import DfsError, InvalidArgument, NoQuorum
-from dfs.testing.chunkcluster import ChunkCluster, SimClock
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
+from dfs.testing.simulator.network import SimNetwork
 
 
 @pytest.mark.parametrize("cuts", [(), (1,), (1, 2, 7), (0, 5, 5, 9)])

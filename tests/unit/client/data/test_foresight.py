@@ -2,9 +2,9 @@
 
 import trio
 
-from dfs.client.data.foresight import FIRST, SyncPredictor
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.openfile import OpenFile
-from dfs.ids import ROOT_INO
+from dfs.client.data.sync_prediction import FIRST, SyncPredictor
 from tests.unit.client.session.test_delegation import delegating, holder
 
 

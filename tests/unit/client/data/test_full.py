@@ -10,13 +10,13 @@ from dataclasses import dataclass
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.capacity import stalled_by_disks
 from dfs.client.lifetime import open_filesystem
 from dfs.client.registry import make_root
 from dfs.client.session import committer, stall
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from tests.pinned import violates
 from tests.unit.client.session.test_delegation import delegating, hold, holder
 from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file

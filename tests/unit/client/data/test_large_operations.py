@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from dfs.client.data import contents
-from dfs.client.session import delegation
-from dfs.metadata.home import requests
+from dfs.client.session import write_lease
+from dfs.metadata.leader import requests
 from dfs.volume import commitsize, extents, items
 from dfs.volume.commitsize import TooLarge
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
@@ -30,8 +30,8 @@ def low_limits(monkeypatch):
         monkeypatch.setattr(module, "MAX_REQUEST", BYTES)
         monkeypatch.setattr(module, "MAX_EFFECTS", EFFECTS)
     monkeypatch.setattr(contents, "STEP", 16)
-    monkeypatch.setattr(delegation, "BATCH_BYTES", 32 << 10)
-    monkeypatch.setattr(delegation, "LARGE", 32 << 10)
+    monkeypatch.setattr(write_lease, "BATCH_BYTES", 32 << 10)
+    monkeypatch.setattr(write_lease, "LARGE", 32 << 10)
 
 
 @contextlib.asynccontextmanager

@@ -6,12 +6,12 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.contents import chunks_of, scan_extents
 from dfs.client.fsck import fsck
 from dfs.cluster.map import METADATA
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import read_file
 
 

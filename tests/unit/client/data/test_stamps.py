@@ -15,9 +15,9 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.errors import FsError, NoQuorum
-from dfs.testing.chunkcluster import ChunkCluster, SimClock
-from dfs.testing.fakevolume import chunks_named
-from dfs.testing.network import SimNetwork
+from dfs.testing.client.fake_volume import chunks_named
+from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
+from dfs.testing.simulator.network import SimNetwork
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 WINDOW = 4 << 20

@@ -6,16 +6,16 @@ from random import Random
 
 import trio
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client import opening, states
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.past.kept import current_state
+from dfs.client.history.restore_points import current_state
 from dfs.client.registry import create_volume, open_volume_by_name
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
 from dfs.client.states import State
-from dfs.ids import SYSTEM_VOLUME
-from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 
 ONLY_OURS = {"history": "none"}  # parameters of a volume of which only tests keep states

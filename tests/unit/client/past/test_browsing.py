@@ -8,20 +8,20 @@ import stat
 import pytest
 import trio
 
+from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
-from dfs.client.past import numbers as numbers_module
-from dfs.client.past import shelf
-from dfs.client.past.browsing import TOP, BrowsingFileSystem
-from dfs.client.past.moments import parse, utc_name
-from dfs.client.past.numbers import HistoryInode, HistoryInodeNumbers
+from dfs.client.history import inode_numbers as numbers_module
+from dfs.client.history import pool
+from dfs.client.history.browsing import TOP, BrowsingFileSystem
+from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
+from dfs.client.history.timespec import parse, utc_name
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.snapshots import list_snapshots
 from dfs.client.states import State, put_history
 from dfs.errors import FsError
-from dfs.ids import HISTORY_INO, ROOT_INO
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.round import GcCycle
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
 from tests.unit.client.past.support import past
 
 BIG = bytes(range(256)) * 1000
@@ -106,7 +106,7 @@ async def test_a_name_of_the_volume_itself_comes_first():
 
 @pytest.mark.full
 async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
-    monkeypatch.setattr(shelf, "MAX_IDLE", 2)
+    monkeypatch.setattr(pool, "MAX_IDLE", 2)
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         for i in range(5):
             await v.write_bytes("f", BIG + b"%d" % i)
@@ -136,14 +136,14 @@ async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
         async with open_registry(p.cluster) as volumes:  # as when the state before is given up
             heir = state._replace(made_by=("somebody",))
             await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, heir))
-        await trio.sleep(shelf.LIST_TTL + 1)
+        await trio.sleep(pool.LIST_TTL + 1)
         assert (await v.stat(place)).ino == ino
         counts = RefCounts(":memory:")
         for _ in range(6):  # the policy asks for no history at all
             await trio.sleep(11)
             await GcCycle(p.cluster, counts, urgent=True).run()
         assert await v.read_bytes(place) == BIG
-        await trio.sleep(2 * shelf.IDLE)
+        await trio.sleep(2 * pool.IDLE)
         async with open_registry(p.cluster) as volumes:
             assert await list_snapshots(volumes, "v") == []
 
@@ -162,12 +162,12 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await p.keep("one")
         assert (await listed(v.fs))[0] == {"one"}
-        await trio.sleep(shelf.LIST_TTL + 1)
+        await trio.sleep(pool.LIST_TTL + 1)
         for machine in p.world.machines:
             machine.crash()
         names, took = await listed(v.fs)
         assert names == {"one"}
-        assert took == pytest.approx(shelf.LIST_TIMEOUT, abs=0.1)
+        assert took == pytest.approx(pool.LIST_TIMEOUT, abs=0.1)
         assert (await listed(v.fs))[1] < 0.1  # the question is still open
         assert (await v.fs.lookup(TOP, b"one")).is_dir
         began = trio.current_time()
@@ -178,24 +178,24 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
         for machine in p.world.machines:
             await machine.start()
         await p.keep("two")
-        await trio.sleep(shelf.LIST_TTL + 30)
+        await trio.sleep(pool.LIST_TTL + 30)
         assert (await listed(v.fs))[0] == {"one", "two"}
 
 
 async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkeypatch):
-    real = shelf.open_session
+    real = pool.open_session
 
     @contextlib.asynccontextmanager
     async def slow(*args, **options):
-        await trio.sleep(3 * shelf.LIST_TIMEOUT)
+        await trio.sleep(3 * pool.LIST_TIMEOUT)
         async with real(*args, **options) as session:
             yield session
 
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
-        monkeypatch.setattr(shelf, "open_session", slow)
+        monkeypatch.setattr(pool, "open_session", slow)
         await p.keep("one")
         assert (await listed(v.fs))[0] == {"one"}  # nothing was known
-        await trio.sleep(shelf.LIST_TTL + 1)
+        await trio.sleep(pool.LIST_TTL + 1)
         await p.keep("two")
         assert (await listed(v.fs))[0] == {"one"}
         assert (await v.fs.lookup(TOP, b"two")).is_dir

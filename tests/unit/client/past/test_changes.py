@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from dfs.client.past.changes import changes_between
-from dfs.client.past.versions import ATTRIBUTES, CHANGED, CREATED, REMOVED, RENAMED
+from dfs.base.ids import ROOT_INO
+from dfs.client.history.changes import changes_between
+from dfs.client.history.versions import ATTRIBUTES, CHANGED, CREATED, REMOVED, RENAMED
 from dfs.client.paths import resolve_parent
-from dfs.ids import ROOT_INO
 from tests.unit.client.past.support import past
 
 

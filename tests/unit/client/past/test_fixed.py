@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from dfs.client.data.quota import read_usage
-from dfs.client.past.kept import reference
+from dfs.client.history.restore_points import reference
 from dfs.errors import FsError, NotFound
 from tests.unit.client.past.support import past
 

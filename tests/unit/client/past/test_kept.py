@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
-from dfs.client.past.kept import RestorePoints, current_state, reference
+from dfs.client.history.restore_points import RestorePoints, current_state, reference
 from dfs.client.registry import open_volume_by_name
 from dfs.client.states import State
 from dfs.errors import InvalidArgument, NotFound

@@ -7,8 +7,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from dfs.client.past.moments import SECOND, parse
-from dfs.words import local_time
+from dfs.base.formatting import local_time
+from dfs.client.history.timespec import SECOND, parse
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NOW = "2026-12-23 14:30:05"  # a Wednesday

@@ -2,11 +2,11 @@
 
 import pytest
 
-from dfs.client.past.kept import current_state, read_restore_points
-from dfs.client.past.purge import purge
+from dfs.client.history.purge import purge
+from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.errors import InUse, NotFound
-from dfs.metadata.collect.keeping import history_transaction
+from dfs.metadata.gc.history import history_transaction
 from tests.unit.client.past.support import past
 
 

@@ -5,13 +5,13 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.quota import set_limits
 from dfs.client.fsck import fsck
-from dfs.client.past import restore as module
-from dfs.client.past.kept import reference
-from dfs.client.past.restore import Restore, RestoreProgress
+from dfs.client.history import restore as module
+from dfs.client.history.restore import Restore, RestoreProgress
+from dfs.client.history.restore_points import reference
 from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
-from dfs.ids import ROOT_INO
 from dfs.volume import commitsize, items
 from dfs.volume.items import DIR
 from tests.unit.client.past.support import past

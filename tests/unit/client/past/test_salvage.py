@@ -7,20 +7,20 @@ from random import Random
 import pytest
 from tiers import tiered
 
+from dfs.base.formatting import local_time
 from dfs.client.fsck import fsck
-from dfs.client.past import salvage
-from dfs.client.past.kept import current_state, read_restore_points
-from dfs.client.past.versions import history_of
+from dfs.client.history import salvage
+from dfs.client.history.restore_points import current_state, read_restore_points
+from dfs.client.history.versions import history_of
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.backlog import read_backlog
 from dfs.client.snapshots import list_snapshots
 from dfs.cluster.map import METADATA
 from dfs.errors import Corrupt, DfsError, FsError, InUse
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.round import GcCycle
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume import items, tree
 from dfs.volume.nodecache import NodeCache
-from dfs.words import local_time
 from tests.unit.client.past.support import past
 
 NAMES = [f"d/f{number:03}" for number in range(200)]

@@ -2,8 +2,9 @@
 
 import pytest
 
-from dfs.client.past.changes import changes_between
-from dfs.client.past.versions import (
+from dfs.base.ids import ROOT_INO
+from dfs.client.history.changes import changes_between
+from dfs.client.history.versions import (
     ATTRIBUTES,
     CHANGED,
     CREATED,
@@ -13,7 +14,6 @@ from dfs.client.past.versions import (
     REPLACED,
     history_of,
 )
-from dfs.ids import ROOT_INO
 from tests.unit.client.past.support import past
 
 
@@ -138,7 +138,7 @@ async def test_a_former_name_in_a_large_directory_is_not_searched_for(monkeypatc
         last = (await v.fs.list(ROOT_INO))[-1][0].decode()
         await v.rename(last, "new")
         states.append(await p.keep())
-        monkeypatch.setattr("dfs.client.past.places.PAGE", 5)
+        monkeypatch.setattr("dfs.client.history.tree_paths.PAGE", 5)
         found = await history_of(await p.session(), (b"new",), states, most=5)
         assert found.lost
         assert [version.what for version in found.versions] == [(RENAMED,)]

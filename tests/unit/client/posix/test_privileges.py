@@ -2,8 +2,8 @@
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.posix.privileges import CAPABILITY
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home
 
 CHANGES = {

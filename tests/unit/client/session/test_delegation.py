@@ -6,10 +6,10 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.delegation import LEASE_SECONDS
+from dfs.base.ids import ROOT_INO
 from dfs.client.session.session import Session
+from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.overlay import Overlay
@@ -297,7 +297,7 @@ async def test_checkpoints_under_the_delegation():
 
 
 async def test_too_much_pending_makes_operations_wait(monkeypatch):
-    monkeypatch.setattr("dfs.client.session.delegation.MAX_PENDING", 50_000)
+    monkeypatch.setattr("dfs.client.session.write_lease.MAX_PENDING", 50_000)
     home = delegating()
     async with holder(home) as fs:
         most = 0

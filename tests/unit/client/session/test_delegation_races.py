@@ -5,11 +5,11 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.orphans import OrphanPurger
-from dfs.client.session.delegation import LEASE_SECONDS
+from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import FsError, Unreachable
-from dfs.ids import ROOT_INO
-from dfs.testing.holder_mutants import broken
+from dfs.testing.client.lease_mutants import broken
 from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
 
 
@@ -65,7 +65,7 @@ async def test_what_others_did_is_seen_before_the_answer_to_the_return():
 async def test_a_return_that_arrives_late_does_not_take_the_next_delegation():
     """A client asks for no delegation before its return is answered: late copies name an old epoch.
 
-    `dfs.testing.scenario_delegation` relies on it.
+    `dfs.testing.leader.scenario_delegation` relies on it.
     """
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:

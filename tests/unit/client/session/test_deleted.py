@@ -5,9 +5,9 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.ending import mark_volume_deleted
+from dfs.base.ids import ROOT_INO
+from dfs.client.session.volume_deletion import mark_volume_deleted
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 SOON = 2.0  # seconds; a session asks for news twice a second

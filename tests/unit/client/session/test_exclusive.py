@@ -5,10 +5,10 @@ import errno
 import pytest
 import trio
 
-from dfs.client.session.homes import ALIVE_MARGIN
+from dfs.base.ids import COUNTER_BITS, ROOT_INO
+from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
-from dfs.ids import COUNTER_BITS, ROOT_INO
 from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dfs.errors import Busy, Fenced
-from dfs.testing.fakehome import FakeLeader
+from dfs.testing.client.fake_cluster import FakeLeader
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key

@@ -6,14 +6,14 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.files import AGE
 from dfs.client.registry import open_registry
 from dfs.client.session import flushing
 from dfs.client.session.session import Session, open_session
 from dfs.client.snapshots import clone_volume, create_snapshot, flush_volume
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
 from tests.unit.client.test_snapshots import read
 

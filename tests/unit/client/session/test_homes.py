@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dfs.client.session.homes import VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, Fenced, NoQuorum, Unreachable
-from dfs.rpc.silence import AVOIDED, unresponsive_nodes_of
+from dfs.rpc.unresponsive import AVOIDED, unresponsive_nodes_of
 
 NODES = (1, 2, 3)
 

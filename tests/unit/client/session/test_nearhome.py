@@ -6,9 +6,9 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
-from dfs.ids import ROOT_INO
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
 def owners(world, volume):

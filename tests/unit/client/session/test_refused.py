@@ -5,8 +5,8 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import Forbidden, FsError
-from dfs.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home
 
 SOON = 3.0  # seconds

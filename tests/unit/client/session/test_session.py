@@ -6,11 +6,11 @@ import errno
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.session.committer import Committer
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
-from dfs.ids import ROOT_INO
 from dfs.volume import items
 from tests.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home

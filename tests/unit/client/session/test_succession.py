@@ -2,11 +2,11 @@
 
 import trio
 
+from dfs.base.ids import ROOT_INO
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
-from dfs.client.session.succession import SessionRecovery
 from dfs.errors import UnknownMethod
-from dfs.ids import ROOT_INO
-from dfs.testing.fakehome import FakeLeader
+from dfs.testing.client.fake_cluster import FakeLeader
 from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 

@@ -1,6 +1,6 @@
 """Names of sessions: what they tell, and how many of them are shown."""
 
-from dfs.client.session.users import make_session_name, session_start_time, summarize_sessions
+from dfs.client.session.naming import make_session_name, session_start_time, summarize_sessions
 
 NOON = 1_798_135_200 * 10**9
 

@@ -6,16 +6,16 @@ from random import Random
 import pytest
 import trio
 
+from dfs.auth.grants import PREFIX, Grants
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.chunkserver import accounts
 from dfs.client.kv import KV
 from dfs.cluster.map import CHUNK
 from dfs.errors import DiskFull, UnknownMethod, Unreachable
-from dfs.grants import PREFIX, Grants
-from dfs.ids import CLUSTER_SPACE, ROOT_INO
-from dfs.metadata.collect.accounts import settle
-from dfs.metadata.collect.counts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
-from dfs.metadata.collect.counts import CHUNK as CHUNK_TABLE
-from dfs.testing.chunkcluster import inline
+from dfs.metadata.gc.accounts import settle
+from dfs.metadata.gc.refcounts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
+from dfs.metadata.gc.refcounts import CHUNK as CHUNK_TABLE
+from dfs.testing.clusters.chunk_cluster import inline
 from tests.unit.metadata.collect.test_round import standing
 
 MIB = 1 << 20

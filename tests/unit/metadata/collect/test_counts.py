@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.errors import Corrupt, DiskFull, NoQuorum
-from dfs.metadata.collect.counts import opened
+from dfs.metadata.gc.refcounts import opened
 
 
 @pytest.fixture

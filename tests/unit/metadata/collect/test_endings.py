@@ -6,13 +6,13 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.registry import create_volume, delete_volume, list_volumes, open_registry
 from dfs.client.session.session import open_session
 from dfs.errors import DfsError, VolumeDeleted, VolumeNotFound
-from dfs.ids import SYSTEM_VOLUME
-from dfs.metadata.collect import endings
-from dfs.metadata.collect.counts import NO_ORPHANS, RefCounts
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.gc import deleted_volumes
+from dfs.metadata.gc.refcounts import NO_ORPHANS, RefCounts
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume.items import volume_key
 
 
@@ -24,7 +24,7 @@ def held(world):
 async def collect(world):
     cluster = world.connect("collector")
     async with open_registry(cluster) as registry:
-        return await endings.forget(cluster, registry)
+        return await deleted_volumes.forget(cluster, registry)
 
 
 async def make(world, name):

@@ -10,8 +10,8 @@ from dfs.client.fsck import fsck
 from dfs.client.registry import Registry, open_registry
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot, find_snapshot
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.round import GcCycle
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
 from tests.unit.metadata.collect.test_round import standing
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.metadata.collect.round import GcCycle
+from dfs.metadata.gc.cycle import GcCycle
 from tests.unit.metadata.collect.test_round import standing
 
 

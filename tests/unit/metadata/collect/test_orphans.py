@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import trio
 
-from dfs.metadata.collect.orphans import left_in, purge
+from dfs.metadata.gc.orphans import left_in, purge
 from tests.unit.client.support import VOLUME, filesystem, new_home, write_file
 
 INFO = SimpleNamespace(volume_id=VOLUME)

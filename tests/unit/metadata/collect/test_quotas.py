@@ -6,16 +6,16 @@ import errno
 import pytest
 import trio
 
+from dfs.auth.grants import PREFIX, Grants
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO, with_copies
 from dfs.client.data.quota import Quota, read_usage, set_limits
 from dfs.client.fsck import fsck
 from dfs.client.kv import KV
 from dfs.client.registry import open_volume_by_name
 from dfs.errors import FsError
-from dfs.grants import PREFIX, Grants
-from dfs.ids import CLUSTER_SPACE, ROOT_INO, with_copies
-from dfs.metadata.collect import quotas
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.sizes import Size, measure
+from dfs.metadata.gc import quotas
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.gc.sizes import Size, measure
 from dfs.volume import items
 from dfs.volume.effects import SET
 from tests.unit.metadata.collect.test_round import standing

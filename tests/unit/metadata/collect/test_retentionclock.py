@@ -9,10 +9,10 @@ from dfs.client import states
 from dfs.client.pins import pin
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import create_snapshot, list_snapshots
-from dfs.metadata.collect import retentionclock
-from dfs.metadata.collect.job import run_cycle
-from dfs.metadata.collect.retentionclock import Reading
-from dfs.testing.chunkcluster import SimClock
+from dfs.metadata.gc import retentionclock
+from dfs.metadata.gc.job import run_cycle
+from dfs.metadata.gc.retentionclock import Reading
+from dfs.testing.clusters.chunk_cluster import SimClock
 from tests.unit.metadata.collect.test_round import standing
 
 MINUTE = 60 * 10**9

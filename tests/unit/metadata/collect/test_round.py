@@ -8,6 +8,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.fsck import fsck
 from dfs.client.paths import list_directory
@@ -18,21 +19,20 @@ from dfs.client.registry import (
     open_registry,
     open_volume_by_name,
 )
-from dfs.client.session.ending import mark_volume_deleted
-from dfs.client.session.marking import force_checkpoint
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
+from dfs.client.session.volume_deletion import mark_volume_deleted
 from dfs.client.snapshots import clone_volume, create_snapshot
 from dfs.client.states import State
-from dfs.cluster.absence import with_out
 from dfs.cluster.map import ClusterMap
-from dfs.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.metadata.collect import round as round_module
-from dfs.metadata.collect.counts import RefCounts
-from dfs.metadata.collect.keeping import inherit_writers
-from dfs.metadata.collect.round import GcCycle
-from dfs.metadata.home import service
-from dfs.testing.chunkcluster import inline
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.cluster.mark_out import with_out
+from dfs.metadata.gc import cycle as round_module
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.history import inherit_writers
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.leader import service
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from dfs.volume.items import REG
 from dfs.volume.nodecache import NodeCache

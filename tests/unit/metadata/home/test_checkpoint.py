@@ -5,15 +5,15 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest
 from dfs.cluster.map import ClusterMap, ClusterNode
+from dfs.daemon.job_pool import WorkerProcesses
 from dfs.errors import NoQuorum, NotFound
-from dfs.hashing import digest
-from dfs.metadata.home import checkpoint
-from dfs.metadata.home.checkpoint import build_tree, estimate, process_builder
+from dfs.metadata.leader import checkpoint
+from dfs.metadata.leader.checkpoint import build_tree, estimate, process_builder
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.processes import WorkerProcesses
 from dfs.volume import entries, tree
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, apply
 from dfs.volume.items import (

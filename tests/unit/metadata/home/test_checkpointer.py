@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from dfs.errors import NoQuorum
-from dfs.metadata.home import checkpointer, pace
-from dfs.testing.homecluster import SALT, RawVolumeClient, nonce
+from dfs.metadata.leader import checkpointer, throttle
+from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from dfs.volume.items import inode_key
 from tests.unit.metadata.home.test_routing import VOLUME, cluster, homes, opened, put, txn
@@ -114,7 +114,7 @@ async def test_a_fold_that_fails_is_tried_again(monkeypatch):
 async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 2000)
     if mutant:  # nothing slows them
-        monkeypatch.setattr(pace, "STALL_AT", 1 << 30)
+        monkeypatch.setattr(throttle, "STALL_AT", 1 << 30)
     may_fold = trio.Event()
 
     async def folder(root, salt, data):
@@ -146,7 +146,7 @@ async def test_commits_come_as_fast_as_they_are_folded(monkeypatch, mutant):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 3000)
     monkeypatch.setattr(checkpointer, "READ_BYTES", 500)
     if mutant:  # nothing is slowed before the end
-        monkeypatch.setattr(pace, "THROTTLE_AT", pace.STALL_AT - 0.001)
+        monkeypatch.setattr(throttle, "THROTTLE_AT", throttle.STALL_AT - 0.001)
 
     async def folder(root, salt, data):
         await trio.sleep(1)

@@ -3,9 +3,9 @@
 import pytest
 
 from dfs.errors import Busy, Corrupt, Fenced, InvalidArgument, RemoteProtocolError
-from dfs.metadata.home import control, core
-from dfs.metadata.home.core import LeaderCore
-from dfs.metadata.home.requests import Checkpoint, Close, Commit, Open
+from dfs.metadata.leader import control, core
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Checkpoint, Close, Commit, Open
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE_RANGE, LAST, PATCH, PUT, SET
 from dfs.volume.items import (

@@ -3,9 +3,8 @@
 import pytest
 
 from dfs.errors import Busy, Fenced
-from dfs.metadata.home.core import LeaderCore
-from dfs.metadata.home.delegation import Delegated, LeaseTimers
-from dfs.metadata.home.requests import (
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import (
     Checkpoint,
     Close,
     Commit,
@@ -14,6 +13,7 @@ from dfs.metadata.home.requests import (
     ReturnLease,
     RevokeLease,
 )
+from dfs.metadata.leader.write_lease import Delegated, LeaseTimers
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key

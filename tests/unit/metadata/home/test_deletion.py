@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
-from dfs.metadata.home import delegation, service
-from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delete, GrantLease, Open
+from dfs.metadata.leader import service, write_lease
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open
 from tests.unit.metadata.home.test_delegation import Journal
 from tests.unit.metadata.home.test_recall import Client, cluster, homes, txn
 
@@ -110,7 +110,7 @@ async def test_a_crashed_client_keeps_a_volume_for_a_moment_only():
                 break
             except InUse:
                 await trio.sleep(0.2)
-        assert trio.current_time() - began < delegation.SESSION_TIMEOUT + 2
+        assert trio.current_time() - began < write_lease.SESSION_TIMEOUT + 2
 
 
 async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, VolumeDeleted
-from dfs.metadata.home.requests import Delete
+from dfs.metadata.leader.requests import Delete
 from tests.unit.metadata.home.test_recall import VOLUME, Client, cluster, homes, txn
 
 

@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from dfs.errors import Busy, DfsError, Fenced, InUse, InvalidArgument
-from dfs.metadata.home import delegation
-from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, GrantLease, Open
-from dfs.metadata.home.sessions import ControlState
+from dfs.metadata.leader import write_lease
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open
+from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
 from tests.unit.metadata.home.test_delegation import Journal
 from tests.unit.metadata.home.test_delegation import txn as core_txn
@@ -62,7 +62,7 @@ def test_who_is_kept_out_does_not_recall_the_delegation():
     j.ask(GrantLease(1))
     assert isinstance(j.ask(Open(2, "rw", b"2", "")), Excluded)
     assert isinstance(j.ask(Open(3, "rwx", b"3", "")), Excluded)
-    assert isinstance(j.ask(Open(4, "ro", b"4", "")), delegation.Delegated)
+    assert isinstance(j.ask(Open(4, "ro", b"4", "")), write_lease.Delegated)
 
 
 def test_a_checkpoint_carries_that_a_session_is_exclusive():
@@ -124,7 +124,7 @@ async def test_a_silent_session_makes_way_and_is_fenced(there, holds):
             await a.hold()
         b = Client(c, "b")
         waited = await until_open(b, "rwx")
-        assert delegation.SESSION_TIMEOUT - 0.5 < waited < delegation.SESSION_TIMEOUT + 2
+        assert write_lease.SESSION_TIMEOUT - 0.5 < waited < write_lease.SESSION_TIMEOUT + 2
         with pytest.raises(Fenced):
             await a.watch(wait=0)
         with pytest.raises(Fenced):
@@ -148,7 +148,7 @@ async def test_a_session_that_beats_keeps_others_out():
 async def test_a_new_owner_gives_the_holder_its_time():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
-        await trio.sleep(delegation.SESSION_TIMEOUT - 2)
+        await trio.sleep(write_lease.SESSION_TIMEOUT - 2)
         c.nodes[homes(c)[0]].crash()
         b = Client(c, "b")
         start = trio.current_time()
@@ -165,7 +165,7 @@ async def test_a_new_owner_gives_the_holder_its_time():
             else:
                 break
         assert answer[0] != a.sid
-        assert trio.current_time() - start > delegation.SESSION_TIMEOUT
+        assert trio.current_time() - start > write_lease.SESSION_TIMEOUT
 
 
 async def test_who_is_about_to_end_is_told_nothing():

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.ids import first_ino, session_id
-from dfs.metadata.home.foreign import UnusedSessionIds
+from dfs.base.ids import first_ino, session_id
+from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.volume import items, tree
 from dfs.volume.entries import FOREIGN, TIMELINE
 

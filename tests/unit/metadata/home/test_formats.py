@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs.codec import unpack
+from dfs.base.codec import unpack
 from dfs.errors import Corrupt
-from dfs.metadata.home.sessions import ControlState, SessionRecord
-from dfs.metadata.home.tail import kind_of
+from dfs.metadata.leader.sessions import ControlState, SessionRecord
+from dfs.metadata.leader.tail import kind_of
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dfs.metadata.home.holdings import REPORT_TIMEOUT, SPARE, OpenOrphanReports, OrphanUsage
-from dfs.metadata.home.requests import Open
-from dfs.metadata.home.sessions import SessionRecord
+from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT, SPARE, OpenOrphanReports, OrphanUsage
+from dfs.metadata.leader.requests import Open
+from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume import entries, items
 from tests.unit.metadata.home.test_core import Journal, commit, put, txn
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -18,15 +18,25 @@ from dfs.errors import (
     NoQuorum,
     NotHome,
 )
-from dfs.metadata.home.lockbook import LeaderLockTable
-from dfs.metadata.home.sessions import SessionRecord
-from dfs.metadata.home.term import LeaderTerm
-from dfs.testing.homecluster import MetadataCluster, RawVolumeClient
-from dfs.testing.network import SimNetwork
+from dfs.metadata.leader.lock_table import LeaderLockTable
+from dfs.metadata.leader.sessions import SessionRecord
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
-from dfs.volume.lockasks import DONE, FREE, HAVE, LEAVE, OTHER_SESSION, QUEUED, TAKE, TEST, WAIT
+from dfs.volume.lock_requests import (
+    DONE,
+    FREE,
+    HAVE,
+    LEAVE,
+    OTHER_SESSION,
+    QUEUED,
+    TAKE,
+    TEST,
+    WAIT,
+)
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
 VOLUME = b"v" * 16

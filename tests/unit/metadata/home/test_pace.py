@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.metadata.home.pace import RETRY, STALL_AT, THROTTLE_AT, CommitThrottle
+from dfs.metadata.leader.throttle import RETRY, STALL_AT, THROTTLE_AT, CommitThrottle
 
 FOLD = 16 << 20
 

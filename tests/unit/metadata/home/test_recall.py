@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -17,14 +17,14 @@ from dfs.errors import (
     NoQuorum,
     NotHome,
 )
-from dfs.metadata.home import delegation, service, term
-from dfs.metadata.home.core import LeaderCore
-from dfs.metadata.home.requests import Close, RevokeLease
-from dfs.metadata.home.tail import kind_of
-from dfs.metadata.home.term import LeaderTerm
 from dfs.metadata.journal.host import JournalHandle
-from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
-from dfs.testing.network import SimNetwork
+from dfs.metadata.leader import service, term, write_lease
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Close, RevokeLease
+from dfs.metadata.leader.tail import kind_of
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
@@ -526,32 +526,40 @@ async def _unconfirmed(_self):
 
 BROKEN = {
     "a holder is revoked after 10 s": (
-        (delegation, "SESSION_TIMEOUT", 10.0),
+        (write_lease, "SESSION_TIMEOUT", 10.0),
         lambda _: test_a_silent_holder_is_revoked_when_somebody_wants_it(),
         "assert 9.9 < took < 10.3",
     ),
     "a new owner knows of silence before it took over": (
-        (delegation.LeaseTimers, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
+        (
+            write_lease.LeaseTimers,
+            "silence",
+            lambda self, sid, now: now - self._beats.get(sid, 0.0),
+        ),
         lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
         "assert 15.0 < trio.current_time() - start",
     ),
     "a new owner grants at once": (
-        (delegation.LeaseTimers, "silence", lambda self, sid, now: now - self._beats.get(sid, 0.0)),
+        (
+            write_lease.LeaseTimers,
+            "silence",
+            lambda self, sid, now: now - self._beats.get(sid, 0.0),
+        ),
         lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
         "assert epoch == 0",
     ),
     "a recall without progress lasts 20 s": (
-        (delegation, "NO_PROGRESS", 20.0),
+        (write_lease, "NO_PROGRESS", 20.0),
         lambda _: test_a_holder_that_beats_is_revoked_in_the_end(False, 30.0),
         "assert limit <= trio.current_time() - start",
     ),
     "a recall with progress has no end": (
-        (delegation, "RECALL_MAX", 140.0),
+        (write_lease, "RECALL_MAX", 140.0),
         lambda _: test_a_holder_that_beats_is_revoked_in_the_end(True, 120.0),
         "assert limit <= trio.current_time() - start",
     ),
     "no back-off": (
-        (delegation, "BACKOFF_MIN", 0.1),
+        (write_lease, "BACKOFF_MIN", 0.1),
         lambda _: test_recalls_keep_it_back(),
         "assert kept == [1, 2, 4]",
     ),

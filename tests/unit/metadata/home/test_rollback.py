@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument
-from dfs.metadata.home import checkpointer
-from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, GrantLease, Open, Rollback
-from dfs.testing.homecluster import SALT, RawVolumeClient, nonce
+from dfs.metadata.leader import checkpointer
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open, Rollback
+from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from tests.unit.metadata.home.test_core import Journal, commit
 from tests.unit.metadata.home.test_core import put as put_core

@@ -2,11 +2,11 @@
 
 import pytest
 
+from dfs.base.gc_epochs import gc_epoch_of
 from dfs.errors import Outdated
-from dfs.metadata.home.core import LeaderCore
-from dfs.metadata.home.requests import Checkpoint, Close, Mark, Open
-from dfs.rounds import gc_epoch_of
-from dfs.testing.homecluster import RawVolumeClient, nonce
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Checkpoint, Close, Mark, Open
+from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
 from dfs.volume import entries, items, tree
 from tests.unit.metadata.home.test_core import Journal, commit, put, txn
 from tests.unit.metadata.home.test_routing import VOLUME, cluster, homes, opened

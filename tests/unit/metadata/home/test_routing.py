@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -19,11 +19,11 @@ from dfs.errors import (
     Unreachable,
     VolumeNotFound,
 )
-from dfs.metadata.home import control, requests, service
-from dfs.metadata.home.delegation import SESSION_TIMEOUT
-from dfs.metadata.home.volume import VolumeReplica
-from dfs.testing.homecluster import MetadataCluster, RawVolumeClient, nonce
-from dfs.testing.network import SimNetwork
+from dfs.metadata.leader import control, requests, service
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
+from dfs.testing.clusters.metadata_cluster import MetadataCluster, RawVolumeClient, nonce
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries, items
 from dfs.volume.effects import ADD, PATCH, PUT, SET
 from dfs.volume.items import DIR, F_MODE, F_NLINK, Inode, group, inode_key
@@ -601,7 +601,7 @@ async def test_a_home_that_missed_the_creation_passes_requests_on():
 
 
 async def test_a_client_far_behind_gets_entries_in_portions(monkeypatch):
-    monkeypatch.setattr("dfs.metadata.home.tail.ANSWER_BYTES", 2000)
+    monkeypatch.setattr("dfs.metadata.leader.tail.ANSWER_BYTES", 2000)
     async with cluster() as c:
         a = await opened(c)
         start = a.seq

@@ -7,11 +7,11 @@ import pytest
 import trio.testing
 
 from dfs.errors import Corrupt
-from dfs.metadata.home.spool import STEP, Spooled, spool
+from dfs.metadata.leader.spool import STEP, Spooled, spool
 
 pytestmark = pytest.mark.realtime
 ENTRIES = [b"one", b"", bytes(100_000), b"four"]
-READ = "import sys; from dfs.metadata.home.spool import Spooled; print([len(e) for e in Spooled(sys.argv[1])])"
+READ = "import sys; from dfs.metadata.leader.spool import Spooled; print([len(e) for e in Spooled(sys.argv[1])])"
 
 
 async def test_another_process_reads_them_in_order_and_again():

@@ -4,11 +4,11 @@ import pytest
 import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument
-from dfs.metadata.home.delegation import Delegated
-from dfs.metadata.home.exclusion import Excluded
-from dfs.metadata.home.requests import Checkpoint, Close, Delete, GrantLease, Open, Succeed
-from dfs.metadata.home.sessions import REMEMBERED
-from dfs.testing.homecluster import nonce
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open, Succeed
+from dfs.metadata.leader.sessions import REMEMBERED
+from dfs.metadata.leader.write_lease import Delegated
+from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
 from tests.unit.metadata.home.test_delegation import Journal, put
 from tests.unit.metadata.home.test_delegation import txn as core_txn

@@ -1,7 +1,7 @@
 """Entries kept in memory and what a checkpoint would cover."""
 
-from dfs.metadata.home import tail as module
-from dfs.metadata.home.tail import JournalTail
+from dfs.metadata.leader import tail as module
+from dfs.metadata.leader.tail import JournalTail
 from dfs.volume import entries
 
 DATA = entries.encode(entries.DATA, 1, ())

@@ -6,11 +6,11 @@ from functools import partial
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import DiskFull, NoQuorum, NotHome
-from dfs.metadata.home.core import LeaderCore
-from dfs.metadata.home.requests import Open
-from dfs.metadata.home.term import LeaderTerm, OwnershipLost
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Open
+from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.volume import entries
 
 

@@ -6,15 +6,15 @@ from random import Random
 import pytest
 import trio
 
+from dfs.auth.grants import Grants
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.quota import read_limits, set_limits
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, InvalidArgument
-from dfs.grants import Grants
-from dfs.ids import ROOT_INO
-from dfs.metadata.home import users
-from dfs.metadata.home.users import check_user
-from dfs.testing.homecluster import RawVolumeClient, nonce
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.leader import users
+from dfs.metadata.leader.users import check_user
+from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, SET
 from dfs.volume.items import REG

@@ -7,14 +7,14 @@ from random import Random
 import pytest
 import trio
 
-from dfs.buffers import PAGE
-from dfs.disk import RealDisk
+from dfs.base.buffers import PAGE
+from dfs.disk.real import RealDisk
 from dfs.errors import Busy, DiskFull, StoreFailed
-from dfs.metadata.home.replay import Intent
 from dfs.metadata.intents import format as frames
 from dfs.metadata.intents.ring import MADE, RING, IntentRing
+from dfs.metadata.leader.replay import Intent
 from dfs.rpc.mapkeeper import await_reply
-from dfs.testing.disk import SimDisk
+from dfs.testing.simulator.disk import SimDisk
 
 DATA = Path(__file__).parents[3] / "data"
 A, B, SALT = b"a" * 16, b"b" * 16, b"salt of the ring"

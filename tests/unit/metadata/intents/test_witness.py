@@ -8,19 +8,19 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from dfs.auth.grants import Grants
+from dfs.base.codec import pack
+from dfs.base.gc_epochs import gc_epoch_of
+from dfs.base.ids import ROOT_INO
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
-from dfs.codec import pack
 from dfs.errors import Busy, DfsError, DiskFull, Forbidden, FsError, InvalidArgument, UnknownMethod
-from dfs.grants import Grants
-from dfs.ids import ROOT_INO
-from dfs.metadata.home.generations import IntentGenerations
-from dfs.metadata.home.replay import Intent, group_into_commits, missing_intents
 from dfs.metadata.intents.ring import RING
 from dfs.metadata.intents.witness import Witness
-from dfs.rounds import gc_epoch_of
-from dfs.testing.wholecluster import make_whole_cluster
+from dfs.metadata.leader.generations import IntentGenerations
+from dfs.metadata.leader.replay import Intent, group_into_commits, missing_intents
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.validation import MAX_EFFECTS

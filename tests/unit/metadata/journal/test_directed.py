@@ -21,10 +21,10 @@ from dfs.metadata.journal.messages import (
     RESET,
     SEND,
 )
-from dfs.metadata.journal.partners import PROBES
-from dfs.metadata.journal.state import ENTRY, NO_HASH, replay
-from dfs.testing.journal_cores import genesis, operation
-from dfs.testing.journal_mutants import replica_class
+from dfs.metadata.journal.records import ENTRY, NO_HASH, replay
+from dfs.metadata.journal.thrifty import PROBES
+from dfs.testing.journal.mutants import replica_class
+from dfs.testing.journal.simulation import genesis, operation
 from dfs.volume import entries
 from tests.pinned import violates
 

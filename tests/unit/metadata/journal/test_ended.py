@@ -5,13 +5,13 @@ import random
 import pytest
 import trio
 
+from dfs.base.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.errors import Corrupt, InvalidArgument, NotHome, VolumeDeleted
-from dfs.ids import MAP_JOURNAL, SYSTEM_VOLUME
 from dfs.metadata.journal.format import encode, parse
 from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.messages import ACCEPT, PREPARE
-from dfs.metadata.journal.state import BASE, ENDED, PROMISED, replay
-from dfs.testing.disk import SimDisk
+from dfs.metadata.journal.records import BASE, ENDED, PROMISED, replay
+from dfs.testing.simulator.disk import SimDisk
 from tests.unit.metadata.journal.test_host import FIRST, V, cluster
 from tests.unit.metadata.journal.test_log import W, history, running
 

@@ -2,11 +2,11 @@
 
 import pytest
 
-from dfs.metadata.journal import partners, proposer
+from dfs.metadata.journal import proposer, thrifty
 from dfs.metadata.journal.messages import ACCEPT
-from dfs.metadata.journal.partners import FEED, PROBES
 from dfs.metadata.journal.proposer import HEDGE
-from dfs.testing.journal_cores import operation, run_cores
+from dfs.metadata.journal.thrifty import FEED, PROBES
+from dfs.testing.journal.simulation import operation, run_cores
 from dfs.volume import entries
 from tests.pinned import violates
 from tests.unit.metadata.journal.test_directed import Bench
@@ -118,7 +118,7 @@ def test_who_was_left_out_takes_part_in_what_follows():
 
 @pytest.mark.full
 def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
-    monkeypatch.setattr(partners, "PROBES", 1)
+    monkeypatch.setattr(thrifty, "PROBES", 1)
     for seed in range(40):
         run_cores(seed)
 
@@ -134,28 +134,28 @@ def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
             "assert asked(b) == [1, 2]",
         ),
         (
-            partners,
+            thrifty,
             "FEED",
             1.0,
             test_who_is_not_asked_hears_of_everything_under_load,
             "assert lag <= FEED / STEP + 1",
         ),
         (
-            partners,
+            thrifty,
             "FEED_BYTES",
             1 << 40,
             test_who_is_not_asked_hears_of_much_at_once,
             "assert 1 <= lag <= 4",
         ),
         (
-            partners,
+            thrifty,
             "PROBES",
             1 << 40,
             lambda: test_the_quicker_one_is_asked_alone(1),
             "assert asked(b) == [quick]",
         ),
         (
-            partners,
+            thrifty,
             "PROBES",
             1,
             test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place,

@@ -18,11 +18,11 @@ from dfs.errors import (
     StoreFailed,
 )
 from dfs.metadata.journal.host import JournalHost, Trimmed
-from dfs.testing.chunkcluster import SimClock
-from dfs.testing.disk import SimDisk
-from dfs.testing.journal_cores import genesis
-from dfs.testing.network import SimNetwork
-from dfs.testing.processes import SimProcesses
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.journal.simulation import genesis
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.processes import SimProcesses
 from dfs.volume import entries
 
 V = b"v" * 16

@@ -11,10 +11,10 @@ from dfs.errors import Corrupt, StoreFailed
 from dfs.metadata.journal import format as journalformat
 from dfs.metadata.journal.format import MARK_SIZE, encode, header, mark, parse
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.journal.state import BASE, ENTRY, NO_HASH, PROMISED, chain, replay
-from dfs.rpc.turn import MessageBatch
-from dfs.testing.disk import SimDisk
-from dfs.testing.journal_cores import genesis, operation
+from dfs.metadata.journal.records import BASE, ENTRY, NO_HASH, PROMISED, chain, replay
+from dfs.rpc.message_batch import MessageBatch
+from dfs.testing.journal.simulation import genesis, operation
+from dfs.testing.simulator.disk import SimDisk
 
 GOLDEN = Path(__file__).parents[3] / "data" / "journal-log-1.bin"
 V, W = b"v" * 16, b"w" * 16

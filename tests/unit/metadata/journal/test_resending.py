@@ -1,7 +1,7 @@
 """Copies of unanswered requests are limited for all journals together; first messages are not."""
 
 from dfs.metadata.journal.messages import ACCEPT, ACK, CONFIRM, CONFIRMED, NEED
-from dfs.metadata.journal.resending import BURST, RATE, RESEND, SHARE, RetryBudget, RoundTime
+from dfs.metadata.journal.retries import BURST, RATE, RESEND, SHARE, RetryBudget, RoundTime
 
 BALLOT = (1, 1)
 VOLUMES = [bytes([n]) * 16 for n in range(100)]

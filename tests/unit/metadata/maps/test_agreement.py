@@ -6,16 +6,16 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DfsError, InvalidArgument, NotFound, StaleEpoch
-from dfs.hashing import digest, partition_of
-from dfs.ids import MAP_JOURNAL
 from dfs.metadata.maps.agreement import MapService, decode_entry, encode_entry, genesis_of
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.mapcluster import CLUSTER_ID, MapCluster, first_map, member
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import CLUSTER_ID, MapCluster, first_map, member
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
 
 

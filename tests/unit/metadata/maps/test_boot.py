@@ -6,13 +6,13 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.errors import ConfigError, DfsError
 from dfs.metadata.maps import boot as module
 from dfs.metadata.maps.boot import BootGuard
 from dfs.metadata.maps.lineage import DirectoryLineage
-from dfs.testing.mapcluster import MapCluster, member
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import MapCluster, member
+from dfs.testing.simulator.network import SimNetwork
 
 
 @pytest.fixture(autouse=True)

@@ -7,8 +7,8 @@ import trio
 
 from dfs.cluster.map import METADATA
 from dfs.errors import VolumeDeleted
-from dfs.metadata.maps.endedmoves import DeletedVolumeMoves
-from dfs.testing.mapcluster import member
+from dfs.metadata.maps.deleted_moves import DeletedVolumeMoves
+from dfs.testing.clusters.changing_cluster import member
 from dfs.volume import entries
 from tests.unit.metadata.maps.test_agreement import partition, propose, run_cluster
 

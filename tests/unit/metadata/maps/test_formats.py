@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from dfs.clock import SystemClock
-from dfs.cluster.joint import ChunkProgress, MetadataProgress, bitmap
+from dfs.base.clock import SystemClock
+from dfs.base.codec import pack, unpack
+from dfs.cluster.joint_quorum import ChunkProgress, MetadataProgress, bitmap
 from dfs.cluster.settings import ClusterSettings
 from dfs.cluster.settings import decode as decode_settings
-from dfs.codec import pack, unpack
 from dfs.env import Env
 from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.metadata.maps import rebalance
@@ -17,8 +17,8 @@ from dfs.metadata.maps.agreement import decode_entry, encode_entry, genesis_of
 from dfs.metadata.maps.boot import FILE, BootGuard, _decode
 from dfs.metadata.maps.rebalance import Rebalance
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.disk import SimDisk
-from dfs.testing.mapcluster import first_map, member
+from dfs.testing.clusters.changing_cluster import first_map, member
+from dfs.testing.simulator.disk import SimDisk
 
 FIRST = first_map(3)
 MOVING = FIRST.begin([*FIRST.nodes, member(4)])

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.metadata.maps.journalmoves import JournalMoves
-from dfs.testing.sync_maps import transition
+from dfs.testing.sync.small_maps import transition
 
 VOLUMES = [bytes([i]) * 16 for i in range(50)]
 

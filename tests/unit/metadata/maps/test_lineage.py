@@ -8,15 +8,15 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
+from dfs.base.codec import pack
 from dfs.cluster.forks import ANY_JOURNAL, Fork
 from dfs.cluster.recovery import recovered
-from dfs.codec import pack
 from dfs.errors import Corrupt, NoQuorum, leaves
 from dfs.metadata.maps import lineage
 from dfs.metadata.maps.lineage import DirectoryLineage
-from dfs.testing.mapcluster import SALT, MapCluster
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import SALT, MapCluster
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
 
 VOLUME = b"volume of a test"

@@ -5,10 +5,10 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
-from dfs.ids import MAP_JOURNAL
-from dfs.testing.mapcluster import MapCluster, member
-from dfs.testing.network import SimNetwork
+from dfs.base.clock import SystemClock
+from dfs.base.ids import MAP_JOURNAL
+from dfs.testing.clusters.changing_cluster import MapCluster, member
+from dfs.testing.simulator.network import SimNetwork
 
 VOLUME = b"v" * 16
 

@@ -5,17 +5,17 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
-from dfs.cluster.joint import has
+from dfs.base.clock import SystemClock
+from dfs.base.hashing import PARTITIONS
+from dfs.cluster.joint_quorum import has
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Unreachable
-from dfs.hashing import PARTITIONS
 from dfs.metadata.maps.rebalance import BATCH, Rebalance
 from dfs.metadata.sync.exchange import ExchangeResult
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.mapcluster import MapCluster, first_map, member
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import MapCluster, first_map, member
+from dfs.testing.simulator.network import SimNetwork
 
 FIRST = first_map(3)
 MOVING = FIRST.begin([*FIRST.nodes, member(4)])

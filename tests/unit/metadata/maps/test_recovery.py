@@ -1,4 +1,4 @@
-"""What a node does in a forced recovery, besides what `dfs.testing.scenario_recovery` checks."""
+"""What a node does in a forced recovery, besides what `dfs.testing.maps.scenario_recovery` checks."""
 
 import contextlib
 import random
@@ -6,16 +6,16 @@ import random
 import pytest
 import trio
 
+from dfs.base.clock import SystemClock
+from dfs.base.ids import ROOT_INO
 from dfs.client.connect import Cluster
 from dfs.client.session.session import Session, open_session
-from dfs.clock import SystemClock
 from dfs.cluster.recovery import recovered
 from dfs.errors import StaleEpoch
-from dfs.ids import ROOT_INO
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.mapcluster import MapCluster
-from dfs.testing.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import MapCluster
+from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import items
 
 VOLUME = b"volume of a test"

@@ -5,17 +5,17 @@ import random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.cluster.settings import ClusterSettings
-from dfs.cluster.swim import member_key
-from dfs.cluster.swimeffects import MemberSnapshot
 from dfs.env import Env
 from dfs.errors import NoQuorum, Unreachable
+from dfs.gossip.effects import MemberSnapshot
+from dfs.gossip.messages import member_key
 from dfs.metadata.maps.redundancy import PATIENCE, Redundancy
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.chunkcluster import cluster_map
-from dfs.testing.processes import SimProcesses
+from dfs.testing.clusters.chunk_cluster import cluster_map
+from dfs.testing.simulator.processes import SimProcesses
 
 FIVE = cluster_map(5)
 GIB = 1 << 30

@@ -16,10 +16,10 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.metadata.digests import PartitionDigests
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.coordinator import DONE, OFFER, SEND, KvCoordinator
-from dfs.metadata.registers.quorum import DEFAULTS, QuorumOptions
-from dfs.metadata.registers.rows import HINT, MERGE, MINT, KvReplica, partition_of_row, row_of
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.coordinator import DONE, OFFER, SEND, KvCoordinator
+from dfs.metadata.kv.quorum import DEFAULTS, QuorumOptions
+from dfs.metadata.kv.replica import HINT, MERGE, MINT, KvReplica, partition_of_row, row_of
 
 
 class Replica:

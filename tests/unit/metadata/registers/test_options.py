@@ -3,8 +3,8 @@
 import pytest
 
 from dfs.errors import InvalidArgument
-from dfs.metadata.registers.quorum import DEFAULTS, QuorumOptions
-from dfs.metadata.registers.service import _options
+from dfs.metadata.kv.quorum import DEFAULTS, QuorumOptions
+from dfs.metadata.kv.service import _options
 
 
 def fields(options):

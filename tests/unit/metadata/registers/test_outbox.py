@@ -8,11 +8,11 @@ import trio.testing
 
 from dfs.cluster.address import is_nowhere
 from dfs.errors import Busy, DeadlineExceeded, Unreachable
-from dfs.metadata.registers.outbox import ATTEMPT, BATCH_BYTES, Outbox
-from dfs.metadata.registers.rows import GET, HINT, MERGE
+from dfs.metadata.kv.outbox import ATTEMPT, BATCH_BYTES, Outbox
+from dfs.metadata.kv.replica import GET, HINT, MERGE
 from dfs.rpc.budget import WriteBudget
-from dfs.testing.chunkcluster import SimClock
-from dfs.testing.sync_maps import first_map
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.sync.small_maps import first_map
 
 KIB = b"x" * 1024
 

@@ -5,13 +5,13 @@ from functools import cache
 import pytest
 from smallkv import Dict, KeepsHints, make_map, member
 
+from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, Corrupt, InvalidArgument, StaleEpoch
-from dfs.hashing import digest
 from dfs.metadata.digests import REGISTERS, PartitionDigests, recompute
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.actors import ACTORS_ROW, CEILING_ROW, MAX_AHEAD
-from dfs.metadata.registers.rows import (
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.actors import ACTORS_ROW, CEILING_ROW, MAX_AHEAD
+from dfs.metadata.kv.replica import (
     GET,
     HINT,
     MERGE,
@@ -268,7 +268,7 @@ def test_who_stays_a_home_stays_the_same_actor():
 def test_state_of_another_version_is_refused():
     n = Node()
     n.mint()
-    from dfs import codec
+    from dfs.base import codec
 
     n.table[ACTORS_ROW] = codec.pack((2, 1, 1, b""))
     with pytest.raises(Corrupt, match="version 2"):

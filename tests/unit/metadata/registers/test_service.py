@@ -11,15 +11,15 @@ from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
 from dfs.metadata.digests import PartitionDigests
-from dfs.metadata.registers.rows import RAW, partition_of_row, row_of
-from dfs.metadata.registers.service import KvService
-from dfs.metadata.registers.writer import GATHER, SIBLINGS
+from dfs.metadata.kv.replica import RAW, partition_of_row, row_of
+from dfs.metadata.kv.service import KvService
+from dfs.metadata.kv.writer import GATHER, SIBLINGS
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.chunkcluster import SimClock
-from dfs.testing.disk import SimDisk
-from dfs.testing.network import SimNetwork
-from dfs.testing.processes import SimProcesses
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.processes import SimProcesses
 
 
 class World:

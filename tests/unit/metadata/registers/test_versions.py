@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dfs import codec
+from dfs.base import codec
 from dfs.errors import Corrupt, InvalidArgument, TooManySiblings
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.versions import (
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.versions import (
     EMPTY,
     MAX_HLC,
     decode,

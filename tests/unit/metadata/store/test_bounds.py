@@ -8,15 +8,15 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
-from dfs.codec import pack, unpack
+from dfs.base.clock import SystemClock
+from dfs.base.codec import pack, unpack
 from dfs.env import Env
 from dfs.metadata.store import bloom
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.filters import MAX_BITS, MIN_BITS, allocate
 from dfs.metadata.store.options import LsmOptions
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 SMALL = LsmOptions(memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3)
 

@@ -5,14 +5,14 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import SortedRun
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 SMALL = LsmOptions(memtable_bytes=8000, block_bytes=500, table_bytes=6000, fanout=3)
 

@@ -5,17 +5,17 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import ConfigError, Corrupt, DfsError, DiskFull, InvalidArgument, StoreFailed
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_KEY, MAX_VALUE, LsmOptions
 from dfs.metadata.store.policy import KeyShare, MergePlan, pick
 from dfs.metadata.store.snapshot import prefix_end
-from dfs.rpc.processes import WorkerProcesses
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 SMALL = LsmOptions(
     memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3, cache_bytes=20000

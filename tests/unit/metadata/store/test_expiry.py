@@ -6,13 +6,13 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 SMALL = LsmOptions(
     memtable_bytes=8000, block_bytes=500, table_bytes=4000, fanout=3, expiry_grace=100

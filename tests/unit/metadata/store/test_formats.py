@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import Corrupt
 from dfs.metadata.store import bloom, manifest, wal
@@ -17,8 +17,8 @@ from dfs.metadata.store.manifest import Manifest, RunMeta
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.table import FOOTER_SIZE, MISSING, SSTable, TableMeta
 from dfs.metadata.store.tablewriter import write_table
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 DATA = Path(__file__).parents[3] / "data"
 ITEMS = [(b"key%03d" % i, None if i % 7 == 3 else b"value %d " % i * 5) for i in range(40)]

@@ -9,16 +9,16 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
-from dfs.disk import RealDisk
+from dfs.base.clock import SystemClock
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.errors import DiskFull
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reserve import Reserve
-from dfs.rpc.processes import WorkerProcesses
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
 
 RESERVE = 100_000
 SMALL = LsmOptions(

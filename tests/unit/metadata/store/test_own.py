@@ -6,17 +6,17 @@ from random import Random
 import pytest
 import trio
 
-from dfs.clock import SystemClock
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import ConfigError, Corrupt, DiskFull
-from dfs.metadata.store import own, state
+from dfs.metadata.store import local_rows, state
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.wal import WriteAheadLog
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
-from dfs.testing.seeded import run_seeded
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 
 OLDER = LsmOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
@@ -225,13 +225,13 @@ async def test_a_flush_waits_until_they_are_durable_elsewhere(mutant, monkeypatc
 def test_what_cannot_be_own_is_refused():
     with pytest.raises(ConfigError):
         LsmOptions(own=b"n\xff")
-    assert own.is_own(b"ns", b"n", b"o")
-    assert own.is_own(b"ns", b"nhints", b"nhintt")
-    assert not own.is_own(b"ns", b"n", b"o\0")
-    assert not own.is_own(b"ns", b"n", b"")
-    assert not own.is_own(b"ns", b"", b"o")
-    assert not own.is_own(b"ns", b"m", b"n")
-    assert not own.is_own(b"", b"n", b"o")
+    assert local_rows.is_own(b"ns", b"n", b"o")
+    assert local_rows.is_own(b"ns", b"nhints", b"nhintt")
+    assert not local_rows.is_own(b"ns", b"n", b"o\0")
+    assert not local_rows.is_own(b"ns", b"n", b"")
+    assert not local_rows.is_own(b"ns", b"", b"o")
+    assert not local_rows.is_own(b"ns", b"m", b"n")
+    assert not local_rows.is_own(b"", b"n", b"o")
 
 
 # ------------------------------------------------------------------------------------ power losses
@@ -282,16 +282,16 @@ async def test_power_losses_and_damage_take_none(seed):
 
 
 MUTANTS = {
-    "memtables begin empty": (own, "rows_of", lambda memtable, first: []),
+    "memtables begin empty": (local_rows, "rows_of", lambda memtable, first: []),
     "own rows are read from tables": (
         state.StoreState,
         "own",
         property(lambda s: b"", lambda s, v: None),
     ),
     "only the newest memtable is read back": (
-        own,
+        local_rows,
         "gather",
-        lambda memtables, first, real=own.gather: real(memtables[:1], first),
+        lambda memtables, first, real=local_rows.gather: real(memtables[:1], first),
     ),
 }
 

@@ -5,11 +5,11 @@ from random import Random
 import pytest
 import trio
 
+from dfs.disk.groupsync import BULK
 from dfs.errors import Corrupt, DiskFull, StoreFailed
-from dfs.groupsync import BULK
 from dfs.metadata.store import wal
 from dfs.metadata.store.wal import WriteAheadLog
-from dfs.testing.disk import SimDisk
+from dfs.testing.simulator.disk import SimDisk
 
 
 def batch(i):

@@ -2,17 +2,17 @@
 
 import pytest
 
+from dfs.base.hashing import digest
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
-from dfs.hashing import digest
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
-from dfs.metadata.registers.rows import MERGE
+from dfs.metadata.kv.replica import MERGE
 from dfs.metadata.sync.antientropy import FRESH, OLDEST
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import affected, rebuild, repair_lost
 from dfs.metadata.sync.steps import Call, WriteLocal
-from dfs.testing.sync_maps import DAY, NOW, OLD, make, moved_row, transition
-from dfs.testing.sync_nodes import SyncNode, key_row, row_in, run
+from dfs.testing.sync.model_nodes import SyncNode, key_row, row_in, run
+from dfs.testing.sync.small_maps import DAY, NOW, OLD, make, moved_row, transition
 
 
 def put(node, *names, value=b"v", now=OLD):

@@ -6,16 +6,16 @@ import pytest
 import trio
 from synccluster import Cluster
 
+from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA
 from dfs.errors import Busy, StaleEpoch
-from dfs.hashing import digest, partition_of
 from dfs.metadata.digests import BLOBS, REGISTERS, TABLES, partition_of_row
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.rows import DISCARD, GET, MERGE
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import DISCARD, GET, MERGE
 from dfs.metadata.sync.discard import Discard
-from dfs.testing.discard_mutants import DuringTransitions, OneHomeLacksIt
-from dfs.testing.sync_maps import member, transition
-from dfs.testing.sync_nodes import key_row
+from dfs.testing.sync.discard_mutants import DuringTransitions, OneHomeLacksIt
+from dfs.testing.sync.model_nodes import key_row
+from dfs.testing.sync.small_maps import member, transition
 
 BEFORE, MOVING, READING, AFTER = transition()
 

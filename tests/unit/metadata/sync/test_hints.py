@@ -6,8 +6,8 @@ from dfs.errors import Busy, Corrupt, NotHome, StaleEpoch, Unreachable
 from dfs.metadata.sync import hints as hints_module
 from dfs.metadata.sync.hints import OVERHEAD, TTL, decode, encode
 from dfs.metadata.sync.steps import Call
-from dfs.testing.sync_maps import NOW, make, moved_row, transition
-from dfs.testing.sync_nodes import SyncNode, key_row, run
+from dfs.testing.sync.model_nodes import SyncNode, key_row, run
+from dfs.testing.sync.small_maps import NOW, make, moved_row, transition
 
 MINUTE = 60_000_000
 

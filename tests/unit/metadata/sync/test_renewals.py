@@ -6,21 +6,21 @@ import pytest
 import trio
 from synccluster import Cluster
 
-from dfs import codec
-from dfs.clock import SystemClock
+from dfs.base import codec
+from dfs.base.clock import SystemClock
 from dfs.env import Env
 from dfs.errors import Corrupt
 from dfs.metadata.digests import PartitionDigests
-from dfs.metadata.registers import versions
-from dfs.metadata.registers.service import KvService
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.service import KvService
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.renewals import ROW, renew_once
 from dfs.metadata.sync.steps import WriteLocal
 from dfs.metadata.sync.workers import StorageRepair
-from dfs.testing.disk import SimDisk
-from dfs.testing.processes import SimProcesses
-from dfs.testing.sync_maps import first_map
-from dfs.testing.sync_nodes import Rows
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.sync.model_nodes import Rows
+from dfs.testing.sync.small_maps import first_map
 
 
 class Place:

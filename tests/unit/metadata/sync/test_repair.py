@@ -7,17 +7,17 @@ import pytest
 import trio
 from synccluster import Cluster
 
-from dfs import codec
+from dfs.base import codec
 from dfs.errors import Corrupt, DiskFull
 from dfs.metadata.digests import REGISTERS, PartitionDigests, partition_of_row
-from dfs.metadata.registers.rows import RAW
+from dfs.metadata.kv.replica import RAW
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync import workers as syncworkers
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import ROW, recall, remember, repair_lost
 from dfs.metadata.sync.workers import AFTER_ERROR, PULL_AGAIN, StorageRepair
-from dfs.testing.sync_maps import NOW, make
-from dfs.testing.sync_nodes import Rows, key_row, run
+from dfs.testing.sync.model_nodes import Rows, key_row, run
+from dfs.testing.sync.small_maps import NOW, make
 
 
 async def damaged(cluster):

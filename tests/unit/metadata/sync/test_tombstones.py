@@ -5,8 +5,8 @@ import pytest
 from dfs.errors import InvalidArgument, NotHome, StaleEpoch, Unreachable
 from dfs.metadata.digests import REGISTERS, partition_of_row, value_digest
 from dfs.metadata.sync.tombstones import GRACE, SETTLE
-from dfs.testing.sync_maps import NOW, OLD, make, transition
-from dfs.testing.sync_nodes import key_row, run
+from dfs.testing.sync.model_nodes import key_row, run
+from dfs.testing.sync.small_maps import NOW, OLD, make, transition
 
 
 def led_by(nodes, number, count=1):

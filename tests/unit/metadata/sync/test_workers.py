@@ -6,18 +6,18 @@ import pytest
 import trio
 from synccluster import Clock, Cluster
 
-from dfs.cluster.givenup import LOST_AFTER
+from dfs.base.hashing import digest
+from dfs.cluster.lost_nodes import LOST_AFTER
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, InvalidArgument
-from dfs.hashing import digest
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
-from dfs.metadata.registers.rows import HINT, MERGE, RAW
+from dfs.metadata.kv.replica import HINT, MERGE, RAW
 from dfs.metadata.store.engine import Store
 from dfs.metadata.sync.rejoin import PullFirst
-from dfs.testing.processes import SimProcesses
-from dfs.testing.sync_maps import member, transition
-from dfs.testing.sync_nodes import key_row
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.testing.sync.model_nodes import key_row
+from dfs.testing.sync.small_maps import member, transition
 
 
 @pytest.mark.full

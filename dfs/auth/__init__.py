@@ -1,0 +1,1 @@
+"""Authentication and authorization: certificates, local trust, grants and the audit log."""

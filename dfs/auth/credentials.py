@@ -1,0 +1,234 @@
+"""Who somebody on another machine is, as the cluster's own authority certifies.
+
+A *credential* is a file of three PEM blocks: a private key, its certificate, and that of the
+cluster's authority (`dfs.auth.authority` makes them).  Both ends of a connection between machines show
+theirs.  The certificate says who somebody is, and never ends: what he may do, and whether he is
+still welcome, is known to the cluster.  So no date can stop a cluster, and clocks may be wrong.
+"""
+
+import logging
+import os
+import re
+import ssl
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
+from dfs.errors import ConfigError, Forbidden
+from dfs.system import linux
+from dfs.system.usertext import read_pem, variable
+from dfs.wire.arguments import CallerRole
+
+log = logging.getLogger(__name__)
+
+FILE = "credential.pem"  # beside a cluster file, and in the data directory of a daemon
+LENIENT = "credential.lenient"  # beside it: plain connections go on for now
+VARIABLE = "DFS_CREDENTIAL"  # names another file
+NODE, OPERATOR, USER, STRANGER = "node", "operator", "user", "stranger"
+_CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n", re.DOTALL)
+# OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name.  Certificates are valid from the
+# year 2000 on, and a machine without a battery for its clock starts in 1970.
+_IGNORE_DATES = 0x200000
+OPERATORS = CallerRole.OPERATOR | CallerRole.PROGRAM
+_SENDERS = {
+    # A node keeps a part of everything, and is a client of the others for its own work.
+    NODE: CallerRole.ANYBODY,
+    OPERATOR: OPERATORS,
+    USER: CallerRole.PROGRAM,  # but only what he was granted, see `dfs.auth.grants`
+    STRANGER: CallerRole.STRANGER,
+}
+
+
+class PeerIdentity(NamedTuple):
+    """Who is at the other end."""
+
+    kind: str
+    # Of a node: its id in hex, since that is what the cluster takes in and bans.
+    # Of a user: NAME/ID of his credential.
+    name: str
+
+    @classmethod
+    def of(cls, certificate: "ssl._PeerCertRetDictType | None") -> "PeerIdentity":
+        """Whom a certificate of the authority names, if there is one; raises `Forbidden`."""
+        if not certificate:
+            return cls(STRANGER, "")
+        for names in certificate.get("subjectAltName", ()):
+            scheme, _, rest = str(names[1]).partition(":")
+            role, _, name = rest.partition(":")
+            if (names[0], scheme) == ("URI", "dfs") and role in _SENDERS:
+                return cls(role, unquote(name))
+        raise Forbidden(
+            "the certificate has a kind of identity that this version does not know: upgrade dfs"
+        )
+
+    def uri(self) -> str:
+        """As it stands in the certificate."""
+        return f"dfs:{self.kind}:{quote(self.name, safe='')}"
+
+    @property
+    def senders(self) -> CallerRole:
+        """As whom he may send requests."""
+        return _SENDERS[self.kind]
+
+    def __str__(self) -> str:
+        """For people."""
+        return f"{self.kind} {self.name}".strip()
+
+
+RevocationCheck = Callable[[PeerIdentity], str]  # why somebody is not welcome any more, "": he is
+
+
+def never_revoked(_peer: PeerIdentity) -> str:
+    """Whoever has a certificate is welcome."""
+    return ""
+
+
+def revocation_reason(cluster: ClusterMap, peer: PeerIdentity) -> str:
+    """Why the cluster map revokes the certificate of a peer; "" if it does not."""
+    if peer.kind == NODE and any(node_id.hex() == peer.name for _, node_id in cluster.removed):
+        return f"node {peer.name} was removed from the cluster permanently"
+    if peer.kind == OPERATOR and (peer.name or FIRST_OPERATOR.hex()) not in {
+        good.hex() for good in cluster.operators
+    }:
+        return (
+            "this operator credential was replaced (`dfs cluster credential rotate`): copy the new"
+            " one, or create another on a node's machine"
+        )
+    return ""
+
+
+class Credential:
+    """A credential file, for both ends of connections.
+
+    Programs that run for long connect with what the file has by then (`refresh`).
+    """
+
+    def __init__(self, path: Path, *, everywhere: bool = False) -> None:
+        """Read it; raises `ConfigError`.
+
+        `everywhere`: show it on our own machine, too, where the kernel would say who we are.
+        """
+        self.path: Path | None = path
+        self.everywhere = everywhere
+        self.stamp = _stamp(path)  # which one it is
+        # While a cluster is being switched (`dfs.daemon.credential_rollout`) plain connections are taken, and
+        # made to who does not encrypt yet.
+        self.lenient = (path.parent / LENIENT).exists()
+        try:
+            blocks = _CERTIFICATE.findall(read_pem(path).decode())
+        except OSError as e:
+            raise ConfigError(f"credential {path} cannot be read: {e}") from e
+        if len(blocks) != 2:
+            raise ConfigError(
+                f"credential {path} is damaged: it is truncated or is not a credential; copy it"
+                " from a machine where it works"
+            )
+        self._authority = blocks[1]
+        self.client  # noqa: B018 - raises now, and not as if nodes did not answer
+        # `ssl` cannot parse a certificate of our own.  This is only a hint: servers check.
+        self.is_user = PeerIdentity(USER, "").uri().encode() in ssl.PEM_cert_to_DER_cert(blocks[0])
+
+    def refresh(self) -> None:
+        """Read the file again if another one is there now."""
+        if self.path is None or _stamp(self.path) in (None, self.stamp):
+            return
+        try:
+            newer = Credential(self.path, everywhere=self.everywhere)
+        except ConfigError as e:
+            log.warning("continuing with the previous credential: %s", e)
+            return
+        vars(self).pop("server", None)  # made from the old one
+        vars(self).update(vars(newer))
+
+    @classmethod
+    def of_environment(cls) -> "Credential | None":
+        """That which the variable `DFS_CREDENTIAL` names, if it is set."""
+        path = variable(VARIABLE)
+        return cls(Path(path)) if path else None
+
+    @classmethod
+    def beside(cls, file: Path) -> "Credential | None":
+        """That of the environment, else the one in the directory of a file, if we may read one."""
+        path = file.parent / FILE
+        if (given := cls.of_environment()) is not None:
+            return given
+        if os.access(path, os.R_OK):
+            return cls(path)
+        log.debug("no credential: %s does not exist or is not readable by this user", path)
+        return None
+
+    @cached_property
+    def client(self) -> ssl.SSLContext:
+        """For connecting."""
+        context = self._context(ssl.PROTOCOL_TLS_CLIENT)
+        # Nodes are known by their certificates, whatever their addresses are.
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED if self._authority else ssl.CERT_NONE
+        return context
+
+    def check_server(self, tls: ssl.SSLObject) -> PeerIdentity:
+        """The node at the other end; raises `Forbidden` if the server is not a node."""
+        peer = PeerIdentity.of(tls.getpeercert())
+        if peer.kind != NODE:
+            raise Forbidden(f"served by {peer}, which is not a node of the cluster")
+        return peer
+
+    @cached_property
+    def server(self) -> ssl.SSLContext:
+        """For being connected to."""
+        context = self._context(ssl.PROTOCOL_TLS_SERVER)
+        context.verify_mode = ssl.CERT_OPTIONAL  # who is new has none, and may ask for one
+        context.num_tickets = 0  # connections stay; none is resumed
+        return context
+
+    def _context(self, side: int) -> ssl.SSLContext:
+        context = ssl.SSLContext(side)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.verify_flags |= _IGNORE_DATES
+        try:
+            if self.path is not None:
+                _load_key(context, self.path)
+            if self._authority:
+                context.load_verify_locations(cadata=self._authority)
+        except (OSError, ValueError) as e:
+            raise ConfigError(
+                f"credential {self.path} is damaged ({e}): copy it from a machine where it works"
+            ) from e
+        return context
+
+
+def _load_key(context: ssl.SSLContext, path: Path) -> None:
+    """Load a credential file, also one that an editor or a form has changed."""
+    pem = read_pem(path)
+    if b"\n" + pem in b"\n" + path.read_bytes():
+        context.load_cert_chain(path)
+        return
+    # OpenSSL takes keys only from files, and a private key must not be left on a disk.
+    with os.fdopen(linux.memfd_create("credential"), "wb", buffering=0) as memory:
+        memory.write(pem)
+        context.load_cert_chain(f"/proc/self/fd/{memory.fileno()}")
+
+
+def _stamp(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_ino
+
+
+class GuestCredential(Credential):
+    """What somebody has who is yet to get a credential: the authority's certificate, or nothing."""
+
+    def __init__(self, authority: str = "") -> None:
+        """Without `authority` (PEM) any server is believed: ask for nothing but that."""
+        self.path = self.stamp = None
+        self.everywhere = self.lenient = self.is_user = False
+        self._authority = authority
+
+    def check_server(self, tls: ssl.SSLObject) -> PeerIdentity:
+        """See `Credential.check_server`."""
+        return super().check_server(tls) if self._authority else PeerIdentity(STRANGER, "")

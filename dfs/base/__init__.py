@@ -1,0 +1,1 @@
+"""Small pure building blocks: encoding, hashing, identifiers, clocks and unit parsers."""

@@ -1,0 +1,436 @@
+"""`.snapshots`: the volume's past as a directory of its root, for mounts.
+
+Whoever asks for the name finds a directory with an entry for each kept state: snapshots by their
+names, the others by their times.  Listing the root does not show it, so what walks a tree never
+comes here unless it is told to.  If the root has something of that name, that is what is found.
+
+Numbers of inodes and handles from `HISTORY_INO` on are of the past; all others are as in `FileSystem`,
+which refuses to change what is past.
+"""
+
+import errno
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, TypeVar
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.base.ids import HISTORY_INO, ROOT_INO
+from dfs.client.chunks.store import ChunkStore
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.handles import DirHandle, FileHandle
+from dfs.client.data.openfile import OpenFile
+from dfs.client.filesystem import SCAN, FileSystem
+from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
+from dfs.client.history.pool import OpenRestorePoint, RestorePointPool
+from dfs.client.posix.attributes import Attr, fs_error, get_attr
+from dfs.client.posix.listing import Entry, Name
+from dfs.client.session.session import Session
+from dfs.client.states import State
+from dfs.errors import FsError
+from dfs.volume.items import DIR, Inode
+from dfs.volume.locks import RangeLock
+
+T = TypeVar("T")
+NAME = b".snapshots"
+TOP = HISTORY_INO  # its inode number
+
+
+class _Handle:
+    """An open file or directory of a past state; of the directory of states if there is none."""
+
+    __slots__ = ("inner", "opened", "place")
+
+    def __init__(
+        self, place: HistoryInode | None, opened: OpenRestorePoint | None = None, inner: int = 0
+    ) -> None:
+        self.place = place
+        self.opened = opened
+        self.inner = inner  # handle of its file system
+
+
+class BrowsingFileSystem(FileSystem):
+    """A `FileSystem` whose root also leads to the past of its volume."""
+
+    def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
+        """As `FileSystem`."""
+        super().__init__(session, chunks, **options)
+        self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
+        self._shelf = RestorePointPool(session, chunks)
+        self._past_handles: dict[int, _Handle] = {}
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """See `FileSystem.run`."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._shelf.run)
+            await nursery.start(super().run)
+            task_status.started()
+
+    # ------------------------------------------------------------------ attributes and names
+
+    def _top(self) -> Attr:
+        """The directory of states; one link says that nobody counted what is in it."""
+        made = self.session.params["created"]
+        return Attr(TOP, Inode(DIR, 0o555, nlink=1, atime=made, mtime=made, ctime=made, btime=made))
+
+    def _shown(self, attr: Attr, place: HistoryInode) -> Attr:
+        """Attributes of an inode of the same state as `place`, with the number that it has here."""
+        attr.ino = self.numbers.of(place._replace(ino=attr.ino))
+        return attr
+
+    async def _at(self, ino: int, work: Callable[[FileSystem, int], Awaitable[T]]) -> T:
+        """Have something done in the state of an inode, with the number that it has there."""
+        if ino == TOP:
+            raise fs_error(errno.EINVAL)
+        place = self.numbers.resolve(ino)
+        async with self._shelf.reading(place.state) as fs:
+            return await work(fs, place.ino)
+
+    async def getattr(self, ino: int) -> Attr:
+        """See `FileSystem.getattr`."""
+        if ino < HISTORY_INO:
+            return await super().getattr(ino)
+        if ino == TOP:
+            return self._top()
+        attr = await self._at(ino, FileSystem.getattr)
+        attr.ino = ino
+        return attr
+
+    async def find(self, parent: int, name: bytes) -> Attr | None:
+        """See `FileSystem.find`."""
+        if parent < HISTORY_INO:
+            attr = await super().find(parent, name)
+            return self._top() if attr is None and (parent, name) == (ROOT_INO, NAME) else attr
+        if parent == TOP:
+            return await self._find_state(name)
+        place = self.numbers.resolve(parent)
+        if name == b".." and place.ino == ROOT_INO:
+            return self._top()
+        attr = await self._at(parent, lambda fs, ino: fs.find(ino, name))
+        self.numbers.prune()
+        return None if attr is None else self._shown(attr, place)
+
+    async def _find_state(self, name: bytes) -> Attr | None:
+        if name == b".":
+            return self._top()
+        if name == b"..":
+            return await super().getattr(ROOT_INO)
+        state = (await self._shelf.states(name)).get(name)
+        if state is None:
+            return None
+        attr = await self._root_of(state)
+        self.numbers.prune()
+        return self._shown(attr, HistoryInode(name, state, ROOT_INO))
+
+    async def _root_of(self, state: State) -> Attr:
+        return await self._shelf.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
+
+    async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
+        """See `FileSystem.find_held`; nobody removes what is past."""
+        if parent < HISTORY_INO:
+            return await super().find_held(parent, name)
+        return await self.find(parent, name), None
+
+    async def _own(self, parent: int, name: bytes) -> None:
+        """Raise EROFS for the directory of states, which is no entry of the root."""
+        if (parent, name) == (ROOT_INO, NAME) and await super().find(parent, name) is None:
+            raise fs_error(errno.EROFS)
+
+    async def rmdir(self, parent: int, name: bytes) -> Attr:
+        """See `FileSystem.rmdir`."""
+        await self._own(parent, name)
+        return await super().rmdir(parent, name)
+
+    async def rename(
+        self,
+        parent: int,
+        name: bytes,
+        new_parent: int,
+        new_name: bytes,
+        flags: int = 0,
+        known: tuple[int, int] = (0, 0),
+    ) -> tuple[int, int]:
+        """See `FileSystem.rename`."""
+        await self._own(parent, name)
+        await self._own(new_parent, new_name)
+        return await super().rename(parent, name, new_parent, new_name, flags, known)
+
+    async def readlink(self, ino: int) -> bytes:
+        """See `FileSystem.readlink`."""
+        if ino < HISTORY_INO:
+            return await super().readlink(ino)
+        return await self._at(ino, FileSystem.readlink)
+
+    async def getxattr(self, ino: int, name: bytes) -> bytes:
+        """See `FileSystem.getxattr`."""
+        if ino < HISTORY_INO:
+            return await super().getxattr(ino, name)
+        if ino == TOP:
+            raise fs_error(errno.ENODATA)
+        return await self._at(ino, lambda fs, inner: fs.getxattr(inner, name))
+
+    async def listxattr(self, ino: int) -> list[bytes]:
+        """See `FileSystem.listxattr`."""
+        if ino < HISTORY_INO:
+            return await super().listxattr(ino)
+        return [] if ino == TOP else await self._at(ino, FileSystem.listxattr)
+
+    # ------------------------------------------------------------------ handles
+
+    async def _hold(self, ino: int, work: Callable[[FileSystem, int], Awaitable[int]]) -> int:
+        """Open something of the past, whose file system stays until `_release`."""
+        if ino == TOP:
+            handle = _Handle(None)
+        else:
+            place = self.numbers.resolve(ino)
+            opened = await self._shelf.acquire(place.state)
+            try:
+                handle = _Handle(place, opened, await work(opened.fs, place.ino))
+            except BaseException:
+                self._shelf.release(opened)
+                raise
+        number = HISTORY_INO | self.handles.reserve()
+        self._past_handles[number] = handle
+        return number
+
+    async def resume(self, handle: int, place: HistoryInode | None, *, directory: bool) -> None:
+        """Take over a handle that an earlier process of the same mount gave out.
+
+        `place` is None for the directory of states.  Nothing is read, so this succeeds even if the
+        state is gone; then using the handle fails.
+        """
+        if place is None:
+            self._past_handles[handle] = _Handle(None)
+            return
+        opened = await self._shelf.acquire(place.state)
+        fs = opened.fs
+        if directory:
+            inner = fs.handles.add(DirHandle(place.ino))
+        else:
+            file = fs.files.open(place.ino)
+            inner = fs.handles.add(FileHandle(file, readable=True, writable=False))
+        self._past_handles[handle] = _Handle(place, opened, inner)
+
+    def _past(self, handle: int) -> _Handle:
+        held = self._past_handles.get(handle)
+        if held is None:
+            raise fs_error(errno.EBADF, f"handle {handle:x}")
+        return held
+
+    def _held(self, handle: int) -> tuple[FileSystem, int, HistoryInode]:
+        """(file system, handle there, what is open) of an open file or directory of a state."""
+        held = self._past(handle)
+        if held.opened is None or held.place is None:
+            raise fs_error(errno.EBADF, f"handle {handle:x}")
+        return held.opened.fs, held.inner, held.place
+
+    def open_file(self, handle: int) -> tuple[Session, FileHandle]:
+        """See `FileSystem.open_file`; each past state has a session of its own."""
+        if handle < HISTORY_INO:
+            return super().open_file(handle)
+        fs, inner, _ = self._held(handle)
+        return fs.open_file(inner)
+
+    async def open(
+        self,
+        ino: int,
+        *,
+        readable: bool = True,
+        writable: bool = False,
+        truncate: bool = False,
+        refreshed: bool = False,
+    ) -> int:
+        """See `FileSystem.open`."""
+        if ino < HISTORY_INO:
+            return await super().open(
+                ino, readable=readable, writable=writable, truncate=truncate, refreshed=refreshed
+            )
+        if writable or truncate:
+            self._writable(ino)
+        return await self._hold(ino, FileSystem.open)
+
+    async def read(self, handle: int, offset: int, length: int) -> Buffer:
+        """See `FileSystem.read`."""
+        if handle < HISTORY_INO:
+            return await super().read(handle, offset, length)
+        fs, inner, _ = self._held(handle)
+        return await fs.read(inner, offset, length)
+
+    def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
+        """See `FileSystem.read_whole_nowait`."""
+        if handle < HISTORY_INO:
+            return super().read_whole_nowait(handle, limit, held)
+        fs, inner, _ = self._held(handle)
+        return fs.read_whole_nowait(inner, limit, held)
+
+    async def flush(self, handle: int, *, owner: int | None = None) -> None:
+        """See `FileSystem.flush`."""
+        if handle < HISTORY_INO:
+            await super().flush(handle, owner=owner)
+        elif owner is not None:
+            fs, inner, _ = self._held(handle)
+            await fs.flush(inner, owner=owner)
+
+    async def lock(
+        self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
+    ) -> None:
+        """See `FileSystem.lock`; what is past is locked for this client only."""
+        if handle < HISTORY_INO:
+            await super().lock(handle, claim, shared=shared, wait=wait)
+        else:
+            fs, inner, _ = self._held(handle)
+            await fs.lock(inner, claim, shared=shared, wait=wait)
+
+    def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
+        """See `FileSystem.unlock_nowait`."""
+        if handle < HISTORY_INO:
+            return super().unlock_nowait(handle, claim)
+        fs, inner, _ = self._held(handle)
+        return fs.unlock_nowait(inner, claim)
+
+    async def unlock(self, handle: int, claim: LockClaim) -> None:
+        """See `FileSystem.unlock`."""
+        if handle < HISTORY_INO:
+            await super().unlock(handle, claim)
+        else:
+            fs, inner, _ = self._held(handle)
+            await fs.unlock(inner, claim)
+
+    async def find_lock(
+        self, handle: int, claim: LockClaim, *, shared: bool = False
+    ) -> RangeLock | None:
+        """See `FileSystem.find_lock`."""
+        if handle < HISTORY_INO:
+            return await super().find_lock(handle, claim, shared=shared)
+        fs, inner, _ = self._held(handle)
+        return await fs.find_lock(inner, claim, shared=shared)
+
+    async def copy(self, source: int, start: int, handle: int, at: int, length: int) -> int:
+        """See `FileSystem.copy`; a state may be given up at any moment, with its chunks."""
+        if source >= HISTORY_INO:
+            raise fs_error(errno.EOPNOTSUPP)
+        return await super().copy(source, start, handle, at, length)
+
+    async def find_data(self, handle: int, start: int) -> int:
+        """See `FileSystem.find_data`."""
+        if handle < HISTORY_INO:
+            return await super().find_data(handle, start)
+        fs, inner, _ = self._held(handle)
+        return await fs.find_data(inner, start)
+
+    async def find_hole(self, handle: int, start: int) -> int:
+        """See `FileSystem.find_hole`."""
+        if handle < HISTORY_INO:
+            return await super().find_hole(handle, start)
+        fs, inner, _ = self._held(handle)
+        return await fs.find_hole(inner, start)
+
+    def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
+        """See `FileSystem.fsync_with_callback`."""
+        return handle < HISTORY_INO and super().fsync_with_callback(handle, then)
+
+    async def fsync(self, handle: int) -> None:
+        """See `FileSystem.fsync`."""
+        if handle < HISTORY_INO:
+            await super().fsync(handle)
+
+    async def release(self, handle: int) -> None:
+        """See `FileSystem.release`."""
+        if handle < HISTORY_INO:
+            await super().release(handle)
+            return
+        held = self._past_handles.pop(handle, None)
+        if held is not None and held.opened is not None:
+            try:
+                await held.opened.fs.release(held.inner)
+            finally:
+                self._shelf.release(held.opened)
+
+    # ------------------------------------------------------------------ directories
+
+    async def opendir(self, ino: int) -> int:
+        """See `FileSystem.opendir`."""
+        if ino < HISTORY_INO:
+            return await super().opendir(ino)
+        return await self._hold(ino, FileSystem.opendir)
+
+    async def releasedir(self, handle: int) -> None:
+        """See `FileSystem.releasedir`."""
+        if handle < HISTORY_INO:
+            await super().releasedir(handle)
+        else:
+            await self.release(handle)
+
+    async def fsyncdir(self, handle: int) -> None:
+        """See `FileSystem.fsyncdir`."""
+        if handle < HISTORY_INO:
+            await super().fsyncdir(handle)
+
+    async def readdir(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Entry]:
+        """See `FileSystem.readdir`."""
+        if handle < HISTORY_INO:
+            return await super().readdir(handle, cookie, limit)
+        if self._past(handle).opened is None:
+            return await self._list_states(cookie, limit)
+        fs, inner, place = self._held(handle)
+        entries = await fs.readdir(inner, cookie, limit)
+        self.numbers.prune()
+        return [(name, at, self._shown(attr, place)) for name, at, attr in entries]
+
+    async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
+        """The states after a cookie; one that was given up meanwhile is left out."""
+        known = await self._shelf.states()
+        order = self.namespace.cookie
+        names = sorted((at, name) for name in known if (at := order(name)) > cookie)[:limit]
+        found: dict[bytes, Attr] = {}
+        failed: list[FsError] = []
+
+        async def look(name: bytes) -> None:
+            try:
+                found[name] = await self._root_of(known[name])
+            except FsError as e:
+                if e.errno != errno.ESTALE:
+                    failed.append(e)
+
+        async with trio.open_nursery() as nursery:
+            for _, name in names:
+                nursery.start_soon(look, name)
+        if failed:
+            raise failed[0]
+        self.numbers.prune()
+        return [
+            (name, at, self._shown(found[name], HistoryInode(name, known[name], ROOT_INO)))
+            for at, name in names
+            if name in found
+        ]
+
+    async def readdir_names(self, handle: int, cookie: int = 0, limit: int = SCAN) -> list[Name]:
+        """See `FileSystem.readdir_names`."""
+        if handle < HISTORY_INO:
+            return await super().readdir_names(handle, cookie, limit)
+        fs, inner, place = self._held(handle)
+        names = await fs.readdir_names(inner, cookie, limit)
+        self.numbers.prune()
+        number = self.numbers.of
+        return [(name, at, number(place._replace(ino=ino)), kind) for name, at, ino, kind in names]
+
+    def returned(self, handle: int, name: bytes, cookie: int) -> None:
+        """See `FileSystem.returned`."""
+        if handle < HISTORY_INO:
+            super().returned(handle, name, cookie)
+        elif self._past(handle).opened is not None:
+            fs, inner, _ = self._held(handle)
+            fs.returned(inner, name, cookie)
+
+    async def list(
+        self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
+    ) -> list[Entry]:
+        """See `FileSystem.list`."""
+        if ino < HISTORY_INO:
+            return await super().list(ino, cookie, limit, taken)
+        if ino == TOP:
+            return await self._list_states(cookie, limit)
+        place = self.numbers.resolve(ino)
+        entries = await self._at(ino, lambda fs, inner: fs.list(inner, cookie, limit, taken))
+        self.numbers.prune()
+        return [(name, at, self._shown(attr, place)) for name, at, attr in entries]

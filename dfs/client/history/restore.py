@@ -1,0 +1,402 @@
+"""Restoring a file or a whole tree from a past state: names and references, no file data.
+
+Whatever the past state names is stored already, so a restore copies items: each inode anew, under a
+number of its own, with the attributes, links, extended attributes and extents that it had.  Only
+the time of change (ctime) is now, by which backups see that there is something new.
+
+It is made under another name, `.dfs-restore-*`, and renamed in the end, so that no half a tree ever
+has the right name, and what it replaces is there until then.  Every step leaves a sound volume.
+
+A file of which no server has all bytes is left out, told, and the rest restored.
+
+The chunks may be in no tree of today, and then the collector would be free to delete them as soon
+as the state is given up: each is renewed before a commit names it, as an upload would be new.
+"""
+
+import contextlib
+import errno
+import os
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.formatting import count, printable
+from dfs.base.ids import ROOT_INO
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.chunks.renewal import renew_chunks
+from dfs.client.data.quota import read_limits
+from dfs.client.filesystem import FileSystem
+from dfs.client.paths import list_directory, resolve_parent, split
+from dfs.client.posix.attributes import FLAG_XATTRS, Attr, get_inode, patch_inode
+from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
+from dfs.client.treeremoval import remove_tree
+from dfs.errors import AlreadyExists, DfsError, FsError, InvalidArgument, Outdated
+from dfs.volume import effects as fx
+from dfs.volume import items
+from dfs.volume.items import DIR, LNK, REG, Inode
+from dfs.volume.view import Txn
+
+PAGE = 1000  # entries of a directory, or extents of a file, that are read at once
+XATTR_PAGE = 100  # extended attributes likewise: each may be 63 KiB
+BATCH = 200  # inodes in one transaction
+BATCH_BYTES = 512 << 10  # of items in one transaction
+CLEANUP_TIMEOUT = 30.0  # seconds for removing what was not finished
+
+
+@dataclass(slots=True)
+class RestoreProgress:
+    """What a restore did, or has done so far."""
+
+    files: int = 0  # and whatever else is no directory
+    directories: int = 0
+    bytes: int = 0
+
+
+class _Node(NamedTuple):
+    """One inode to be made."""
+
+    parent: int
+    name: bytes
+    ino: int
+    inode: Inode
+    items: list[tuple[bytes, bytes]]  # the target of a symbolic link
+    path: bytes  # below what is restored, for messages
+
+
+@dataclass(slots=True)
+class _Batch:
+    """What the next transaction makes."""
+
+    nodes: list[_Node] = field(default_factory=list)
+    links: list[tuple[int, int, bytes, bytes]] = field(default_factory=list)
+    """Inode, parent, name and path."""
+    items: list[tuple[bytes, bytes]] = field(default_factory=list)
+    """Extents and extended attributes of inodes that are there, or are among `nodes`."""
+    size: int = 0  # bytes
+
+
+class Restore:
+    """One restore: from the volume as `past` shows it into `fs`, of the same volume or a clone."""
+
+    def __init__(
+        self,
+        past: FileSystem,
+        fs: FileSystem,
+        chunks: ChunkClient,
+        done: RestoreProgress,
+        *,
+        unreadable: Callable[[bytes, FsError], None],
+    ) -> None:
+        """`chunks` of `fs`; `done` is kept up while it runs.
+
+        `unreadable` is told of each file that is left out because its data cannot be read: its path
+        below what is restored, and why.  What it raises ends the restore.
+
+        Raises `InvalidArgument` for volumes that cannot share chunks.
+        """
+        if past.session.params["salt"] != fs.session.params["salt"]:
+            raise InvalidArgument(
+                "the two volumes share no data, because neither is a clone of the other: copy with"
+                " `dfs get --at` and `dfs put`"
+            )
+        self._past = past
+        self._fs = fs
+        self._chunks = chunks
+        self._clock = fs.session.cluster.clock
+        self._done = done
+        self._linked: dict[int, int] = {}  # inodes with several names: old number -> new
+        self._directories: list[tuple[int, Inode]] = []  # whose times are set in the end
+        self._batch = _Batch()
+        self._unreadable = unreadable
+        self._lost: dict[int, FsError] = {}  # new numbers of files that are left out
+        self._replaced = (0, 0)  # bytes and inodes that are removed in the end
+        self._made = (0, 0)  # bytes and inodes that take their place, so far
+        self._begun: _Node | None = None  # the last file of which only a part was in one batch
+
+    async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
+        """Make `target` what `source` was in the past.
+
+        Raises `AlreadyExists` if there is something, unless `force` replaces it, and `FsError`.
+        What lacks files replaces nothing.
+        """
+        fs = self._fs
+        parent, name = await resolve_parent(fs, target)
+        there = await fs.find(parent, name)
+        if there is not None and not force:
+            raise AlreadyExists(f"{target!r} exists already")
+        self._made = self._replaced = (0, 0)
+        if there is not None and any(await read_limits(fs.session)):
+            self._replaced = await _freed_by(fs, there)
+        temporary = b".dfs-restore-%016x" % fs.session.cluster.random.getrandbits(64)
+        place = b"/".join((*split(target)[:-1], temporary))
+        try:
+            await self._tree(source.ino, parent, temporary)
+            await self._rename(parent, temporary, name, force=force)
+            if await fs.find(parent, temporary) is not None:
+                await remove_tree(fs, place)  # what was replaced
+        except BaseException:
+            with trio.CancelScope(deadline=trio.current_time() + CLEANUP_TIMEOUT, shield=True):
+                if await fs.find(parent, temporary) is not None:
+                    await remove_tree(fs, place)
+            raise
+
+    async def restore_parents(self, path: bytes) -> None:
+        """Make the directories above a path as they were in the past, if they are missing now.
+
+        The path leads over no links.  Raises `FsError`.
+        """
+        then = now = ROOT_INO
+        for name in split(path)[:-1]:
+            then = (await self._past.lookup(then, name)).ino
+            there = await self._fs.find(now, name)
+            if there is not None and not there.is_dir:
+                raise FsError(
+                    f"its ancestor {printable(os.fsdecode(name))} is no longer a directory: restore"
+                    " to another path",
+                    errno.ENOTDIR,
+                )
+            now = there.ino if there is not None else (await self._add(now, name, then, b""))[1]
+            await self._commit()
+        await self._set_times()
+
+    async def _rename(self, parent: int, temporary: bytes, name: bytes, *, force: bool) -> None:
+        fs = self._fs
+        while True:
+            there = await fs.find(parent, name)
+            if there is not None and not force:
+                raise AlreadyExists(f"{name!r} exists already")
+            if there is not None and self._lost:
+                raise FsError(
+                    f"the target is unchanged, because {count(len(self._lost), 'file')} cannot be"
+                    " restored: restore the other files to another path",
+                    errno.EIO,
+                )
+            flags = RENAME_NOREPLACE if there is None else RENAME_EXCHANGE
+            try:
+                await fs.rename(parent, temporary, parent, name, flags)
+            except FsError as e:  # somebody else made or removed it in between
+                if e.errno not in (errno.EEXIST, errno.ENOENT):
+                    raise
+                if await fs.find(parent, temporary) is None:
+                    raise
+            else:
+                return
+
+    # ------------------------------------------------------------------ copying
+
+    async def _tree(self, top: int, parent: int, name: bytes) -> None:
+        """Make everything at and below an inode of the past."""
+        pending = [(*await self._add(parent, name, top, b""), b"")]
+        while pending:
+            old, new, path = pending.pop()
+            group, after = items.group(old, items.ENTRY), b""
+            while page := await self._page(group, after):
+                after = page[-1][0]
+                for _, value in page:
+                    for below, ino, kind in items.decode_entries(value):
+                        place = path + b"/" + below
+                        added = await self._add(new, below, ino, place)
+                        if kind == DIR:
+                            pending.append((*added, place))
+        await self._commit()
+        await self._set_times()
+
+    async def _set_times(self) -> None:
+        """Give directories their times, which what was made in them has changed."""
+        while self._directories:
+            part, self._directories = self._directories[:BATCH], self._directories[BATCH:]
+
+            def set_times(txn: Txn, part: list[tuple[int, Inode]] = part) -> None:
+                for ino, inode in part:
+                    patch_inode(txn, ino, (items.F_MTIME, fx.LAST, inode.mtime))
+
+            await self._fs.session.transact(set_times)
+
+    async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
+        """The next items of a group in the past, none at its end."""
+        most = XATTR_PAGE if group[-1] == items.XATTR else PAGE
+        return await self._past.session.read(lambda txn: txn.scan(group, after, most))
+
+    async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
+        """Have an inode made, or one more name of it; returns its old and its new number."""
+        batch, ino = self._batch, self._linked.get(old)
+        if ino is not None and ino in self._lost:
+            self._unreadable(path, self._lost[ino])
+        elif ino is not None:
+            batch.links.append((ino, parent, name, path))
+        else:
+            inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
+            ino = self._fs.session.mint_ino()
+            if inode.nlink > 1 and inode.kind != DIR:
+                self._linked[old] = ino
+            if inode.kind == DIR:  # it is made empty, and a file with a single name
+                inode.nlink, inode.size = 2, 0
+                self._directories.append((ino, inode))
+            else:
+                inode.nlink = 1
+            own = [(_renumbered(key, ino), value) for key, value in below]
+            node = _Node(parent, name, ino, inode, own, path)
+            batch.nodes.append(node)
+            batch.size += sum(len(key) + len(value) for key, value in own)
+            if inode.flags & FLAG_XATTRS:
+                await self._add_items(items.group(old, items.XATTR), node)
+            if inode.kind == REG and inode.dataver:
+                await self._add_items(items.group(old, items.EXTENT), node)
+        batch = self._batch
+        if len(batch.nodes) + len(batch.links) >= BATCH or batch.size >= BATCH_BYTES:
+            await self._commit()
+        return old, ino
+
+    def _count(self, inode: Inode, sign: int = 1) -> None:
+        """Note what was made, or is no more."""
+        if inode.kind == DIR:
+            self._done.directories += sign
+        else:
+            self._done.files += sign
+            self._done.bytes += sign * inode.size if inode.kind == REG else 0
+
+    async def _add_items(self, group: bytes, node: _Node) -> None:
+        """Add an inode's extents or extended attributes, in as many transactions as they need."""
+        after = b""
+        while page := await self._page(group, after):
+            after = page[-1][0]
+            for key, value in page:
+                self._batch.items.append((_renumbered(key, node.ino), value))
+                self._batch.size += len(key) + len(value)
+                if self._batch.size >= BATCH_BYTES:
+                    self._begun = node
+                    await self._commit()
+                    if node.ino in self._lost:
+                        return
+
+    async def _commit(self) -> None:
+        """Make what was added, in one transaction."""
+        batch, self._batch = self._batch, _Batch()
+        if not (batch.nodes or batch.links or batch.items):
+            return
+        now, namespace = self._clock.time_ns(), self._fs.namespace
+
+        def make(txn: Txn) -> tuple[int, int]:
+            made = self._admit(txn, batch.nodes)
+            for node in batch.nodes:
+                namespace.adopt(
+                    txn, node.parent, node.name, node.ino, node.inode, now, admitted=True
+                )
+                for key, value in node.items:
+                    txn.put(key, value)
+            for key, value in batch.items:
+                txn.put(key, value)
+            for ino, parent, name, _ in batch.links:
+                namespace.link(txn, ino, parent, name, now)
+            return made
+
+        while True:
+            lost: dict[bytes, DfsError] = {}
+            chunks = {chunk[0]: chunk[2] for item in batch.items if (chunk := _chunk(*item))}
+            try:
+                least = self._fs.session.least_stamp
+                oldest = await renew_chunks(
+                    self._chunks, self._clock, chunks, least=least, lost=lost
+                )
+            except FsError:
+                raise
+            except DfsError as e:
+                raise self._past.session.unreadable("a part of the data", e) from e
+            if lost:
+                await self._leave_out(batch, lost)
+                continue
+            with contextlib.suppress(Outdated):  # a round of the collector has begun meanwhile
+                self._made = await self._fs.session.transact(make, oldest=oldest)
+                for node in batch.nodes:
+                    self._count(node.inode)
+                return
+
+    def _admit(self, txn: Txn, nodes: list[_Node]) -> tuple[int, int]:
+        """Raise EDQUOT or ENOSPC unless these inodes fit; the bytes and inodes made with them.
+
+        What is replaced does not count, and a restore that adds nothing works even over the quota.
+        """
+        size = sum(node.inode.size for node in nodes if node.inode.kind == REG)
+        made = self._made[0] + size, self._made[1] + len(nodes)
+        quota, freed = self._fs.namespace.quota, self._replaced
+        if nodes and quota.limited:
+            more = size if made[0] > freed[0] else 0, len(nodes) if made[1] > freed[1] else 0
+            quota.admit(txn.get, *more, freed)
+        return made
+
+    async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
+        """Take the files out of a batch that need chunks which cannot be read, and tell them.
+
+        Raises the error of what is to be restored itself.
+        """
+        files: dict[int, FsError] = {}
+        for key, value in batch.items:
+            chunk = _chunk(key, value)
+            if chunk is not None and chunk[0] in lost:
+                ino = int.from_bytes(key[:8], "big")
+                why = lost[chunk[0]]
+                files[ino] = FsError(
+                    f"not restored, because its data cannot be read: {why}", errno.EIO
+                )
+                files[ino].__cause__ = why
+        self._lost |= files
+        batch.items = [e for e in batch.items if int.from_bytes(e[0][:8], "big") not in files]
+        gone = {node.path: node.ino for node in batch.nodes if node.ino in files}
+        gone |= {path: ino for ino, _, _, path in batch.links if ino in files}
+        begun = self._begun
+        if begun is not None and begun.ino in files and begun.path not in gone:
+            gone[begun.path] = begun.ino  # its first part was committed
+            await self._fs.unlink(begun.parent, begun.name)
+            self._count(begun.inode, -1)
+        batch.nodes = [node for node in batch.nodes if node.ino not in files]
+        batch.links = [link for link in batch.links if link[0] not in files]
+        if b"" in gone:
+            raise files[gone[b""]]
+        for path, ino in gone.items():
+            self._unreadable(path, files[ino])
+
+
+async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
+    """The bytes and inodes that removing a file or a tree frees: not those with other names."""
+    size = inodes = 0
+    names: Counter[int] = Counter()  # seen so far, of the files that have several
+    directories: list[int] = []
+
+    def add(attr: Attr) -> None:
+        nonlocal size, inodes
+        if attr.is_dir:
+            directories.append(attr.ino)
+        elif attr.nlink > 1:
+            names[attr.ino] += 1
+            if names[attr.ino] != attr.nlink:
+                return
+        size += attr.size if attr.is_file else 0
+        inodes += 1
+
+    add(top)
+    while directories:
+        async for _, attr in list_directory(fs, directories.pop()):
+            add(attr)
+    return size, inodes
+
+
+def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
+    """(id, offset in it, its length) of the chunk that an item names, if it names one."""
+    if key[8] != items.EXTENT:
+        return None
+    _, where, *chunk = items.decode_extent(value)
+    return (chunk[0], chunk[1], chunk[2]) if where else None
+
+
+def _inode(txn: Txn, ino: int) -> tuple[Inode, list[tuple[bytes, bytes]]]:
+    """An inode, with its target if it is a symbolic link."""
+    inode = get_inode(txn, ino)
+    return inode, txn.scan(items.group(ino, items.SYMLINK)) if inode.kind == LNK else []
+
+
+def _renumbered(key: bytes, ino: int) -> bytes:
+    """The key of the same item of another inode."""
+    return ino.to_bytes(8, "big") + key[8:]

@@ -1,0 +1,121 @@
+"""What is kept of a volume, and which of it somebody means by a time or a name."""
+
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import NamedTuple
+
+from dfs.base.formatting import local_time
+from dfs.client import states
+from dfs.client.connect import Cluster
+from dfs.client.history.timespec import EXAMPLES, SECOND, parse
+from dfs.client.registry import VolumeInfo
+from dfs.client.session.checkpoints import force_checkpoint, recent_writers
+from dfs.client.session.session import DEADLINE, open_session
+from dfs.client.states import State, until
+from dfs.errors import InvalidArgument, NotFound
+from dfs.volume.view import Txn
+
+SNAPSHOT, TIME = "snapshot:", "time:"  # say what is meant, where a snapshot is called like a time
+SHOWN = 5  # names of snapshots in a message
+
+When = str | datetime
+
+
+def reference(state: State) -> str:
+    """What `RestorePoints.find` finds exactly this state by."""
+    if state.name:
+        return SNAPSHOT + state.name
+    return f"@{state.time // SECOND}.{state.time % SECOND:09}"
+
+
+class RestorePoints(NamedTuple):
+    """The past states of one volume."""
+
+    volume: str
+    history: list[State]  # the oldest first
+    snapshots: list[State]  # by name
+
+    def by_time(self) -> list[State]:
+        """All of them, the oldest first; what history keeps comes after a snapshot of the same."""
+        return sorted((*self.snapshots, *self.history), key=lambda state: (state.seq, state.time))
+
+    def find(self, when: When, now: int, zone: tzinfo | None = None) -> State:
+        """The state that is meant by a snapshot's name, or else the newest one of a time.
+
+        `now` and `zone` as of `moments.parse`.  Raises `InvalidArgument` for what is neither, or
+        both, and `NotFound` for a snapshot or a time of which there is nothing; both say what
+        there is.
+        """
+        if isinstance(when, datetime):
+            past = when.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
+            end = past // timedelta(microseconds=1) * 1000 + 999  # with all that was in it
+            return self._newest(end, str(when), now)
+        text = when.strip()
+        if text.startswith(SNAPSHOT):
+            return self._snapshot(text.removeprefix(SNAPSHOT))
+        moment = parse(text.removeprefix(TIME), now, zone)
+        named = [state for state in self.snapshots if state.name == text]
+        if moment is None and named:
+            return named[0]
+        if moment is None:
+            raise InvalidArgument(
+                f"{when!r} is neither a time (such as {EXAMPLES}) nor a snapshot of volume"
+                f" {self.volume}: {self}"
+            )
+        if named:
+            raise InvalidArgument(
+                f"{when!r} is both a time and a snapshot of volume {self.volume}: write"
+                f" {TIME + text!r} or {SNAPSHOT + text!r}"
+            )
+        return self._newest(moment, repr(when), now)
+
+    def _snapshot(self, name: str) -> State:
+        for state in self.snapshots:
+            if state.name == name:
+                return state
+        raise NotFound(f"volume {self.volume} has no snapshot {name!r}: {self}")
+
+    def _newest(self, moment: int, text: str, now: int) -> State:
+        if moment >= now + SECOND:
+            raise InvalidArgument(f"{text} is in the future, {local_time(moment)}")
+        known = [state for state in self.by_time() if state.time <= moment]
+        if not known:
+            raise NotFound(
+                f"volume {self.volume} has no restore point at or before {local_time(moment)}:"
+                f" {self}"
+            )
+        return known[-1]
+
+    def __str__(self) -> str:
+        """What there is, for messages."""
+        found = self.by_time()
+        if not found:
+            return "it has no restore points yet"
+        first, last = (local_time(state.time) for state in (found[0], found[-1]))
+        told = f"it has one restore point, from {first}"
+        if len(found) > 1:
+            told = f"it has {len(found)} restore points from {first} to {last}"
+        if snapshots := [state.name for state in self.snapshots if until(state.name) is None]:
+            names = ", ".join(snapshots[:SHOWN])
+            more = len(snapshots) - SHOWN
+            told += f"; snapshots: {names}{f' and {more} more' if more > 0 else ''}"
+        return told
+
+
+def read_restore_points(txn: Txn, info: VolumeInfo) -> RestorePoints:
+    """What the system volume lists of a volume."""
+    volume_id = info.volume_id
+    return RestorePoints(
+        info.name, states.history(txn, volume_id), states.snapshots(txn, volume_id)
+    )
+
+
+async def current_state(cluster: Cluster, volume_id: bytes, *, deadline: float = DEADLINE) -> State:
+    """The volume as it is now, as a state that nobody keeps for long.
+
+    It has what any client has synced or closed.
+    """
+    async with open_session(cluster, volume_id, mode="ro", deadline=deadline) as session:
+        await session.refresh()  # who holds the delegation hands over what was done under it
+    marked = await force_checkpoint(cluster, volume_id, deadline=deadline)
+    _, writers = await recent_writers(cluster, volume_id)
+    return State(marked.seq, marked.time_ns, marked.root, made_by=writers)

@@ -1,0 +1,342 @@
+"""What lost nodes of a volume's newest tree held, from past states and the journal.
+
+README.md here says how homes and sessions behave meanwhile, and what is done; `dfs.volume.salvage`
+does all that needs no cluster.  Here nodes and entries are fetched, and the outcome is stored.
+
+The whole metadata of the volume is held in memory, about 1 KB an item.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from dfs.client import states
+from dfs.client.chunks.replica_check import Progress
+from dfs.client.connect import Cluster
+from dfs.client.history.restore_points import read_restore_points
+from dfs.client.registry import Registry, VolumeInfo, open_registry
+from dfs.client.session.backlog import read_backlog
+from dfs.client.session.session import DEADLINE, Session, open_session
+from dfs.client.session.tree_replacement import replace_tree
+from dfs.client.snapshots import check_there, list_found
+from dfs.client.states import State
+from dfs.errors import Corrupt, FsError, InUse, NotFound
+from dfs.volume import entries, items, tree
+from dfs.volume.effects import of_entry
+from dfs.volume.extents import decode
+from dfs.volume.node import ID_SIZE, Missing, TreeNode
+from dfs.volume.nodecache import ALL, NodeCache
+from dfs.volume.overlay import Item
+from dfs.volume.salvage import (
+    EVERYTHING,
+    Fill,
+    Gap,
+    JournalEffects,
+    Salvage,
+    SalvagedVolume,
+    Span,
+    read_surviving,
+    without,
+)
+from dfs.volume.view import Txn
+
+FETCH = 256  # tree nodes asked for at once
+TIMEOUT = 60.0  # seconds for them
+PUT_BYTES = 4 << 20  # of nodes that are stored at a time
+PIN = "unfinished-repair"  # how snapshots are called that last as long as a repair
+_NOTHING = TreeNode(0, (), ())
+
+
+class SalvageResult(NamedTuple):
+    """What became of a damaged tree, or would become of it."""
+
+    lost: int  # nodes
+    exact: bool  # they could be made again as they were
+    outcome: SalvagedVolume
+    damaged: list[State]  # that are kept and lack the same nodes, the oldest first
+    seq: int  # of the last journal entry in it
+
+
+def lost_nodes(error: FsError) -> tuple[bytes, ...]:
+    """Tree nodes that are on none of their homes, if an error of a session is about that."""
+    cause = error.__cause__
+    if not isinstance(cause, NotFound | Corrupt):
+        return ()
+    return tuple(d for d in cause.details if type(d) is bytes and len(d) == ID_SIZE)
+
+
+async def salvage(
+    cluster: Cluster,
+    info: VolumeInfo,
+    *,
+    repair: bool,
+    deadline: float = DEADLINE,
+    progress: Progress | None = None,
+) -> SalvageResult | None:
+    """Put a volume together whose newest tree lacks nodes; None if it lacks none now.
+
+    With `repair` the volume holds the outcome then.  Raises `InUse` while others have it open, and
+    `NoQuorum` while a home is silent that may have a lost node, and `Corrupt` if nothing is left.
+    """
+    nodes = _Holes()
+    async with (
+        open_registry(cluster, mode="rw" if repair else "ro") as volumes,
+        _opened(cluster, info.volume_id, nodes, "rwx" if repair else "ro", deadline) as session,
+    ):
+        return await _Job(volumes, info, session, nodes, progress).run(repair=repair)
+
+
+class _Holes(NodeCache):
+    """Nodes of any number; `lost` ones look like leaves without items.
+
+    A session needs that to open: it applies the journal to whatever the tree has.
+    """
+
+    __slots__ = ("lost",)
+
+    def __init__(self) -> None:
+        super().__init__(ALL)
+        self.lost: dict[bytes, None] = {}
+
+    def get(self, name: bytes) -> TreeNode:
+        return _NOTHING if name in self.lost else super().get(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.lost or super().__contains__(name)
+
+
+@contextlib.asynccontextmanager
+async def _opened(
+    cluster: Cluster, volume: bytes, nodes: _Holes, mode: str, deadline: float
+) -> AsyncIterator[Session]:
+    """A session at a volume whose journal may need lost nodes."""
+    inside = False
+    while not inside:
+        try:
+            async with open_session(
+                cluster, volume, mode=mode, name="dfs fsck", deadline=deadline, nodes=nodes
+            ) as session:
+                inside = True
+                yield session
+        except FsError as e:
+            lost = dict.fromkeys(lost_nodes(e))
+            if inside or lost.keys() <= nodes.lost.keys():
+                raise
+            nodes.lost.update(lost)
+
+
+def _newest_first(root: bytes, past: Iterable[State]) -> list[State]:
+    """States with trees of their own, other than `root`."""
+    found: dict[bytes, State] = {}
+    for state in past:
+        if state.root not in (b"", root):
+            found.setdefault(state.root, state)
+    return sorted(found.values(), key=lambda state: (state.seq, state.time), reverse=True)
+
+
+class _Job:
+    """One salvage, over a session at the volume."""
+
+    def __init__(
+        self,
+        volumes: Registry,
+        info: VolumeInfo,
+        session: Session,
+        nodes: _Holes,
+        progress: Progress | None,
+    ) -> None:
+        self._volumes = volumes
+        self._info = info
+        self._session = session
+        self._nodes = nodes
+        self._blobs = volumes.cluster.blobs
+        self._progress = progress
+
+    async def run(self, *, repair: bool) -> SalvageResult | None:
+        session, salt = self._session, self._session.params["salt"]
+        while True:
+            root, covered = session.view.root, session.view.root_seq
+            found, gaps = await self._look(root)
+            if not gaps:
+                return None
+            journal, checkpoints = await self._read_journal()
+            if session.view.root == root and journal.floor <= covered:
+                break  # else there is a newer tree, and the collector may have been at this one
+        listed = await self._listed()
+        fills, used = await self._fill(gaps, _newest_first(root, (*listed, *checkpoints)))
+        job = Salvage(found, gaps, fills, journal, covered)
+        _, built = tree.build(job.checkpoint(), salt)
+        mended = job.prove(built)
+        await session.refresh()  # a sign of life, since computing takes a while
+        now = self._volumes.cluster.clock.time_ns()
+        exact = not job.gaps
+        if not exact and EVERYTHING in fills[-1].spans and not fills[-1].time:
+            raise Corrupt(
+                f"the tree of volume {self._info.name} is lost on all replicas, and the volume has"
+                " no restore point: nothing was changed; receive a backup under another name (`dfs"
+                " receive`)"
+            )
+        outcome = job.complete(salt, now, session.mint_ino)
+        if repair:
+            await self._put(mended)
+            if not exact:
+                await session.refresh()
+                await self._replace(root, outcome, [s for s in used if s in listed], now)
+        damaged = [] if exact else await self._damaged(job.gaps, listed)
+        seq = journal.entries[-1][0] if journal.entries else covered
+        return SalvageResult(len(gaps), exact, outcome, damaged, seq)
+
+    # ------------------------------------------------------------------------- reading
+
+    async def _look(self, root: bytes, span: Span = EVERYTHING) -> tuple[list[Item], list[Gap]]:
+        """What can be read of a part of a tree, and what nobody has."""
+        while True:
+            try:
+                return read_surviving(self._nodes.get, root, self._nodes.lost, span)
+            except Missing as e:
+                for start in range(0, len(e.hashes), FETCH):
+                    await self._fetch(e.hashes[start : start + FETCH])
+
+    async def _fetch(self, names: Sequence[bytes]) -> None:
+        """Get nodes into the cache, or note that they are lost; raises `NoQuorum`."""
+        nodes = self._nodes
+        while wanted := [name for name in names if name not in nodes]:
+            try:
+                nodes.add(await self._blobs.get_many(wanted, timeout=TIMEOUT))
+            except (NotFound, Corrupt) as e:
+                lost = [name for name in wanted if name in e.details]
+                if not lost:
+                    raise
+                nodes.lost.update(dict.fromkeys(lost))
+        if self._progress is not None:
+            self._progress("tree nodes", len(nodes), len(nodes))
+
+    async def _read_journal(self) -> tuple[JournalEffects, list[State]]:
+        """What the journal still has, and the checkpoints that it names."""
+        floor, backlog = await read_backlog(self._session)
+        checkpoints: list[State] = []
+        for seq, entry in backlog:
+            if entry.kind == entries.CHECKPOINT:
+                checkpoints.append(State(entry.body[0], entry.stamp, entry.body[1]))
+                if entries.rolls_back(entry, seq):  # what was before is void
+                    floor = entry.body[0]
+        done = [(seq, of_entry(entry)) for seq, entry in backlog if seq > floor]
+        opened = {
+            entry.body[0] for seq, entry in backlog if seq > floor and entry.kind == entries.SESSION
+        }
+        return JournalEffects(floor, done, opened), checkpoints
+
+    async def _listed(self) -> list[State]:
+        """The states that are kept, but for the outcome of a repair that came to nothing."""
+        found = await self._volumes.read(lambda txn: read_restore_points(txn, self._info))
+        return [state for state in found.by_time() if state.name != PIN]
+
+    async def _fill(
+        self, gaps: Sequence[Gap], past: Sequence[State]
+    ) -> tuple[list[Fill], list[State]]:
+        """What was in lost ranges, each from the newest state that has it; and those states."""
+        fills: list[Fill] = []
+        used: list[State] = []
+        for state in past:
+            if not gaps:
+                break
+            fill, left = Fill(state.seq, state.time), []
+            for gap in gaps:
+                found, more = await self._look(state.root, gap.span)
+                fill.content.update(found)
+                fill.spans += without(gap.span, more)
+                left += more
+            for span in fill.spans:
+                await self._reach_in(state.root, fill, span)
+            if fill.spans:
+                fills.append(fill)
+                used.append(state)
+            gaps = left
+        if gaps:  # a volume that did not begin as a clone began with nothing
+            seq = -1 if self._session.params.get("root") else 0
+            fills.append(Fill(seq, 0, [gap.span for gap in gaps]))
+        return fills, used
+
+    async def _reach_in(self, root: bytes, fill: Fill, span: Span) -> None:
+        """Add what a state has before a span of the file that goes on in it: size, and data."""
+        if len(span.low) < items.GROUP_SIZE:
+            return
+        ino, kind, _ = items.split_key(span.low)
+        key = items.inode_key(ino)
+        there, _ = await self._look(root, Span(key[:8], key))
+        fill.sizes.update((ino, items.Inode.decode(value).size) for _, value in there)
+        if kind != items.EXTENT or ino == items.ADMIN_INO:
+            return
+        start = items.suffix_u64(span.low) + 1
+        first = items.extent_key(ino, max(0, start - items.MAX_EXTENT))
+        pieces, missing = await self._look(root, Span(first[:-1], span.low))
+        if missing:  # then nobody knows what was a hole
+            fill.sizes[ino] = 0
+        for extent in decode(pieces):
+            if extent.end > start:
+                _, place, value = extent.part(start, extent.end).put(ino)
+                fill.content.setdefault(place, value)
+
+    async def _damaged(self, gaps: Sequence[Gap], listed: Sequence[State]) -> list[State]:
+        """States that lack something in the same ranges."""
+        found: list[State] = []
+        for state in listed:
+            for gap in gaps:
+                _, missing = await self._look(state.root, gap.span)
+                if missing:
+                    found.append(state)
+                    break
+        return found
+
+    # ------------------------------------------------------------------------- storing
+
+    async def _put(self, nodes: Mapping[bytes, bytes]) -> None:
+        part: list[bytes] = []
+        size = 0
+        for data in nodes.values():
+            part.append(data)
+            size += len(data)
+            if size >= PUT_BYTES:
+                await self._blobs.put_many(part, timeout=TIMEOUT)
+                part, size = [], 0
+        if part:
+            await self._blobs.put_many(part, timeout=TIMEOUT)
+
+    async def _replace(
+        self, root: bytes, outcome: SalvagedVolume, used: Sequence[State], now: int
+    ) -> None:
+        """Have the volume hold the outcome; `root` names the tree that it has now."""
+        volumes, info, session = self._volumes, self._info, self._session
+        new_root, built = tree.build(outcome.content, session.params["salt"])
+        here: set[bytes] = set()
+        for _ in tree.reachable(self._nodes.get, root, here):
+            pass
+        here -= self._nodes.lost.keys()
+        new = {name: data for name, data in built.items() if name not in here}
+        pins = [state._replace(name=f"{PIN}-from-{state.seq}") for state in used]
+        pins.append(State(session.view.seq, now, new_root, PIN, ("dfs fsck",)))
+
+        def write(txn: Txn, _: None) -> None:
+            check_there(txn, info)
+            if not all(states.is_kept(txn, info.volume_id, state) for state in used):
+                raise NotFound(
+                    f"a restore point of volume {info.name} expired during the repair: nothing was"
+                    " changed; run `dfs fsck --repair` again"
+                )
+            for state in pins:
+                states.put_snapshot(txn, info.volume_id, state)
+
+        def drop(txn: Txn) -> None:
+            for state in pins:
+                states.drop_snapshot(txn, info.volume_id, state.name)
+
+        async def put() -> None:
+            await self._put(new)
+
+        await list_found(volumes, put, write)
+        try:
+            await replace_tree(session, new_root)
+        except InUse:
+            await volumes.session.transact(drop)
+            raise
+        await volumes.session.transact(drop)

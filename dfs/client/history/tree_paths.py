@@ -1,0 +1,208 @@
+"""Where inodes stand in one past state: a name leads to its inode, the way back is a search."""
+
+import contextlib
+import errno
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.paths import real_path, split
+from dfs.client.posix.attributes import Attr, fs_error, get_attr, get_target
+from dfs.client.posix.namespace import Namespace
+from dfs.client.session.fixed import FixedSession
+from dfs.client.states import State
+from dfs.errors import FsError
+from dfs.volume import items
+from dfs.volume.items import DIR, Inode
+from dfs.volume.view import Txn
+
+PAGE = 2000  # entries looked at in one step
+PARALLEL = 16  # states in which a path is looked up at once
+
+Names = tuple[bytes, ...]  # of a path, from the root down
+
+
+class FoundInode(NamedTuple):
+    """An inode and its number."""
+
+    ino: int
+    inode: Inode
+
+
+class TreePaths:
+    """The tree `root` of a session's volume.
+
+    `hints`: names by which inodes were found elsewhere, shared by the states that one question is
+    about.  They are tried first, so that only what was renamed is searched for.
+    """
+
+    def __init__(self, session: FixedSession, root: bytes, hints: dict[int, bytes]) -> None:
+        """Nothing is read yet."""
+        self._session = session
+        self._root = root
+        self._hints = hints
+        self._namespace = Namespace(session.params["salt"])
+        self._above: dict[int, tuple[int, bytes]] = {}  # directory -> where it stands
+
+    async def inode(self, ino: int) -> Inode | None:
+        """An inode, None if the state has none of that number."""
+
+        def op(txn: Txn) -> Inode | None:
+            value = txn.get(items.inode_key(ino))
+            return None if value is None else Inode.decode(value)
+
+        return await self._session.read_tree(self._root, op)
+
+    async def find(self, names: Names) -> FoundInode | None:
+        """What a path leads to, links not followed; None if nothing."""
+
+        def op(txn: Txn) -> tuple[int, bytes] | None:
+            ino = ROOT_INO
+            for name in names:
+                record = self._namespace.find(txn, ino, name)
+                if record is None:
+                    return None
+                ino = record[1]
+                self._hints[ino] = name
+            value = txn.get(items.inode_key(ino))
+            return None if value is None else (ino, value)
+
+        found = await self._session.read_tree(self._root, op)
+        return None if found is None else FoundInode(found[0], Inode.decode(found[1]))
+
+    async def getattr(self, ino: int) -> Attr:
+        """See `dfs.client.paths.Tree`."""
+        return await self._session.read_tree(self._root, lambda txn: get_attr(txn, ino))
+
+    async def lookup(self, parent: int, name: bytes) -> Attr:
+        """See `dfs.client.paths.Tree`."""
+        attr = await self._session.read_tree(
+            self._root, lambda txn: self._namespace.lookup(txn, parent, name)
+        )
+        if attr is None:
+            raise fs_error(errno.ENOENT, repr(name))
+        return attr
+
+    async def readlink(self, ino: int) -> bytes:
+        """See `dfs.client.paths.Tree`."""
+        return await self._session.read_tree(self._root, lambda txn: get_target(txn, ino))
+
+    async def names(self, parent: int, wanted: Collection[int], most: int = 0) -> dict[int, bytes]:
+        """The names that inodes have in a directory, one each; those it does not have are left out.
+
+        Looks at no more than `most` entries, 0: at all that it takes.
+        """
+        left = set(wanted)
+        found: dict[int, bytes] = {}
+
+        def hinted(txn: Txn) -> None:
+            for ino in sorted(left & self._hints.keys()):
+                record = self._namespace.find(txn, parent, self._hints[ino])
+                if record is not None and record[1] == ino:
+                    found[ino] = record[0]
+
+        await self._session.read_tree(self._root, hinted)
+        left -= found.keys()
+        group, after, seen = items.group(parent, items.ENTRY), b"", 0
+        while left and (not most or seen < most):
+            page = await self._entries(group, after)
+            if not page:
+                break
+            after = page[-1][0]
+            for _, value in page:
+                for name, ino, kind in items.decode_entries(value):
+                    seen += 1
+                    if kind == DIR:
+                        self._above[ino] = (parent, name)
+                    if ino in left:
+                        left.remove(ino)
+                        found[ino] = self._hints[ino] = name
+        return found
+
+    async def links(self, ino: int) -> list[tuple[int, bytes]]:
+        """The names of a file besides its first one, as (directory, name)."""
+        found = await self._session.read_tree(
+            self._root, lambda txn: txn.scan(items.group(ino, items.BACKLINK))
+        )
+        return [
+            (items.suffix_u64(key), name)
+            for key, value in found
+            for name in items.decode_backlinks(value)
+        ]
+
+    async def data(self, ino: int, after: bytes = b"") -> list[tuple[bytes, bytes]]:
+        """What a file or a link holds, as the next items after `after`; keys without the inode."""
+
+        def op(txn: Txn) -> list[tuple[bytes, bytes]]:
+            value, start = txn.get(items.symlink_key(ino)), ino.to_bytes(8, "big")
+            if value is not None:
+                return [] if after else [(b"target", value)]
+            found = txn.scan(items.group(ino, items.EXTENT), after and start + after, PAGE)
+            return [(key[8:], extent) for key, extent in found]
+
+        return await self._session.read_tree(self._root, op)
+
+    async def _entries(self, group: bytes, after: bytes) -> Sequence[tuple[bytes, bytes]]:
+        return await self._session.read_tree(self._root, lambda txn: txn.scan(group, after, PAGE))
+
+    async def path(self, parent: int, name: bytes, most: int = 0) -> Names | None:
+        """The path of an entry; None if that takes a look at more than `most` entries somewhere."""
+        names = [name]
+        while parent != ROOT_INO:
+            above = self._above.get(parent)
+            if above is None:
+                inode = await self.inode(parent)
+                if inode is None:
+                    return None
+                found = await self.names(inode.parent, (parent,), most)
+                if parent not in found:
+                    return None
+                above = self._above[parent] = (inode.parent, found[parent])
+            parent, name = above
+            names.append(name)
+        return tuple(reversed(names))
+
+    async def path_of(self, ino: int, most: int = 0) -> Names | None:
+        """The path of an inode, by its first name; None if it has none, and as for `path`."""
+        if ino == ROOT_INO:
+            return ()
+        inode = await self.inode(ino)
+        if inode is None:
+            return None
+        names = await self.names(inode.parent, (ino,), most)
+        return await self.path(inode.parent, names[ino], most) if ino in names else None
+
+
+async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) -> Names:
+    """The names of a path, without `..` and without links above what it leads to.
+
+    As in the first of the states that has what is above; as they stand if none has.
+    """
+    names = tuple(split(path))
+    above, last = (names, ()) if names[-1:] == (b"..",) else (names[:-1], names[-1:])
+    for state in states if above else ():
+        try:
+            real = await real_path(TreePaths(session, state.root, {}), b"/" + b"/".join(above))
+        except FsError:
+            continue  # not there yet, or not any more; what cannot be read is told later
+        return (*split(real), *last)
+    return names
+
+
+async def prefetch_path(session: FixedSession, names: Names, states: Iterable[State]) -> None:
+    """Fetch what leads to a path in all of these states; what cannot be had is told later."""
+    roots = dict.fromkeys(state.root for state in states)
+    with contextlib.suppress(FsError):
+        await session.prefetch([*roots])
+    left = iter(roots)
+
+    async def work() -> None:
+        for root in left:
+            with contextlib.suppress(FsError):
+                await TreePaths(session, root, {}).find(names)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(PARALLEL):
+            nursery.start_soon(work)

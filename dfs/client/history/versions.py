@@ -1,0 +1,176 @@
+"""The versions of one path: what happened to it from each kept state to the next.
+
+Goes back in time, state by state, and looks the path up in each: a few tree nodes, most of which
+neighbours share.  Where the path begins, its inode may have stood elsewhere before: that was a
+rename, and the search goes on there.  A state says which sessions wrote since the one before it,
+not which of them wrote this file.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dfs.client.history.tree_paths import FoundInode, Names, TreePaths, prefetch_path
+from dfs.client.session.fixed import FixedSession
+from dfs.client.session.naming import session_start_time
+from dfs.client.states import State
+from dfs.errors import FsError, NotFound
+from dfs.volume import holes
+from dfs.volume.items import DIR, Inode
+
+SEARCH = 20_000  # entries of a directory among which an inode's former name is searched
+
+CREATED, REMOVED, RENAMED, REPLACED = "created", "removed", "renamed", "replaced"
+CHANGED, ATTRIBUTES, OLDEST = "changed", "attributes", "oldest"
+
+
+class PathVersion(NamedTuple):
+    """What a path became between two states."""
+
+    state: State  # the first one that shows it
+    what: tuple[str, ...]  # the words above
+    path: Names  # in that state; of what was removed, its last one
+    inode: Inode | None  # None: it was removed
+    ino: int  # 0: it was removed
+    other: Names | None = None  # RENAMED: where it was before; REMOVED: where it went to, if it did
+    writers: tuple[str, ...] = ()  # sessions that wrote in this time
+
+
+class PathHistory(NamedTuple):
+    """The versions of a path, the newest first."""
+
+    versions: list[PathVersion]
+    lost: bool  # it had another name before, which was not searched for in a large directory
+    unread: int = 0  # states that lack a part of their tree there, and were left out
+
+
+def changes_of(old: Inode, new: Inode) -> tuple[str, ...]:
+    """How an inode became another one: CHANGED its content, or ATTRIBUTES; () if not at all.
+
+    The content of a directory are its names.  Access times do not count.
+    """
+    content = new.mtime != old.mtime or new.size != old.size
+    words = []
+    if content or (new.kind != DIR and new.dataver != old.dataver):
+        words.append(CHANGED)
+    other = new.ctime != old.ctime and new.nlink == old.nlink  # extended attributes, not a link
+    if attributes_of(old) != attributes_of(new) or (not words and other):
+        words.append(ATTRIBUTES)
+    return tuple(words)
+
+
+async def compare_replacement(
+    older: TreePaths, was: FoundInode, newer: TreePaths, found: FoundInode
+) -> str:
+    """How another inode differs that a path leads to now: CHANGED, ATTRIBUTES, or "".
+
+    One that was restored does not, but for its number and ctime.
+    """
+    old, new = was.inode, found.inode
+    if old.kind != new.kind:
+        return CHANGED
+    if new.kind != DIR and (
+        (old.size, old.mtime) != (new.size, new.mtime)
+        or not await _same_data(older, was.ino, newer, found.ino)  # times are set by people, too
+    ):
+        return CHANGED
+    return ATTRIBUTES if attributes_of(old) != attributes_of(new) else ""
+
+
+async def _same_data(older: TreePaths, was: int, newer: TreePaths, found: int) -> bool:
+    after = b""
+    while True:
+        old, new = await older.data(was, after), await newer.data(found, after)
+        if old != new:
+            return False
+        if not old:
+            return True
+        after = old[-1][0]
+
+
+def attributes_of(inode: Inode) -> tuple[int, ...]:
+    """What people set."""
+    return inode.mode, inode.uid, inode.gid, inode.rdev, holes.plain(inode.flags)
+
+
+async def history_of(
+    session: FixedSession, path: Names, past: Sequence[State], *, most: int = SEARCH
+) -> PathHistory:
+    """The versions of a path in states that are given the oldest first; empty if it never was.
+
+    Raises `FsError` if none of them can be read.
+    """
+    hints: dict[int, bytes] = {}
+    versions: list[PathVersion] = []
+    await prefetch_path(session, path, past)
+    newer: TreePaths | None = None
+    found: FoundInode | None = None
+    last, unread = len(past), 0  # the state that `newer` is of; those between that were left out
+    for i in range(len(past) - 1, -1, -1):
+        state = past[i]
+        older = TreePaths(session, state.root, hints)
+        words: tuple[str, ...] = ()
+        other: Names | None = None
+        try:
+            was = await older.find(path)
+            if newer is not None and state.root != past[last].root:
+                words, other, was = await _happened(older, newer, was, found, most)
+        except FsError as e:
+            unread += 1
+            if not isinstance(e.__cause__, NotFound) or unread == len(past):
+                raise
+            continue
+        if words:
+            inode, ino = (found.inode, found.ino) if found else (None, 0)
+            writers = _writers(past[last:])
+            versions.append(PathVersion(past[last], words, path, inode, ino, other, writers))
+        if RENAMED in words:
+            if other is None:
+                return PathHistory(versions, lost=True, unread=unread)
+            path = other
+        newer, found, last = older, was, i
+    if found is not None:
+        versions.append(PathVersion(past[last], (OLDEST,), path, found.inode, found.ino))
+    return PathHistory(versions, lost=False, unread=unread)
+
+
+async def _happened(
+    older: TreePaths, newer: TreePaths, was: FoundInode | None, found: FoundInode | None, most: int
+) -> tuple[tuple[str, ...], Names | None, FoundInode | None]:
+    """What made `found` of what a path `was`; (words, the other place, what it was there)."""
+    if was is not None and found is not None:
+        if was.ino == found.ino:
+            return changes_of(was.inode, found.inode), None, was
+        differs = await compare_replacement(older, was, newer, found)
+        return (REPLACED,) if differs else (), None, was
+    if was is not None:
+        there = await newer.inode(was.ino)
+        moved = there is not None and there.nlink > 0
+        place = await newer.path_of(was.ino, most) if moved else None
+        return (REMOVED,), None if await _leads(older, place, was) else place, was
+    if found is None:
+        return (), None, None
+    old = await older.inode(found.ino)
+    if old is None or not old.nlink:
+        return (CREATED,), None, None
+    place = await older.path_of(found.ino, most)
+    if await _leads(newer, place, found):
+        return (CREATED,), None, None
+    changed = (CHANGED,) if CHANGED in changes_of(old, found.inode) else ()
+    return (RENAMED, *changed), place, FoundInode(found.ino, old)
+
+
+async def _leads(places: TreePaths, path: Names | None, to: FoundInode) -> bool:
+    """Whether a path leads to a file in this state, too: then another name of it came or went."""
+    if path is None or to.inode.kind == DIR or to.inode.nlink < 2:
+        return False
+    there = await places.find(path)
+    return there is not None and there.ino == to.ino
+
+
+def _writers(later: Sequence[State]) -> tuple[str, ...]:
+    """Who wrote before the first of these: a snapshot does not say, the next of history does.
+
+    That one names those who came in between, too: they are left out.
+    """
+    names = next((state.made_by for state in later if not state.name), ())
+    return tuple(name for name in names if session_start_time(name) <= later[0].time)

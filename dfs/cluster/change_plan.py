@@ -1,0 +1,245 @@
+"""Changing who is in a cluster: the edits, and what they would do in numbers and words."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from dfs.base.disk_limits import DiskLevel, DiskLimits
+from dfs.base.hashing import PARTITIONS
+from dfs.cluster.edits import (
+    Add,
+    Drain,
+    Edit,
+    NewNode,
+    Remove,
+    Replace,
+    SetAddress,
+    SetWeight,
+    Undrain,
+    apply_edits,
+    describe,
+    edit_fields,
+    edit_from_fields,
+)
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.cluster.placement import TOLERANCE, achievable, balance
+from dfs.cluster.tables import candidates
+
+__all__ = [
+    "Add",
+    "ChangePlan",
+    "Drain",
+    "Edit",
+    "NewNode",
+    "NodeShare",
+    "Remove",
+    "Replace",
+    "ReplicaSpread",
+    "SetAddress",
+    "SetWeight",
+    "Undrain",
+    "apply_edits",
+    "describe",
+    "edit_fields",
+    "edit_from_fields",
+    "plan",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeShare:
+    """What one node has in one role, before and after."""
+
+    number: int
+    name: str
+    role: str
+    weight: float  # capacity after the change, in the operator's unit
+    before: int  # partitions
+    after: int
+    receive: int  # replicas that it gets and had not
+    move_bytes: int  # estimated size of those
+    deviation: float  # of `after` from the share by weight: 0.1 = 10 % too much; 0.0 if weight 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaSpread:
+    """How a role's table turns out."""
+
+    role: str
+    shared_zone: int  # partitions with two replicas in one zone
+    shared_rack: int
+    shared_host: int
+    moved: float  # replicas that move, as a share of all
+    ideal: float  # the share that would have to move for everybody to get exactly the new share
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePlan:
+    """The outcome of a change that has not begun."""
+
+    map: ClusterMap  # in which it begins
+    shares: tuple[NodeShare, ...]
+    spreads: tuple[ReplicaSpread, ...]  # one per role
+    warnings: tuple[str, ...]  # in words
+
+
+def plan(
+    m: ClusterMap,
+    edits: Sequence[Edit],
+    used: Mapping[tuple[str, int], int],
+    disks: Mapping[tuple[str, int], tuple[int, int]] | None = None,
+) -> ChangePlan:
+    """What the edits would do; `used` is bytes in use by (role, node number), as far as known.
+
+    `disks`: the bytes of their disks and those that are free.  Raises `ConfigError` if the edits
+    cannot be applied.
+    """
+    after = apply_edits(m, edits)
+    shares: list[NodeShare] = []
+    spreads: list[ReplicaSpread] = []
+    warnings: list[str] = []
+    for role, old, new in zip(ROLES, m.tables, after.tables, strict=True):
+        out = after.out(role)
+        members = [x for x in after.nodes if x.weight(role) > 0 and x.number not in out]
+        index = {node.number: i for i, node in enumerate(members)}
+        had = Counter(x for row in old for x in row)
+        gets = Counter(x for row in new for x in row)
+        sizes = {x: used.get((role, x), 0) / had[x] for x in had if (role, x) in used}
+        receive: Counter[int] = Counter()
+        incoming: Counter[int] = Counter()
+        for before, row in zip(old, new, strict=True):
+            if before == row:
+                continue
+            known = [sizes[x] for x in before if x in sizes]
+            size = sum(known) / len(known) if known else 0.0
+            for x in row:
+                if x not in before:
+                    receive[x] += 1
+                    incoming[x] += round(size)
+        seen = candidates(members, role)
+        found = balance(seen, [[index[x] for x in row] for row in new])
+        everybody = {node.number: node for node in (*m.nodes, *after.nodes)}
+        for number in sorted(everybody):
+            node = everybody[number]
+            if node.address(role):
+                shares.append(
+                    NodeShare(
+                        number,
+                        node.name,
+                        role,
+                        node.weight(role),
+                        had[number],
+                        gets[number],
+                        receive[number],
+                        incoming[number],
+                        found.deviation[index[number]] if number in index else 0.0,
+                    )
+                )
+        targets = achievable(seen, after.copies(role))
+        least = sum(
+            max(0.0, targets[i] * PARTITIONS - had[node.number]) for i, node in enumerate(members)
+        )
+        copies = PARTITIONS * after.copies(role)
+        spreads.append(
+            ReplicaSpread(
+                role,
+                found.shared_zone,
+                found.shared_rack,
+                found.shared_host,
+                receive.total() / copies,
+                least / copies,
+            )
+        )
+        warnings += _uneven(role, members, [found.deviation[i] for i in range(len(members))])
+        warnings += _few_zones(role, members, m.n)
+        warnings += _without_quorum(m, after, role)
+    warnings += _without_room(shares, disks or {})
+    warnings += _liars(after.nodes)
+    return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings))
+
+
+def _uneven(
+    role: str, members: Sequence[ClusterNode], deviations: Sequence[float]
+) -> Iterable[str]:
+    """Zones that get more than their weight, because others are too small to take turns."""
+    zones: dict[str, list[float]] = {}
+    for node, deviation in zip(members, deviations, strict=True):
+        zones.setdefault(node.zone, []).append(deviation)
+    for zone, found in sorted(zones.items()):
+        worst = max(found, key=abs)
+        if abs(worst) > 2 * TOLERANCE:
+            much = "more" if worst > 0 else "less"
+            yield (
+                f"zone {zone}: its {role} nodes get up to {abs(worst):.0%} {much} than their"
+                " weight, because replicas must be in different zones: give the zones equal total"
+                " weights"
+            )
+
+
+def _few_zones(role: str, members: Sequence[ClusterNode], copies: int) -> Iterable[str]:
+    zones = sorted({node.zone for node in members})
+    if len(zones) < copies:
+        yield (
+            f"{copies} {role} replicas but {len(zones)} zone{'s' * (len(zones) != 1)}"
+            f" ({', '.join(zones)}): some replicas share a zone and become unavailable together if"
+            " it fails"
+        )
+
+
+def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str]:
+    """Partitions that depend on the nodes that leave."""
+    staying = {node.number for node in after.nodes}
+    if after.transition is not None:
+        staying -= set(after.transition.leaving)
+    gone = [node.name for node in m.nodes if node.number not in staying]
+    needed = min(max(m.params.w, m.params.r, m.n // 2 + 1), m.copies(role))
+    rows = m.tables[ROLES.index(role)]
+    weak = sum(sum(x in staying for x in row) < needed for row in rows)
+    none = sum(not any(x in staying for x in row) for row in rows)
+    if weak:
+        yield (
+            f"{weak} {role} partitions have fewer than {needed} replicas without"
+            f" {', '.join(gone)}{f', {none} of them none at all' if none else ''}: keep these"
+            " nodes running until the change is complete, or remove fewer at a time"
+        )
+
+
+def _without_room(
+    shares: Iterable[NodeShare], disks: Mapping[tuple[str, int], tuple[int, int]]
+) -> Iterable[str]:
+    """Nodes that would take nothing more before they have all that is to move there."""
+    for share in shares:
+        total, free = disks.get((share.role, share.number), (0, 0))
+        left = max(0, free - share.move_bytes)
+        if share.move_bytes and DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
+            yield (
+                f"{share.name} lacks free space for the {share.role} data that would move there,"
+                " and no other change can begin until that data has moved: delete data, or add a"
+                " node first"
+            )
+
+
+def _liars(nodes: Sequence[ClusterNode]) -> Iterable[str]:
+    """Nodes on one machine that are said to be in different zones or racks."""
+    machines: dict[str, list[ClusterNode]] = {}
+    for node in nodes:
+        for machine in sorted({node.host, *filter(None, map(_machine, _addresses(node)))}):
+            machines.setdefault(machine, []).append(node)
+    told = set()
+    for machine, found in sorted(machines.items()):
+        names = tuple(node.name for node in found)
+        if len({(node.zone, node.rack) for node in found}) > 1 and names not in told:
+            told.add(names)
+            yield (
+                f"nodes {', '.join(names)} are on the same host {machine} but have different zones"
+                " or racks: their replicas are lost together if that host fails"
+            )
+
+
+def _addresses(node: ClusterNode) -> list[str]:
+    return [a for role in ROLES if (a := node.address(role))]
+
+
+def _machine(address: str) -> str:
+    """The host part of a TCP address; "" for a local socket, which says nothing."""
+    return address.removeprefix("tcp://").rpartition(":")[0] if "tcp://" in address else ""

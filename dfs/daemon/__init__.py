@@ -1,0 +1,1 @@
+"""What both daemons share: life cycle, data directory, background workers and metrics."""

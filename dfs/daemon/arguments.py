@@ -1,0 +1,134 @@
+"""The command line of a daemon, and what `dfs.toml` says in its place."""
+
+import argparse
+import os
+from pathlib import Path
+
+from dfs.auth.local_trust import VARIABLE, LocalTrust
+from dfs.cluster.address import is_address
+from dfs.daemon.datadir import PROGRAMS
+from dfs.daemon.metrics import parse_listen
+from dfs.errors import ConfigError
+from dfs.system.configfile import (
+    DAEMON,
+    Check,
+    check_absolute_path,
+    find,
+    format_value,
+    one_of,
+    raise_problems,
+    switch,
+    text,
+)
+
+LEVELS = ("debug", "info", "warning", "error")
+USERS = "local-users"
+
+
+def _address(text: str) -> None:
+    if not is_address(text):
+        raise ConfigError(f"must be tcp://HOST:PORT or unix:///PATH, not {format_value(text)}")
+
+
+# All options but those that say which daemon it is (--data, --map) and where the file is.
+OPTIONS: dict[str, Check] = {
+    "listen": text("listen", _address),
+    "insecure-listen-any": switch("insecure-listen-any"),
+    USERS: text(USERS, LocalTrust.of, many=","),
+    "metrics": text("metrics", parse_listen),
+    "audit": text("audit", check_absolute_path),
+    "audit-opens": switch("audit-opens"),
+    "log-level": text("log-level", one_of(*LEVELS)),
+}
+
+
+def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
+    """Options of the command line, else of the environment, else of the file.
+
+    Raises `ConfigError` for what is wrong in the file.
+    """
+    parser = make_parser(role)
+    given = parser.parse_args(argv)
+    file = find(given.map, given.config)
+    if file is None:
+        return given
+    words: dict[str, str] = {}
+    for table in (DAEMON, PROGRAMS[role]):
+        found, wrong = file.as_arguments(table, OPTIONS)
+        raise_problems(wrong)
+        words.update(found)
+    if os.environ.get(VARIABLE):
+        words.pop(USERS, None)
+    # of two words that say the same the last one counts
+    before = parser.parse_args([*words.values(), f"--data={given.data}"])
+    return parser.parse_args(argv, before)
+
+
+def make_parser(role: str) -> argparse.ArgumentParser:
+    """The command line of the daemon of `role`."""
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {PROGRAMS[role]}",
+        description=f"The {role} daemon of a dfs node.",
+    )
+    parser.add_argument(
+        "--data",
+        type=Path,
+        required=True,
+        metavar="DIR",
+        help="data directory, which contains the MARKER file",
+    )
+    parser.add_argument(
+        "--map",
+        type=Path,
+        metavar="FILE",
+        help="cluster map file; the daemon uses this file or DIR/map, whichever is newer",
+    )
+    parser.add_argument(
+        "--config",
+        metavar="FILE",
+        help="configuration file (default: $DFS_CONFIG, or dfs.toml beside the map)",
+    )
+    parser.add_argument(
+        "--listen",
+        metavar="ADDRESS",
+        help="listen on this address instead of the address in the cluster map",
+    )
+    parser.add_argument(
+        "--insecure-listen-any",
+        action=argparse.BooleanOptionalAction,
+        default=False,
+        help="allow a non-loopback address without authentication",
+    )
+    parser.add_argument(
+        "--local-users",
+        metavar="USERS",
+        help=(
+            "local users that may connect over loopback, in addition to root and the daemon's own"
+            " user: comma-separated names, UIDs and @groups, or any (the default with"
+            f" --insecure-listen-any and no credential); can also be set with {VARIABLE}"
+        ),
+    )
+    parser.add_argument(
+        "--metrics",
+        metavar="[HOST:]PORT",
+        help="serve Prometheus metrics and /healthz on this address (without HOST: loopback only)",
+    )
+    parser.add_argument(
+        "--audit",
+        type=Path,
+        metavar="FILE",
+        help=(
+            "append one JSON line to this file for each change to volumes, users, the cluster map"
+            " or the cluster's keys, and for each refused request"
+        ),
+    )
+    parser.add_argument(
+        "--audit-opens",
+        action=argparse.BooleanOptionalAction,
+        default=False,
+        help="also record in the audit log which client opens which volume",
+    )
+    parser.add_argument(
+        "--log-level", default="info", choices=LEVELS, help="lowest level of the messages to log"
+    )
+    return parser

@@ -1,0 +1,70 @@
+"""What a daemon does while a running cluster is given credentials: `auth.key` and what follows.
+
+Each daemon makes a key of its own and is given a certificate.  It starts again then, and takes both
+encrypted and plain connections until it is told that plain ones are over (`Credential.lenient`).
+"""
+
+from typing import Any
+
+import trio
+
+from dfs.auth import authority
+from dfs.auth.credentials import FILE, LENIENT
+from dfs.env import Disk, Handler, Reply, RequestContext, Rpc
+from dfs.errors import AlreadyExists, ConfigError
+
+_KEY = "credential.key"  # until its certificate comes
+
+
+def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
+    """For a daemon over its data directory."""
+
+    async def key(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        if disk.exists(FILE):
+            raise AlreadyExists("this daemon already has a credential")
+        private, public = await trio.to_thread.run_sync(authority.new_key)
+        disk.write_atomic(_KEY, private)
+        return (public,), b""
+
+    def adopt(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        if disk.exists(FILE) or not disk.exists(_KEY):
+            raise AlreadyExists(
+                "this daemon already has a credential, or no key was requested from it"
+            )
+        file = disk.open(_KEY)
+        private = bytes(file.pread(file.size(), 0))
+        file.close()
+        disk.write_atomic(LENIENT, b"Plain connections are taken as long as this file is here.\n")
+        disk.write_atomic(FILE, private + args[0])  # the daemon starts again when it sees this
+        disk.unlink(_KEY)
+        return (), b""
+
+    def keep(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        if not disk.exists(FILE):
+            raise ConfigError(
+                "a daemon without a credential cannot store the certificate authority"
+            )
+        disk.write_atomic(authority.FILE, args[0])
+        return (), b""
+
+    def plain(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return (tuple(sorted(getattr(rpc, "plain", set)())),), b""
+
+    def strict(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        if disk.exists(LENIENT):
+            disk.unlink(LENIENT)
+        return (), b""
+
+    return {
+        "auth.key": key,
+        "auth.adopt": adopt,
+        "auth.keep": keep,
+        "auth.plain": plain,
+        "auth.strict": strict,
+    }
+
+
+def is_lenient(rpc: Rpc) -> bool | None:
+    """Whether plain connections are taken beside encrypted ones; None: there are no others."""
+    credential = getattr(rpc, "credential", None)
+    return None if credential is None else credential.lenient

@@ -1,0 +1,115 @@
+"""Data directories of a node: how they are laid out, and the marker that says whose they are.
+
+A node's data directory carries a file `MARKER`.  A daemon that finds none, or another node's,
+refuses to start: an unmounted disk, a mixed-up volume or a directory of another cluster would
+otherwise look like an empty node, and an empty node that votes is how acknowledged data gets lost.
+"""
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from dfs.cluster.forks import GUIDE
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
+from dfs.disk.real import RealDisk
+from dfs.errors import ConfigError, DfsError, WrongVersion
+
+MARKER = "MARKER"
+RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
+AMNESIA = (
+    "A node that has served must not start with an empty directory, because it would vote without"
+    " its earlier Paxos promises: mount its disk, or replace it with `dfs cluster node replace`"
+    " while a majority of the nodes is running. If most nodes are lost, run `dfs cluster recover`"
+    f" on a surviving node ({GUIDE}). Use `dfs node format` only for a node that has never served"
+)
+_EMPTY_CHUNKSERVER = (
+    "If the disk is lost, the chunkserver can start empty and fetch its replicas again: follow"
+    ' "Replacing a failed disk" in docs/operations.md'
+)
+FORMAT = 1
+DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
+# a file system's own, and what `format_directory` leaves if it is killed
+_NO_DATA = {"lost+found", "map", *(f"{name}.tmp" for name in ("map", MARKER))}
+PROGRAMS = {METADATA: "metadata", CHUNK: "chunkserver"}  # role -> `python -m` name
+
+
+@dataclass(frozen=True, slots=True)
+class DirectoryMarker:
+    """Whose data directory this is."""
+
+    cluster_id: str  # hex
+    node_id: str  # hex
+    number: int
+    role: str
+    format: int = FORMAT
+
+    @classmethod
+    def of(cls, cluster_id: bytes, node: ClusterNode, role: str) -> "DirectoryMarker":
+        """The marker that `node` must find in its directory for `role`."""
+        return cls(cluster_id.hex(), node.node_id.hex(), node.number, role)
+
+
+def read_marker(directory: Path, role: str) -> DirectoryMarker:
+    """The marker of a directory that must be one of `role`; raises `ConfigError`."""
+    path = directory / MARKER
+    try:
+        text = path.read_text()
+    except FileNotFoundError:
+        raise ConfigError(
+            f"{directory} is not a dfs data directory (no {MARKER} file): is its disk mounted?"
+            f" {AMNESIA if role == METADATA else _EMPTY_CHUNKSERVER}"
+        ) from None
+    except OSError as e:
+        raise ConfigError(f"cannot read {path}: {e.strerror}") from e
+    try:
+        marker = DirectoryMarker(**json.loads(text))
+    except (ValueError, TypeError) as e:
+        raise ConfigError(f"{path} is damaged ({e}): restore it, do not format over data") from e
+    if marker.format != FORMAT:
+        raise ConfigError(
+            f"{directory} has format {marker.format}, but this program reads format {FORMAT}:"
+            " upgrade dfs"
+        )
+    if marker.role != role:
+        raise ConfigError(f"{directory} is a data directory for {marker.role}, not for {role}")
+    return marker
+
+
+def read_map(path: Path) -> ClusterMap:
+    """The cluster map in a file; raises `ConfigError` naming it, `FileNotFoundError`."""
+    try:
+        return ClusterMap.decode(path.read_bytes())
+    except FileNotFoundError:
+        raise
+    except OSError as e:
+        raise ConfigError(f"cannot read the cluster map {path}: {e.strerror}") from e
+    except WrongVersion as e:
+        raise ConfigError(f"cannot read the cluster map {path}: {e}") from e
+    except DfsError as e:
+        raise ConfigError(
+            f"the cluster map {path} is damaged ({e}): copy it from another node"
+        ) from e
+
+
+def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes = b"") -> bool:
+    """Make a data directory, with a map if given; False if it is there with the same marker.
+
+    The marker comes last, so that who is killed here begins again.  Raises `ConfigError` if the
+    directory belongs to somebody else or holds files without a marker.
+    """
+    if (directory / MARKER).exists():
+        found = read_marker(directory, marker.role)
+        if found != marker:
+            raise ConfigError(
+                f"{directory} belongs to node {found.number} ({found.node_id}) of cluster "
+                f"{found.cluster_id}, not to node {marker.number} of {marker.cluster_id}"
+            )
+        return False
+    directory.mkdir(parents=True, exist_ok=True)
+    if any(entry.name not in _NO_DATA for entry in directory.iterdir()):
+        raise ConfigError(f"{directory} is not empty and has no {MARKER} file: refusing to use it")
+    directory.chmod(0o700)
+    if first_map:
+        RealDisk(directory).write_atomic("map", first_map)
+    RealDisk(directory).write_atomic(MARKER, json.dumps(asdict(marker), indent=1).encode() + b"\n")
+    return True

@@ -1,0 +1,452 @@
+"""What every daemon of a node does around its service: arguments, checks, map, logs, signals.
+
+`main` is the whole life of a process: read the marker, take the lock, load the newest map, bind the
+environment to the kernel, run the service until SIGTERM or SIGINT, and leave with status 0, or with
+status 1 and one line that says what is wrong and what to do.
+"""
+
+import argparse
+import contextlib
+import faulthandler
+import logging
+import os
+import resource
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from random import SystemRandom
+from typing import NoReturn, Protocol
+
+import trio
+
+from dfs.auth.audit import AuditLog
+from dfs.auth.credentials import FILE as CREDENTIAL_FILE
+from dfs.auth.credentials import LENIENT, Credential, revocation_reason
+from dfs.auth.credentials import VARIABLE as CREDENTIAL
+from dfs.auth.local_trust import EVERYBODY, VARIABLE, LocalTrust
+from dfs.base.clock import SystemClock
+from dfs.cluster.address import is_address, is_local
+from dfs.cluster.eras import era_of
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon.arguments import parse_arguments
+from dfs.daemon.datadir import (
+    MARKER,
+    PROGRAMS,
+    RECOVERED_MAP,
+    DirectoryMarker,
+    read_map,
+    read_marker,
+)
+from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.metrics import MetricsPage, MetricsServer, measure_disk, measure_rpc, parse_listen
+from dfs.disk.real import RealDisk
+from dfs.env import Disk, Env
+from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
+from dfs.rpc.endpoint import RpcEndpoint
+from dfs.rpc.grant_cache import GrantCache
+from dfs.rpc.mapkeeper import MapKeeper
+from dfs.system import timeslice
+from dfs.system.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.interrupt import is_interrupt
+from dfs.system.logs import start_logging
+from dfs.system.poller import current_poller
+from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.systemd import ALIVE, READY, SOCKET, STOPPING, notify, status, watchdog
+from dfs.system.usertext import trim_environment
+
+log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
+
+NOTIFY_INTERVAL = 5.0  # seconds between looks at what `systemctl status` shows
+FORK = "fork"  # in the data directory: what was said when two maps of one epoch were met
+
+
+class DaemonService(Protocol):
+    """A node of one role, as `dfs.metadata.node` and `dfs.chunkserver.service` implement it."""
+
+    async def run(
+        self, address: str, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled; report the bound address once it serves."""
+        ...
+
+    metrics_address: str  # HOST:PORT of our metrics, for `node.status`; set once they are served
+
+    def measure(self, page: MetricsPage) -> None:
+        """Write the numbers of now into a page of metrics."""
+        ...
+
+    health: Health
+
+
+MakeService = Callable[[Env, int, MapKeeper], DaemonService]
+
+
+class RestartRequired(DfsError):
+    """What this daemon has begun with is not so any more: its address, or its credential."""
+
+
+def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoReturn:
+    """Run the daemon of `role`; never returns."""
+    faulthandler.enable()
+    trim_environment()
+    # The daemon adds to its environment for its worker processes.  A restart must decide anew.
+    environment = dict(os.environ)
+    program = f"dfs {PROGRAMS[role]}"
+    try:
+        args = parse_arguments(role, argv)
+    except ConfigError as e:
+        sys.stderr.write(f"{program}: {e}\n")
+        sys.exit(1)
+    start_logging(args.log_level)
+    try:
+        _run(role, make, args)
+    except BaseException as e:
+        if is_interrupt(e):  # before it could stop in order
+            raise
+        if any(isinstance(leaf, RestartRequired) for leaf in leaves(e)):
+            log.info(
+                "%s", next(str(leaf) for leaf in leaves(e) if isinstance(leaf, RestartRequired))
+            )
+            again = [sys.executable, *sys.orig_argv[1:]]
+            os.execve(sys.executable, again, environment)  # noqa: S606 - ourselves
+        lines = {str(leaf) for leaf in leaves(e) if isinstance(leaf, DfsError)}
+        if not lines or any(not isinstance(leaf, DfsError) for leaf in leaves(e)):
+            log.exception("stopped by an unexpected error")
+        for line in sorted(lines) or [f"internal error, see above: {e!r}"]:
+            sys.stderr.write(f"{program}: {line}\n")
+        sys.exit(1)
+    sys.exit(0)
+
+
+def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
+    marker = read_marker(args.data, role)
+    disk = RealDisk(args.data)
+    disk.lock()
+    try:
+        cluster = load_map(disk, args.map, marker)
+        node = cluster.node(marker.number)
+        address = args.listen or node.address(role)
+        credential = find_credential(args.data)
+        check_address(address, insecure=args.insecure_listen_any or credential is not None)
+        metrics = parse_listen(args.metrics) if args.metrics else None
+        _raise_file_limit()
+        tune_allocator()
+        timeslice.set_timeslice(timeslice.SHORT)
+        service = _Service(
+            role,
+            make,
+            marker.number,
+            address,
+            args.insecure_listen_any,
+            metrics,
+            node.address(role),
+            choose_trust(args, credential),
+            credential,
+            AuditLog(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
+        )
+        try:
+            trio.run(service.run, disk, cluster)
+        except BaseException as e:
+            if failures := sorted({str(x) for x in leaves(e) if isinstance(x, StoreFailed)}):
+                save_exit_reason(disk, SystemClock(), "; ".join(failures))
+            raise
+    finally:
+        disk.close()
+
+
+@dataclass(frozen=True, slots=True)
+class _Service:
+    """What to run, and where it is to listen."""
+
+    role: str
+    make: MakeService
+    number: int
+    address: str
+    insecure: bool
+    metrics: tuple[str, int] | None
+    known_as: str  # the map's address for it, which may be another one
+    trust: LocalTrust
+    credential: Credential | None
+    audit: AuditLog | None
+
+    async def run(self, disk: RealDisk, cluster: ClusterMap) -> None:
+        await current_poller().enable()
+        clock, random = SystemClock(), SystemRandom()
+        endpoint = RpcEndpoint(
+            cluster_id=cluster.cluster_id,
+            name=f"{cluster.node(self.number).name}/{self.role}",
+            clock=clock,
+            random=random,
+            epoch=lambda: keeper.current.epoch,
+            insecure=self.insecure,
+            trust=self.trust,
+            credential=self.credential,
+            audit=self.audit,
+            welcome=lambda peer: revocation_reason(keeper.current, peer),
+        )
+        keeper = MapKeeper(
+            cluster,
+            save=lambda data: disk.write_atomic("map", data),
+            rpc=endpoint,
+            clock=clock,
+            random=random,
+            own=self.address,
+            alarm=read_fork_alarm(disk),
+            note=lambda text: disk.write_atomic(FORK, text.encode()),
+        )
+        endpoint.users = users = GrantCache(endpoint, keeper, clock, random)
+        async with WorkerProcesses() as processes:
+            env = Env(clock, disk, endpoint, processes, random)
+            service = self.make(env, self.number, keeper)
+            async with trio.open_nursery() as outer:
+                # Signals first and the endpoint before what uses it: it ends last, so that a node
+                # that stops can still say good-bye, in whatever state of its start it is.
+                scope = trio.CancelScope()
+                await outer.start(_cancel_on_signal, scope)
+                self._introduce(cluster)
+                await outer.start(endpoint.run)
+                outer.start_soon(_review, keeper, endpoint)
+                outer.start_soon(users.run, endpoint.connected, endpoint.review)
+                outer.start_soon(processes.tidy)
+                with scope:
+                    await self._serve(env, disk, keeper, service)
+                outer.cancel_scope.cancel()
+        log.info("stopped")
+
+    async def _follow(self, keeper: MapKeeper) -> None:
+        """Raise `ConfigError` once the map says that this node is no member any more; `RestartRequired`."""
+        node_id = keeper().node(self.number).node_id
+        era = era_of(keeper().epoch)
+        while True:
+            check_not_removed(keeper.current, node_id)
+            if self.role == METADATA and era_of(keeper.current.epoch) > era:
+                raise RestartRequired(
+                    "the cluster went through a forced recovery: restarting to rejoin it"
+                )
+            self._check_address(keeper.current)
+            await keeper.wait_for(keeper.current.epoch + 1)
+
+    async def _follow_files(self, data: Path) -> None:
+        """Raise `RestartRequired` once the credential or its use changes, or a recovery is ordered."""
+        before = _signature(data)
+        while True:
+            await trio.sleep(1)
+            if _signature(data) != before:
+                raise RestartRequired("the credential has changed: restarting to use it")
+            if await trio.Path(data / RECOVERED_MAP).exists():
+                raise RestartRequired("a forced recovery was ordered: restarting to carry it out")
+
+    def _check_address(self, cluster: ClusterMap) -> None:
+        address = cluster.node(self.number).address(self.role)
+        if address != self.known_as:
+            raise RestartRequired(
+                f"the cluster map of epoch {cluster.epoch} assigns the address {address}:"
+                " restarting to listen there"
+            )
+
+    async def _look_for_address(self, keeper: MapKeeper) -> None:
+        """Raise `RestartRequired` if this node got another address while it was down: the others know."""
+        with contextlib.suppress(Busy):  # there is no newer map
+            await keeper.catch_up(keeper.current.epoch + 1)
+        self._check_address(keeper.current)
+
+    def _introduce(self, cluster: ClusterMap) -> None:
+        log.info(
+            "node %s (%s) of cluster %s, map epoch %d",
+            cluster.node(self.number).name,
+            self.role,
+            cluster.cluster_id.hex(),
+            cluster.epoch,
+        )
+
+    async def _serve(
+        self, env: Env, disk: RealDisk, keeper: MapKeeper, service: DaemonService
+    ) -> None:
+        """Run the service and what belongs to it, until cancelled."""
+        service.health.exit_reason = read_exit_reason(disk, env.clock)
+        serving = False
+        async with trio.open_nursery() as nursery:
+            if self.metrics is not None:  # first, so that it can tell what a start is waiting for
+
+                def measure(page: MetricsPage) -> None:
+                    _measure(service if serving else None, env, disk, page)
+
+                server = MetricsServer(measure, lambda: str(service.health))
+                service.metrics_address = await nursery.start(server.run, *self.metrics)
+                log.info("metrics at http://%s/metrics", server.address)
+            nursery.start_soon(_tell, service)
+            nursery.start_soon(keeper.poll)
+            nursery.start_soon(trim_heap_periodically)
+            nursery.start_soon(self._follow, keeper)
+            nursery.start_soon(self._follow_files, Path(disk.path()))
+            try:
+                bound = await nursery.start(service.run, self.address)
+            except BaseException as e:
+                refused = [leaf for leaf in leaves(e) if isinstance(leaf, ConfigError)]
+                if any(isinstance(leaf.__cause__, OSError) for leaf in refused):
+                    await self._look_for_address(keeper)
+                raise
+            serving = True
+            freeze_startup_objects()
+            log.info("serving %s", bound)
+            notify(READY)
+
+
+async def _tell(service: DaemonService) -> None:
+    """Tell systemd how the daemon is, and that this loop lives, until cancelled."""
+    if SOCKET not in os.environ:
+        return
+    said = None
+    pause = min(NOTIFY_INTERVAL, watchdog() / 3 or NOTIFY_INTERVAL)
+    while True:
+        if said != (said := str(service.health) or "serving"):
+            notify(ALIVE, status(said))
+        else:
+            notify(ALIVE)
+        await trio.sleep(pause)
+
+
+async def _review(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:
+    """Refuse nodes once they are removed; until cancelled."""
+    while True:
+        await keeper.wait_for(keeper.current.epoch + 1)
+        endpoint.review()
+
+
+def _measure(service: DaemonService | None, env: Env, disk: RealDisk, page: MetricsPage) -> None:
+    """`service` is None until it serves."""
+    if service is not None:
+        service.measure(page)
+    measure_disk(page, disk.usage(), disk.statistics())
+    if isinstance(env.rpc, RpcEndpoint):
+        measure_rpc(page, env.rpc.statistics())
+
+
+async def _cancel_on_signal(
+    scope: trio.CancelScope,
+    *,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+        task_status.started()
+        async for number in signals:
+            log.info("stopping: %s", signal.Signals(number).name)
+            notify(STOPPING)
+            scope.cancel()
+            return
+
+
+def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> ClusterMap:
+    """The newest map of the daemon's own copy (`map` in its directory) and the file it was given.
+
+    A map left by `dfs cluster recover` counts as well.
+    Keeps the result as its own copy.  Raises `ConfigError` when there is none, when it is another
+    cluster's, when the two contradict each other, or when this node is not in it.
+    """
+    data = Path(disk.path())
+    own = data / "map"
+    places = (own, seed, data / RECOVERED_MAP)
+    paths = [path for path in places if path is not None and path.exists()]
+    found = [read_map(path) for path in paths]
+    if not found:
+        raise ConfigError(f"no cluster map: neither {own} nor {seed or 'a file given by --map'}")
+    for path, m in zip(paths, found, strict=True):
+        if m.cluster_id.hex() != marker.cluster_id:
+            raise ConfigError(
+                f"the map in {path} belongs to cluster {m.cluster_id.hex()}, but {data} belongs to"
+                f" {marker.cluster_id}: use the map of the data directory's cluster"
+            )
+    newest = max(found, key=lambda m: m.epoch)
+    if any(m.epoch == newest.epoch and m != newest for m in found):
+        raise ConfigError(
+            f"{own} and {seed} are different maps of epoch {newest.epoch}: "
+            "find out which one the other nodes have and remove the other"
+        )
+    check_not_removed(newest, bytes.fromhex(marker.node_id))
+    node = newest.node(marker.number)
+    if node.node_id.hex() != marker.node_id:
+        raise ConfigError(
+            f"{data} was made for node id {marker.node_id}, but in the map node {node.number} "
+            f"has id {node.node_id.hex()}: this disk belongs to another incarnation of the node"
+        )
+    if not node.address(marker.role):
+        raise ConfigError(f"node {node.name} has no role {marker.role} in the map")
+    if not own.exists() or own.read_bytes() != newest.encode():
+        disk.write_atomic("map", newest.encode())
+    if disk.exists(RECOVERED_MAP):
+        disk.unlink(FORK)  # the operator has chosen this side
+        disk.unlink(RECOVERED_MAP)
+    return newest
+
+
+def read_fork_alarm(disk: Disk) -> str:
+    """What a former run noted about a fork of the map; "" if it met none."""
+    if not disk.exists(FORK):
+        return ""
+    file = disk.open(FORK)
+    try:
+        return file.pread(file.size(), 0).decode(errors="replace") or "the cluster map is forked"
+    finally:
+        file.close()
+
+
+def check_not_removed(cluster: ClusterMap, node_id: bytes) -> None:
+    """Raise `ConfigError` if the map bans the node."""
+    for number, banned in cluster.removed:
+        if banned == node_id:
+            raise ConfigError(
+                f"node {number} (id {node_id.hex()}) was removed from the cluster permanently, in"
+                f" epoch {cluster.epoch} or earlier: its data directory is no longer needed. To"
+                " use the machine again, format an empty directory and add it as a new node"
+            )
+
+
+def find_credential(data: Path) -> Credential | None:
+    """What a daemon shows to other machines; its worker processes then do the same."""
+    credential = Credential.beside(data / MARKER)
+    if credential is not None and credential.path is not None:
+        os.environ[CREDENTIAL] = str(credential.path.absolute())
+    return credential
+
+
+def _signature(data: Path) -> tuple[int, bool]:
+    file = data / CREDENTIAL_FILE
+    return file.stat().st_mtime_ns if file.exists() else 0, (data / LENIENT).exists()
+
+
+def check_address(address: str, *, insecure: bool) -> None:
+    """Refuse to listen where strangers can connect, unless there are credentials to ask for."""
+    if not is_address(address):
+        raise ConfigError(
+            f"{address!r} is not a valid address: write tcp://HOST:PORT or unix:///PATH"
+        )
+    if not insecure and not is_local(address):
+        raise ConfigError(
+            f"refusing to listen on {address}: without credentials, any client that can connect"
+            " can read and write all data. Join with an invitation (`dfs cluster invite`), use a"
+            " loopback address, or pass --insecure-listen-any on a trusted network"
+        )
+
+
+def choose_trust(args: argparse.Namespace, credential: Credential | None = None) -> LocalTrust:
+    """Which users of this machine the daemon trusts; its worker processes then do the same.
+
+    By default it trusts all of them only if it admits every other machine as well.  A daemon that
+    requires credentials must not: a proxy on loopback would let in clients that have none.
+    """
+    users = args.local_users
+    if users is None:
+        open_to_all = args.insecure_listen_any and (credential is None or credential.lenient)
+        users = os.environ.get(VARIABLE) or (EVERYBODY if open_to_all else "")
+    owner = args.data.stat().st_uid  # who may change the data as it is
+    os.environ[VARIABLE] = f"{users},{owner}"
+    return LocalTrust.of_environment()
+
+
+def _raise_file_limit() -> None:
+    """Use as many open files as the system lets us: segments, tables and connections need them."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,0 +1,1 @@
+"""Durable local storage: the real disk, group commit and small state files."""

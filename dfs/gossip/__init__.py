@@ -1,0 +1,1 @@
+"""Failure detection by SWIM with Lifeguard, as a sans-IO state machine."""

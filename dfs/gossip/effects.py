@@ -1,0 +1,86 @@
+"""What comes out of `dfs.gossip.swim.Swim`: effects, and members as they are known."""
+
+from typing import NamedTuple
+
+from dfs.gossip.member_table import Member
+from dfs.gossip.messages import ALIVE, STATUSES, Message, Vitals, key_number, key_role
+
+
+class LocalVitals(NamedTuple):
+    """What a member tells about itself."""
+
+    epoch: int
+    digest: bytes  # 32 bytes, of the cluster map
+    total: int  # bytes of disk
+    free: int  # bytes
+    load: float
+
+
+class MemberSnapshot(NamedTuple):
+    """One member as it is known here at one moment."""
+
+    key: int
+    number: int
+    role: str
+    node_id: bytes
+    address: str
+    status: str  # "alive", "suspect", "dead", "left"; "unknown" = named by the map, never heard of
+    boot: int
+    incarnation: int
+    since: float  # monotonic seconds of the last change of status or boot
+    vitals: Vitals | None
+
+
+class SendGossip(NamedTuple):
+    """Effect: send the message, at most once."""
+
+    address: str
+    message: Message
+
+
+class MemberChanged(NamedTuple):
+    """Effect: a member's status changed, or it started again (the statuses may then be equal)."""
+
+    member: MemberSnapshot
+    old: str
+    new: str
+
+
+class OtherMapSeen(NamedTuple):
+    """Effect: a member has a newer map than we, or another one of the same epoch."""
+
+    address: str
+    epoch: int
+    digest: bytes
+
+
+class DuplicateNodeSeen(NamedTuple):
+    """Effect: another process has this identity; this one must stop."""
+
+    reason: str
+
+
+Effect = SendGossip | MemberChanged | OtherMapSeen | DuplicateNodeSeen
+
+
+def status_of(member: Member) -> str:
+    """How a member is, in a word; see `MemberSnapshot.status`."""
+    claim = member.claim
+    return "unknown" if claim.boot == 0 and claim.status == ALIVE else STATUSES[claim.status]
+
+
+def snapshot_of(member: Member) -> MemberSnapshot:
+    """What is known of a member now."""
+    claim = member.claim
+    return MemberSnapshot(
+        claim.key,
+        key_number(claim.key),
+        key_role(claim.key),
+        claim.node_id,
+        claim.address,
+        status_of(member),
+        claim.boot,
+        claim.incarnation,
+        member.since,
+        member.vitals,
+    )

@@ -1,0 +1,110 @@
+"""`GrantCache`: what a daemon knows of the users that are connected to it."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import trio
+
+from dfs.auth.grants import PREFIX, Grants, merge_siblings
+from dfs.base.clock import Clock
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.cluster.map import ClusterMap
+from dfs.env import Rpc
+from dfs.errors import DfsError, Forbidden, Unreachable
+
+log = logging.getLogger(__name__)
+
+FRESH = 10.0  # seconds after which a record is read again
+TIMEOUT = 2.0  # seconds metadata nodes are given: who connects waits for 3
+HEAD_START = 0.3  # seconds after which the next is asked as well: who comes waits for the answer
+UNKNOWN = "unknown user"  # in the details of an error: the node is there, others are not
+
+
+class GrantCache:
+    """Records of users, read by quorum through any metadata node.
+
+    While no quorum answers, what was known goes on: who was let in works on, others wait outside.
+    """
+
+    def __init__(
+        self, rpc: Rpc, get_map: Callable[[], ClusterMap], clock: Clock, random: Random
+    ) -> None:
+        """Know nobody."""
+        self._rpc = rpc
+        self._get_map = get_map
+        self._clock = clock
+        self._random = random
+        self._known: dict[str, Grants | None] = {}
+
+    async def find(self, name: str) -> None:
+        """Learn of a user who comes; raises `Unreachable` when nobody can tell."""
+        self._known[name] = await self._read(name)
+
+    def granted(self, who: str) -> Grants:
+        """What the holder of a credential, `NAME/ID`, may do; raises `Forbidden`."""
+        name, _, credential = who.rpartition("/")
+        grants = self._known.get(name)
+        if grants is None or grants.credential.hex() != credential:
+            raise Forbidden(f"the credential of user {name} is no longer valid")
+        if 0 < grants.until < self._clock.time_ns():
+            raise Forbidden(f"the grants of user {name} have expired")
+        return grants
+
+    async def run(self, connected: Callable[[], set[str]], changed: Callable[[], None]) -> None:
+        """Read the records of those who are `connected` again and again; until cancelled."""
+        while True:
+            await trio.sleep(FRESH * self._random.uniform(0.75, 1.0))
+            names = {who.rpartition("/")[0] for who in connected()}
+            self._known = {name: grants for name, grants in self._known.items() if name in names}
+            for name in names:
+                try:
+                    self._known[name] = await self._read(name)
+                except DfsError as e:
+                    log.info(
+                        "cannot refresh the grants of user %s, so the cached grants stay in use:"
+                        " %s",
+                        name,
+                        e,
+                    )
+            changed()
+
+    async def _read(self, name: str) -> Grants | None:
+        known = self._get_map()
+        nodes = [node for node in known.nodes if node.metadata_addr]
+        self._random.shuffle(nodes)
+        key: tuple[Any, ...] = (CLUSTER_SPACE, PREFIX + name.encode(), {})
+        failures: list[DfsError] = []
+        found: list[tuple[bytes, ...]] = []
+
+        async def ask(address: str, failed: trio.Event) -> None:
+            try:
+                (values, *_), _ = await self._rpc.call(
+                    address, "kv.get", key, timeout=TIMEOUT, epoch=known.epoch
+                )
+            except DfsError as e:
+                failures.append(e)
+                failed.set()
+            else:
+                found.append(tuple(values))
+                nursery.cancel_scope.cancel()
+
+        with trio.move_on_after(TIMEOUT):
+            async with trio.open_nursery() as nursery:
+                for node in nodes:
+                    failed = trio.Event()
+                    nursery.start_soon(ask, node.metadata_addr, failed)
+                    with trio.move_on_after(HEAD_START):
+                        await failed.wait()
+        if found:
+            grants = merge_siblings(found[0])
+            return None if grants is None else replace(grants, user=name)
+        for error in failures:
+            log.info("cannot look up the grants of user %s: %s", name, error)
+        raise Unreachable(
+            f"cannot read the grants of user {name} from a majority of the metadata nodes: try"
+            " again soon; an operator can see which nodes are down with `dfs cluster status`",
+            UNKNOWN,
+        )

@@ -1,0 +1,60 @@
+"""Linux system calls and constants that some builds of Python leave out.
+
+Python offers only what the C library of its build machine had.  Portable builds, such as those of
+conda-forge, are made against an old glibc and lack these names, although the running kernel has the
+calls.  This module imports only the standard library, because `dfs.fuse.survive.supervisor` uses it.
+"""
+
+import ctypes
+import errno
+import os
+
+TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
+RWF_NOWAIT = 8  # <linux/fs.h>
+_MFD_CLOEXEC = 1  # <linux/memfd.h>
+# System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
+
+
+def _syscall(*arguments: int) -> int:
+    return _checked(_libc.syscall(*map(ctypes.c_long, arguments)))
+
+
+def pidfd_open(pid: int) -> int:
+    """A descriptor that becomes readable when a process ends; raises `ProcessLookupError`."""
+    return _syscall(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, signal: int) -> None:
+    """Signal the process of a `pidfd_open` descriptor; raises `OSError` as `os.kill` does."""
+    _syscall(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
+
+
+def memfd_create(name: str) -> int:
+    """The descriptor of a new anonymous file in memory; it is closed on exec."""
+    return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+
+
+def _preadv_through_libc(fd: int, buffers: list[memoryview], offset: int, flags: int) -> int:
+    """`os.preadv` into one buffer, for a Python whose own accepts no flags."""
+    (into,) = buffers
+    if not flags or not into:
+        return os.preadv(fd, buffers, offset)
+    if not hasattr(_libc, "preadv64v2"):  # musl; callers then read without RWF_NOWAIT
+        raise BlockingIOError(errno.EAGAIN, "the C library has no preadv2")
+    address = ctypes.addressof(ctypes.c_char.from_buffer(into))
+    iovec = (ctypes.c_size_t * 2)(address, into.nbytes)
+    return _checked(_libc.preadv64v2(fd, iovec, 1, ctypes.c_int64(offset), flags))
+
+
+# Reads are a hot path, so Python's own function is used where it is complete.
+preadv = os.preadv if hasattr(os, "RWF_NOWAIT") else _preadv_through_libc

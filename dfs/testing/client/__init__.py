@@ -1,0 +1,1 @@
+"""Fakes, models and whole-cluster scenarios for the client library."""

@@ -1,0 +1,122 @@
+"""The chunkservers of the in-memory cluster: a dict, and a client of it for each session."""
+
+from collections.abc import Iterable, Sequence
+from weakref import WeakValueDictionary
+
+import trio
+
+from dfs.base.clock import Clock, SystemClock
+from dfs.base.hashing import digest
+from dfs.client.chunks.store import PreparedChunk
+from dfs.env import Buffer
+from dfs.errors import DfsError, DiskFull, NotFound, Unreachable
+
+
+class FakeChunkStore:
+    """All chunks of the fake cluster, with knobs to make it fail."""
+
+    def __init__(self) -> None:
+        """No chunks."""
+        self.stored: dict[bytes, bytes] = {}
+        self.durable: set[bytes] = set()
+        self.clock: Clock = SystemClock()
+        self.stamps: dict[bytes, int] = {}  # chunk id -> when it was last put or touched
+        self.full = False
+        self.broken = False
+        self.delay = 0.001
+        self.reads = 0
+        self.puts = 0
+
+
+class FakeChunks:
+    """Stands for `dfs.client.chunks.client.ChunkClient`: same methods, on a dict."""
+
+    def __init__(self, store: FakeChunkStore) -> None:
+        """One client of the store."""
+        self.store = store
+        self.encrypts = False
+        self._mine: set[bytes] = set()
+        self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Nothing to do in the background."""
+        task_status.started()
+        await trio.sleep_forever()
+
+    def _check(self, *, writing: bool) -> None:
+        if self.store.broken:
+            raise Unreachable("chunkservers are down")
+        if writing and self.store.full:
+            raise DiskFull("chunkservers are full")
+
+    async def put(self, data: Buffer | Sequence[Buffer], *, durable: bool = False) -> bytes:
+        """Store a chunk; returns its id."""
+        prepared = await self.prepare(data)
+        await self.put_prepared(prepared, durable=durable)
+        return prepared.chunk_id
+
+    async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
+        """Name a chunk; it can be read by this client until its put has ended."""
+        parts = [data] if isinstance(data, (bytes, bytearray, memoryview)) else data
+        plain = b"".join(parts)
+        if not 0 < len(plain) <= 4 << 20:
+            raise DfsError(f"chunk of {len(plain)} bytes")
+        prepared = PreparedChunk(digest(plain), [plain], [plain])
+        self._prepared[prepared.chunk_id] = prepared
+        return prepared
+
+    async def put_prepared(
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
+    ) -> int:
+        """Store a prepared chunk; no round of the collector ever begins here."""
+        await trio.sleep(self.store.delay)
+        self._check(writing=True)
+        chunk_id = prepared.chunk_id
+        self.store.stored[chunk_id] = bytes(prepared.read(0, prepared.length))
+        self.store.stamps[chunk_id] = self.store.clock.elapsed_ns()
+        self.store.puts += 1
+        self._mine.add(chunk_id)
+        self._prepared.pop(chunk_id, None)
+        if durable:
+            self.store.durable.add(chunk_id)
+        return 0
+
+    async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
+        """Touch chunks; -1 for those that are not held durably."""
+        return [0 if yes else -1 for yes in await self.touch(list(ids))]
+
+    async def sync(self) -> None:
+        """Make what this client put durable."""
+        await trio.sleep(self.store.delay)
+        self._check(writing=True)
+        self.store.durable |= self._mine
+        self._mine.clear()
+
+    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+        """Only what is not sent yet."""
+        prepared = self._prepared.get(chunk_id)
+        return None if prepared is None else bytes(prepared.read(offset, length))
+
+    async def touch(self, chunk_ids: Sequence[bytes]) -> list[bool]:
+        """Whether each chunk is held durably."""
+        await trio.sleep(self.store.delay)
+        held = [c in self.store.durable for c in chunk_ids]
+        self.store.stamps.update(
+            (c, self.store.clock.elapsed_ns())
+            for c, yes in zip(chunk_ids, held, strict=True)
+            if yes
+        )
+        return held
+
+    async def read(self, chunk_id: bytes, offset: int, length: int) -> bytes:
+        """A range of a chunk; raises `NotFound`."""
+        prepared = self._prepared.get(chunk_id)
+        if prepared is not None:
+            return bytes(prepared.read(offset, length))
+        await trio.sleep(self.store.delay)
+        self._check(writing=False)
+        self.store.reads += 1
+        plain = self.store.stored.get(chunk_id)
+        if plain is None:
+            raise NotFound(f"chunk {chunk_id.hex()}")
+        return plain[offset : offset + length]

@@ -1,0 +1,324 @@
+"""Whole cluster: programs on several clients that lock what they change, under faults.
+
+Three clients open the same files, and two programs on each take turns by locks: `flock` of a file,
+and ranges of another one, shared and exclusive, waiting or not.  Whoever has a record for himself
+reads it, writes something that nobody wrote before, and unlocks.  Meanwhile machines lose power, so
+that other homes take over, clients are cut off for less and for more than a lease, and die.  Now
+and then a client is alone, so that it has the delegation and answers its own programs.
+
+A record can hold what its last owner wrote, or, if he was told an error or died, what was there
+before; whoever reads it settles that.  The last of what a holder of the delegation wrote goes with
+him, or with his session.  So a program that reads anything else has met two owners at once, bytes
+of an old owner that came late, or a lock without the news that belongs to it.
+"""
+
+import contextlib
+import errno
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import FileLocks, LockClaim
+from dfs.client.data.files import Files
+from dfs.client.filesystem import FileSystem
+from dfs.client.session.lock_client import LockClient
+from dfs.errors import DfsError, FsError
+from dfs.metadata.leader.lock_service import LockService
+from dfs.metadata.leader.lock_table import LeaderLockTable
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+
+NAME = "locks"
+SECONDS = 50.0  # virtual, with faults
+CLIENTS, PROGRAMS = 3, 2
+VOLUME = "v"
+SIZE = 12  # bytes of a record
+RECORDS = ((b"whole", True, 0), (b"parts", False, 0), (b"parts", False, SIZE))
+# Clients that stay, and are cut off while they have locks; that come and go, while machines die;
+# and that are often alone, so that they have the delegation.
+LIVES = (((60, 60, 5), (60,), 5.0), ((5, 20, 60), (5, 20, 60), 10.0), ((60,), (2, 8), 25.0))
+
+MUTANTS = {
+    "forgetful": "a home that takes over does not ask what sessions have",
+    "unfenced": "the locks of a silent session go to others, and it lives on",
+    "kept_book": "a home does not ask who answered alone what he has",
+    "unlock_first": "a lock is given up before what was written is committed",
+    "blind": "a lock comes without what others have committed",
+    "data_kept": "what was written under a lock is committed after the session was lost",
+}
+
+
+@dataclass
+class LockedRecord:
+    """What a record may hold, and who believes that he has it."""
+
+    values: set[bytes] = field(default_factory=lambda: {b"0" * SIZE})
+    owners: list[tuple[str, FileSystem, bool]] = field(default_factory=list)
+    # What was there before holders of the delegation wrote, by client and its session.
+    before: dict[tuple[FileSystem, int], set[bytes]] = field(default_factory=dict)
+
+    def possible(self, fs: FileSystem, dead: set[FileSystem]) -> set[bytes]:
+        """What `fs` may read: what a holder did last dies with it, or with its session."""
+        lost = [
+            values
+            for (holder, generation), values in self.before.items()
+            if holder in dead or holder.session.generation != generation or holder.session.over
+        ]
+        return self.values.union(*lost)
+
+
+@dataclass
+class LockTrace:
+    """What was done, and what was wrong about it."""
+
+    records: dict[tuple[bytes, bool, int], LockedRecord] = field(
+        default_factory=lambda: {place: LockedRecord() for place in RECORDS}
+    )
+    violations: list[str] = field(default_factory=list)
+    counts: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(
+            ("exclusive", "shared", "refused", "local", "errors", "lost", "interrupted"), 0
+        )
+    )
+    token: int = 0
+    dead: set[FileSystem] = field(default_factory=set)
+
+    def new(self) -> bytes:
+        """Something that nobody has written."""
+        self.token += 1
+        return b"%0*d" % (SIZE, self.token)
+
+
+class LockingProgram:
+    """One program of a client: it locks, looks, writes, unlocks."""
+
+    def __init__(
+        self, fs: FileSystem, name: str, owner: int, random: Random, history: LockTrace
+    ) -> None:
+        """Owners of one client are different."""
+        self.fs = fs
+        self.name = name
+        self.owner = owner
+        self.random = random
+        self.history = history
+
+    async def run(self) -> None:
+        """Until cancelled, or until the file system does not work."""
+        while True:
+            await trio.sleep(self.random.choice((0, 0.01, 0.1, 1.0)) * self.random.random())
+            try:
+                await self.turn(self.random.choice(RECORDS))
+            except FsError as e:
+                busy = e.errno in (errno.EAGAIN, errno.EDEADLK)
+                self.history.counts["refused" if busy else "errors"] += 1
+
+    async def turn(self, place: tuple[bytes, bool, int]) -> None:
+        """One lock of a record."""
+        name, flock, at = place
+        fs, random, record = self.fs, self.random, self.history.records[place]
+        attr = await fs.lookup(ROOT_INO, name)
+        handle = await fs.open(attr.ino, writable=True)
+        shared = random.random() < 0.3
+        claim = LockClaim(self.owner, flock, at, at + SIZE - 1)
+        try:
+            with trio.move_on_after(random.choice((0.05, 60))) as patience:
+                await fs.lock(handle, claim, shared=shared, wait=random.random() < 0.7)
+            if patience.cancelled_caught:
+                self.history.counts["interrupted"] += 1
+                return
+            self.history.counts["local"] += fs.session.locks.answers_locally
+            await self.use(record, handle, claim, shared=shared)
+        finally:
+            await fs.release(handle)
+
+    async def use(
+        self, record: LockedRecord, handle: int, claim: LockClaim, *, shared: bool
+    ) -> None:
+        """Look at a record that is locked, and change it."""
+        fs, random, history = self.fs, self.random, self.history
+        for _, other, theirs in record.owners:
+            if other.session.fresh and fs.session.fresh and not (shared and theirs):
+                history.violations.append(f"{self.name} got a lock that somebody else has")
+        mine = (self.name, fs, shared)
+        record.owners.append(mine)
+        try:
+            await trio.sleep(random.choice((0, 0, 0.02, 0.5, 3)) * random.random())
+            found = bytes(await fs.read(handle, claim.start, SIZE))
+            possible = record.possible(fs, history.dead)
+            if found not in possible:
+                history.violations.append(
+                    f"{self.name} read {found!r} where only {sorted(possible)} can be"
+                )
+            record.values = {found}
+            if any(holder is not fs for holder, _ in record.before):
+                record.before = {}  # it is in the journal, or will never be
+            if not shared:
+                new = history.new()
+                record.values.add(new)
+                await fs.write(handle, claim.start, new)
+                await trio.sleep(random.choice((0, 0, 0.5, 3)) * random.random())
+        finally:
+            record.owners.remove(mine)
+        if not shared and fs.session.statistics()["delegation"]:
+            record.before.setdefault((fs, fs.session.generation), set()).add(found)
+        await fs.unlock(handle, claim)
+        if not shared and record.values == {found, new}:
+            record.values = {new}
+        history.counts["shared" if shared else "exclusive"] += 1
+
+
+async def _client(world: WholeCluster, number: int, history: LockTrace, seed: int) -> None:
+    """Open the volume, work, die or leave, and come back."""
+    random = Random(world.random.random())
+    # Seconds until it dies, until it leaves, and at most until it is back.
+    lives, stays, pause = LIVES[seed % len(LIVES)]
+    name = f"client{number}"
+    while True:
+        opened: list[FileSystem] = []
+        with trio.move_on_after(random.choice(lives)) as life:
+            try:
+                async with world.filesystem(world.connect(name), VOLUME) as fs:
+                    opened.append(fs)
+                    fs.session.on_fenced(lambda _held, _inos: _count(history, "lost"))
+                    with trio.move_on_after(random.choice(stays)):  # then it ends in order
+                        async with trio.open_nursery() as nursery:
+                            for i in range(PROGRAMS):
+                                program = LockingProgram(
+                                    fs, f"{name}.{i}", 1 + i, Random(random.random()), history
+                                )
+                                nursery.start_soon(program.run)
+            except DfsError:
+                _count(history, "errors")
+                history.dead.update(opened)
+        if life.cancelled_caught:
+            history.dead.update(opened)
+        world.network.endpoint(name).close()
+        await trio.sleep(pause * random.random())
+
+
+def _count(history: LockTrace, what: str) -> None:
+    history.counts[what] += 1
+
+
+async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
+    """Faults; which are frequent depends on the seed, see `LIVES`."""
+    random, network, kind = world.random, world.network, seed % len(LIVES)
+    while True:
+        await trio.sleep(random.uniform(0.5, 20 if kind == 2 else 4))
+        fault = random.random()
+        owners = [name for record in history.records.values() for name, _, _ in record.owners]
+        if kind == 0 and owners and fault < 0.8:
+            network.isolate(random.choice(owners).split(".")[0])
+            await trio.sleep(random.choice((1, 17, 19)))
+            network.heal()
+        elif fault < 0.4:
+            machine = random.choice(world.machines)
+            machine.crash()
+            await trio.sleep(random.uniform(0.1, 3))
+            await machine.start()
+        else:  # a home that does not know yet that others have taken over, and clients that ask it
+            cut = random.choice(world.machines)
+            others = [name for m in world.machines if m is not cut for name in m.names()]
+            network.partition([cut.names(), others])
+            await trio.sleep(random.uniform(1, 8))
+            network.heal()
+
+
+async def _main(seed: int, history: LockTrace) -> None:
+    random = Random(seed)
+    async with make_whole_cluster(random) as world:
+        await world.create_volume(VOLUME)
+        async with world.filesystem(world.connect("operator"), VOLUME) as fs:
+            for name in (b"whole", b"parts"):
+                _, handle = await fs.create(ROOT_INO, name, 0o644)
+                await fs.write(handle, 0, b"0" * 2 * SIZE)
+                await fs.release(handle)
+        world.network.drop = random.choice((0.0, 0.002, 0.01))
+        world.network.duplicate = random.choice((0.0, 0.05))
+        world.network.reorder = random.choice((0.0, 0.05))
+        with trio.move_on_after(SECONDS):
+            async with trio.open_nursery() as nursery:
+                for number in range(CLIENTS):
+                    nursery.start_soon(_client, world, number, history, seed)
+                nursery.start_soon(_weather, world, history, seed)
+
+
+def trace(seed: int, *, mutant: str | None = None) -> LockTrace:
+    """Run one seed; returns all that was done."""
+    history = LockTrace()
+    with _broken(mutant):
+        run_seeded(_main, seed, history, seed=seed)
+    return history
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Run one seed; returns the violations, each a line."""
+    return trace(seed, mutant=mutant).violations
+
+
+# ----------------------------------------------------------------------------------------- mutants
+
+
+def _forget(self: LeaderLockTable, _sessions: Any, number: int) -> None:
+    _INIT(self, (), number)
+
+
+_INIT = LeaderLockTable.__init__
+
+
+async def _leave_alive(_: LockService, term: LeaderTerm, sessions: Any) -> None:
+    for session in sessions:
+        term.locks.table.end(session.sid)
+        term.locks._unheard.discard(session.sid)
+    await trio.lowlevel.checkpoint()
+
+
+def _lend(self: LeaderLockTable, sid: int) -> bool:
+    lent = _LEND(self, sid)
+    self._unheard.discard(sid)
+    return lent
+
+
+_LEND = LeaderLockTable.lend
+
+
+async def _commit(*_: Any) -> None:
+    await trio.lowlevel.checkpoint()
+
+
+async def _see(*_: Any) -> bool:
+    await trio.lowlevel.checkpoint()
+    return True
+
+
+def _keep(*_: Any) -> None:
+    """Drop nothing."""
+
+
+_PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
+    "forgetful": (LeaderLockTable, "__init__", _forget),
+    "unfenced": (LockService, "_end", _leave_alive),
+    "kept_book": (LeaderLockTable, "lend", _lend),
+    "unlock_first": (FileLocks, "_commit", _commit),
+    "blind": (LockClient, "_see", _see),
+    "data_kept": (Files, "give_up", _keep),
+}
+
+
+@contextlib.contextmanager
+def _broken(mutant: str | None) -> Iterator[None]:
+    if mutant is None:
+        yield
+        return
+    owner, name, broken = _PATCHES[mutant]
+    kept = vars(owner)[name]
+    setattr(owner, name, broken)
+    try:
+        yield
+    finally:
+        setattr(owner, name, kept)

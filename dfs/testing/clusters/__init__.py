@@ -1,0 +1,1 @@
+"""Clusters of real nodes in one process, on the simulated network and disks."""

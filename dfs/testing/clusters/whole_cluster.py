@@ -1,0 +1,203 @@
+"""A whole cluster in one process: metadata nodes, chunkservers and file-system clients.
+
+Everything is the production code on simulated disks, network and clock; only sockets, files,
+processes and threads are replaced.  A *machine* is a metadata node and a chunkserver that lose
+power together, each on a disk of its own.
+"""
+
+import contextlib
+from collections.abc import AsyncIterator, Callable
+from functools import cache
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from dfs.base.hashing import crc32
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.chunkserver.segments import ChunkStoreOptions
+from dfs.chunkserver.service import ChunkNode
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.connect import Cluster
+from dfs.client.filesystem import FileSystem
+from dfs.client.lifetime import open_filesystem
+from dfs.client.registry import create_volume, open_volume_by_name
+from dfs.client.session.session import Session
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
+from dfs.env import Env
+from dfs.metadata.leader.checkpoint import inline_builder
+from dfs.metadata.node import MetadataNode
+from dfs.rpc.blobs import BlobClient
+from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.simulator.network import SimEndpoint, SimNetwork
+from dfs.testing.simulator.processes import SimProcesses
+from dfs.volume import entries
+
+if TYPE_CHECKING:
+    from dfs.metadata.leader.checkpoint import TreeBuilder
+
+SEGMENT_SIZE = 1 << 20  # bytes; small, so that segments are sealed while a scenario runs
+RING = 512 << 10  # likewise, so that intent logs are written round
+
+
+whole_map = cache(cluster_map)
+
+
+class WholeClusterMachine:
+    """A metadata node and a chunkserver: their disks, and their present run."""
+
+    def __init__(self, world: "WholeCluster", number: int) -> None:
+        """Not started."""
+        self.world = world
+        self.number = number
+        self.disks = {role: SimDisk(Random(world.random.random())) for role in (METADATA, CHUNK)}
+        self.up = False
+        self.services: dict[str, Any] = {}  # role -> its present run
+        self._scopes: list[trio.CancelScope] = []
+        self._endpoints: list[SimEndpoint] = []
+
+    def names(self) -> tuple[str, str]:
+        """Endpoint names, for partitions of the network."""
+        return f"m{self.number}", f"c{self.number}"
+
+    async def start(self) -> None:
+        """Start both processes on whatever their disks hold."""
+        world = self.world
+        self.up = True
+        self._scopes, self._endpoints = [], []
+        for role, name in zip((METADATA, CHUNK), self.names(), strict=True):
+            endpoint = world.network.endpoint(name)
+            self._endpoints.append(endpoint)
+            random = Random(world.random.random())
+            env = Env(world.clock, self.disks[role], endpoint, SimProcesses(random), random)
+            service: Any
+            if role == METADATA:
+                blobs = BlobClient(endpoint, world.get_map, world.clock)
+                folder = world.wrap_folder(inline_builder(blobs))
+                service = MetadataNode(env, self.number, world.get_map, folder=folder, ring=RING)
+            else:
+                options = ChunkStoreOptions(
+                    segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16
+                )
+                service = world.chunk_node(env, self.number, world.get_map, options=options)
+            self.services[role] = service
+            scope = trio.CancelScope()
+            self._scopes.append(scope)
+            await world.nursery.start(_run, service, world.map.address(role, self.number), scope)
+
+    def crash(self) -> None:
+        """Lose power: memory, connections and un-synced bytes are gone."""
+        if not self.up:
+            return
+        self.up = False
+        for endpoint in self._endpoints:
+            endpoint.close()
+        for disk in self.disks.values():
+            disk.crash()
+        for scope in self._scopes:
+            scope.cancel()
+
+
+async def _run(
+    service: Any,
+    address: str,
+    scope: trio.CancelScope,
+    *,
+    task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    with scope:
+        await service.run(address, task_status=task_status)
+
+
+class WholeCluster:
+    """Machines, clients and the network between them; build by `make_whole_cluster`."""
+
+    def __init__(
+        self, random: Random, network: SimNetwork, nursery: trio.Nursery, machines: int = 3
+    ) -> None:
+        """Machines that are not started."""
+        self.random = random
+        self.network = network
+        self.nursery = nursery
+        self.clock = SimClock()
+        self.map = whole_map(machines)
+        self.chunk_node: type[ChunkNode] = ChunkNode
+        self.chunk_client: type[ChunkClient] = ChunkClient
+        self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder
+        self.damaged = 0  # number of the machine whose files were damaged, 0 = none
+        self.machines = [WholeClusterMachine(self, i) for i in range(1, machines + 1)]
+
+    def get_map(self) -> ClusterMap:
+        """The one map."""
+        return self.map
+
+    async def start(self) -> None:
+        """Start all machines and give the cluster its system volume."""
+        for machine in self.machines:
+            await machine.start()
+        params = {"salt": b"system volume ..", "n": 3, "w": 2}
+        homes = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
+        genesis = entries.encode(entries.GENESIS, 1, params, 1, homes)
+        operator = self.network.endpoint("operator")
+        for home in homes:
+            address = self.map.address(METADATA, home)
+            await operator.call(address, "jrnl.genesis", (SYSTEM_VOLUME, genesis), timeout=30)
+
+    def nodes(self, role: str) -> list[Any]:
+        """The daemons of a role that run now."""
+        return [machine.services[role] for machine in self.machines if machine.up]
+
+    def connect(self, name: str) -> Cluster:
+        """A client's connection; a second one of the same name replaces the first.
+
+        Each name is on one of the machines, as far as the client can tell.
+        """
+        endpoint = self.network.endpoint(name)
+        blobs = BlobClient(endpoint, self.get_map, self.clock)
+        random = Random(self.random.random())
+        machine = crc32(name.encode()) % len(self.machines) + 1
+
+        def is_here(node: ClusterNode) -> bool:
+            return node.number == machine
+
+        return Cluster(endpoint, self.get_map, blobs, self.clock, random, is_here=is_here)
+
+    async def create_volume(self, name: str) -> None:
+        """Make a volume."""
+        await create_volume(self.connect("operator"), name)
+
+    @contextlib.asynccontextmanager
+    async def filesystem(
+        self, cluster: Cluster, volume: str, *, mode: str = "rw"
+    ) -> AsyncIterator[FileSystem]:
+        """A mounted file system without the mount."""
+        info = await open_volume_by_name(cluster, volume)
+
+        def chunks(session: Session) -> ChunkClient:
+            return self.chunk_client(
+                cluster.rpc,
+                cluster.get_map,
+                self.clock,
+                salt=session.params["salt"],
+                random=cluster.random,
+                offload=inline,
+            )
+
+        async with open_filesystem(cluster, info.volume_id, chunks, mode=mode, warm=True) as fs:
+            yield fs
+
+
+@contextlib.asynccontextmanager
+async def make_whole_cluster(
+    random: Random, *, machines: int = 3, **network_options: Any
+) -> AsyncIterator[WholeCluster]:
+    """A started world for the length of the block."""
+    async with (
+        SimNetwork(random, SimClock(), **network_options) as network,
+        trio.open_nursery() as nursery,
+    ):
+        world = WholeCluster(random, network, nursery, machines)
+        await world.start()
+        yield world
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,430 @@
+"""A cluster without machines, for `dfs.testing.gc.scenario_sweep`: its servers and its network.
+
+Chunkservers are the product's `ChunkNode` with its store, metadata nodes its `BlobService`, both on disks
+in memory.  The network is slow, loses messages, and delivers some of them an hour late.  There is
+no gossip: everybody knows the newest map at once.
+"""
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from functools import cache, partial
+from inspect import iscoroutine
+from random import Random
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from dfs.base.hashing import partition_of
+from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.handover import HandOver
+from dfs.chunkserver.service import ChunkNode
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
+from dfs.daemon.gc_cycle import GcCycleKeeper
+from dfs.env import Buffer, Buffers, Endpoint, Env, Handler, Processes, RequestContext
+from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.metadata.blobs import PREFIX, BlobService
+from dfs.rpc.mapkeeper import stale_epoch_error
+from dfs.testing.gc.fast_loop import Event, Loop, Task, at_once, sleep
+from dfs.testing.gc.model_machines import BlobRows, QuickDisk, WrongClock
+from dfs.testing.sync.small_maps import member
+
+if TYPE_CHECKING:
+    from dfs.metadata.store.engine import Store
+
+T = TypeVar("T")
+NODES = 4
+ACTS = 10  # that may come between two rounds, however long they take
+WAY = 0.01  # seconds that a message takes, at most
+LATE = 3600.0  # the same for one that is late, in some runs
+Answer = tuple[Any, Buffer] | DfsError
+
+
+@cache
+def maps() -> tuple[ClusterMap, ...]:
+    """A cluster's history: one of its nodes is empty, after each change another one."""
+    found = [ClusterMap.create(bytes(16), _members(4))]
+    for empty in (3, 1, 4):
+        found.append(found[-1].begin(_members(empty)))
+        found.append(found[-1].advance())
+        found.append(found[-1].advance())
+        found.append(found[-1].finish_chunks())
+    return tuple(found)
+
+
+def _members(empty: int) -> list[ClusterNode]:
+    return [
+        replace(member(i, float(i != empty)), chunk_weight=float(i != empty))
+        for i in range(1, NODES + 1)
+    ]
+
+
+class SweepServer:
+    """A daemon of either kind: what it answers while it is up."""
+
+    def __init__(self, cluster: "SweepCluster", role: str, number: int) -> None:
+        """On an empty disk."""
+        self.cluster = cluster
+        self.role = role
+        self.number = number
+        self.disk = QuickDisk(cluster.random)
+        self.rows = BlobRows()
+        self.rpc: Any = SweepNetwork(cluster)
+        self.up = True
+        self.handlers: dict[str, Handler] = {}
+        self.rounds: GcCycleKeeper
+        self.chunks: ChunkNode
+        self.blobs: BlobService
+        self.start()
+
+    def start(self) -> None:
+        """Run on what the disk has."""
+        self.up = True
+        cluster = self.cluster
+        if self.role == CHUNK:
+            env = cluster.env(self.disk)
+            self.chunks = node = ChunkNode(env, self.number, lambda: cluster.map)
+            self.rounds = node.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
+            at_once(node.recover())
+            self.catch_up = CatchUp(env, node.store, node.peers)
+            self.hand_over = HandOver(env, node.store, node.peers, node._look_at)
+            self.handlers = {
+                "chunk.put": node._put,
+                "chunk.touch": node._touch,
+                "chunk.sync": node._sync,
+                "chunk.get": node._get,
+                "chunk.delete": node._delete,
+                "chunk.arrived": node._arrived,
+            }
+        else:
+            self.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
+            at_once(self.rounds.load())
+            self.blobs = BlobService(
+                cast("Store", self.rows),
+                run=cluster.random.getrandbits(62),
+                known_round=lambda: self.rounds.now,
+            )
+            self.handlers = self.blobs.handlers()
+        self.handlers |= self.rounds.handlers()
+
+    def crash(self) -> None:
+        """The machine is off."""
+        self.up = False
+        self.disk.crash()
+
+    def lose_disk(self) -> None:
+        """Somebody puts an empty disk in its place, and starts it again."""
+        self.disk = QuickDisk(self.cluster.random)
+        self.rows = BlobRows()
+        self.start()
+
+    def names(self) -> Iterable[bytes]:
+        """What is stored here."""
+        if self.role == CHUNK:
+            return iter(self.chunks.store.index)
+        return (row[1:] for row in self.rows.rows)
+
+    def holds(self, name: bytes) -> bool:
+        """Whether that is stored here."""
+        if self.role == CHUNK:
+            return self.chunks.store.has(name)
+        return PREFIX + name in self.rows.rows
+
+
+class SweepNetwork:
+    """Requests to servers, for anybody; see `dfs.env.Rpc`."""
+
+    def __init__(self, cluster: "SweepCluster") -> None:
+        """Of one program."""
+        self._cluster = cluster
+        self.sleepy = 0.0  # of its calls come after it has slept for some rounds
+
+    def request(
+        self,
+        to: str,
+        method: str,
+        args: tuple[Any, ...] = (),
+        data: Buffers = b"",
+        *,
+        timeout: float,
+        on_reply: Callable[[Answer], None],
+        priority: int = 0,
+        epoch: int = 0,
+    ) -> None:
+        """See `Rpc.request`."""
+        if not method.startswith("vol."):
+            self._send(to, method, args, data, timeout, on_reply, epoch)
+            return
+
+        async def ask() -> None:  # homes are asked so by tasks that wait, and may sleep before
+            try:
+                on_reply(await self.call(to, method, args, data, timeout=timeout, epoch=epoch))
+            except DfsError as e:
+                on_reply(e)
+
+        Task(ask()).step(0)
+
+    def _send(
+        self,
+        to: str,
+        method: str,
+        args: tuple[Any, ...],
+        data: Buffers,
+        timeout: float,
+        on_reply: Callable[[Answer], None],
+        epoch: int,
+    ) -> None:
+        cluster = self._cluster
+        at, draw = cluster.loop.at, cluster.random.random
+        serve = partial(cluster.serve, to, method, args, data, epoch)
+        luck, way = draw(), WAY
+        if method == "gc.round" and args[0]:
+            luck = -1.0 if cluster.deaf == to else luck
+            way = cluster.hearing
+        if luck < cluster.loss:
+            at(timeout, lambda: on_reply(DeadlineExceeded(f"{method}: no answer")))
+            if luck < 0.7 * cluster.loss:  # it is done all the same, some day
+                late = draw() < 0.5
+                at(draw() * (cluster.latest if late else WAY), lambda: serve(_nobody))
+            return
+
+        def answered(answer: Answer) -> None:
+            if luck < 0.7:
+                on_reply(answer)
+            else:
+                at(draw() * WAY, lambda: on_reply(answer))
+
+        at(draw() * way, lambda: serve(answered))
+
+    async def call(
+        self,
+        to: str,
+        method: str,
+        args: tuple[Any, ...] = (),
+        data: Buffers = b"",
+        *,
+        timeout: float,
+        priority: int = 0,
+        epoch: int = 0,
+    ) -> tuple[Any, Buffer]:
+        """See `Rpc.call`."""
+        del priority
+        if method in (
+            "chunk.accounts",
+            "kv.scan",
+        ):  # there are no users, so it is not worth the time
+            return ((), b""), b""
+        if self._cluster.random.random() < self.sleepy:
+            await self._cluster.pause(6)
+        done, found = Event(), []
+
+        def answered(answer: Answer) -> None:
+            found.append(answer)
+            done.set()
+
+        self._send(to, method, args, data, timeout, answered, epoch)
+        await done.wait()
+        answer = found[0]
+        if isinstance(answer, DfsError):
+            raise answer
+        return answer
+
+    def cast(self, *_: Any, **__: Any) -> None:
+        """See `Rpc.cast`: nobody listens."""
+
+
+def _nobody(_answer: Answer) -> None:
+    """Who asked has given up."""
+
+
+class SweepCluster:
+    """All servers, what there is between them, and the newest map."""
+
+    def __init__(self, random: Random, loop: Loop) -> None:
+        """Everything is up and empty."""
+        self.random = random
+        self.loop = loop
+        self.step = 0  # of `maps`
+        self.loss = 0.0  # of messages
+        self.level = 0  # how full the disks are, as `dfs.base.disk_limits.DiskLevel`
+        self.hurried = 0  # how often somebody wanted room
+        self.every = 20.0  # seconds between rounds; who is busy does something as often
+        self.quiet = 0.0  # until then nobody does anything
+        self.acts = 0  # what was done since a round began last
+        self.begun = 0  # rounds
+        self.bell = Event()  # that the next one begins
+        self.deaf = ""  # the address of a server that hears of no rounds
+        self.hearing = WAY  # seconds that it takes the others to, at most
+        self.latest = LATE
+        self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
+        self.made: dict[bytes, bytes] = {}  # every blob that somebody stored, by its name
+        self.others: dict[str, Handler] = {}  # what else metadata nodes answer
+        self.chunkservers = [SweepServer(self, CHUNK, i + 1) for i in range(NODES)]
+        self.metadata = [SweepServer(self, METADATA, i + 1) for i in range(NODES)]
+        self._at = {
+            maps()[0].address(server.role, server.number): server for server in self.servers
+        }
+
+    @property
+    def servers(self) -> list[SweepServer]:
+        """Of both kinds."""
+        return self.chunkservers + self.metadata
+
+    @property
+    def map(self) -> ClusterMap:
+        """The newest one."""
+        return maps()[self.step]
+
+    def clock(self) -> WrongClock:
+        """That of some machine."""
+        return WrongClock(self.loop, self.random.choice((0, 0, -3600, 3600, 40)))
+
+    async def rest(self, rounds: float) -> None:
+        """Until the next thing to do: up to as long as so many rounds take."""
+        await sleep(self.random.random() * rounds * self.every)
+        while self.loop.now < self.quiet or self.acts > ACTS:
+            await sleep(max(self.quiet - self.loop.now, self.every))
+        self.acts += 1
+
+    def begin(self) -> None:
+        """A round begins: who waits for that does something at the same time."""
+        self.begun += 1
+        self.acts = 0
+        bell, self.bell = self.bell, Event()
+        bell.set()
+
+    async def pause(self, rounds: float) -> None:
+        """While up to so many rounds begin, or should."""
+        until, wait = self.begun + self.random.random() * rounds, 3 * rounds * self.every
+        give_up = self.loop.now + wait
+        while self.begun + 1 <= until and self.loop.now < give_up:
+            await sleep(self.every)
+        await sleep(self.random.random() * min(1.0, rounds) * self.every)
+
+    def env(self, disk: QuickDisk) -> Env:
+        """What a daemon needs."""
+        rpc = cast("Endpoint", SweepNetwork(self))
+        return Env(self.clock(), disk, rpc, cast("Processes", None), self.random)
+
+    def serve(
+        self,
+        to: str,
+        method: str,
+        args: tuple[Any, ...],
+        data: Buffers,
+        epoch: int,
+        reply: Callable[[Answer], None],
+    ) -> None:
+        """A request has arrived."""
+        server = self._at[to]
+        if not server.up:
+            reply(Unreachable(f"{to} is down"))
+            return
+        ctx = RequestContext("", epoch, self.loop.now + 60, 0)
+        whole = memoryview(data if isinstance(data, bytes) else _joined(data))
+        try:
+            if method in ("blob.put", "blob.delete"):
+                self._check(epoch, [i if method == "blob.delete" else i[0] for i in args[0]])
+            handler = server.handlers.get(method)
+            if handler is None:
+                self.loop.start(self._answer(self.others[method](ctx, args, whole), reply))
+                return
+            answer: Any = handler(ctx, args, whole)
+            result, found = at_once(answer) if iscoroutine(answer) else answer
+        except DfsError as e:
+            reply(e)
+        else:
+            reply((result, found if isinstance(found, bytes) else _joined(found)))
+
+    async def _answer(self, answer: Any, reply: Callable[[Answer], None]) -> None:
+        try:
+            found = await answer
+        except DfsError as e:
+            reply(e)
+        else:
+            reply(found)
+
+    def _check(self, epoch: int, names: Iterable[bytes]) -> None:
+        """Refuse who does not know where blobs belong now, as `MapKeeper.guard` does."""
+        changed = max((self.map.last_change(METADATA, partition_of(n)) for n in names), default=0)
+        if 0 < epoch < changed:
+            raise stale_epoch_error(self.map, epoch, changed)
+
+    # ------------------------------------------------------------------------------- catching up
+
+    async def catch_up(self) -> None:
+        """Every server gets what it should have of the others that are up, as the product does.
+
+        What is not where it belongs is handed over then.
+        """
+        for server in self.chunkservers:
+            await self._pull(server)
+        for server in self.chunkservers:
+            node = server.chunks
+            parts = {partition_of(i) for i in server.names() if self._foreign(server, i)}
+            for partition in sorted(parts) if server.up else ():
+                if server.number not in self.map.old_replicas(CHUNK, partition):
+                    entries = node.store.index.partition(partition, 0)
+                    await server.hand_over._hand_over(partition, 0, entries, 0)
+        up = [server for server in self.metadata if server.up]
+        rows = {row: data for server in up for row, data in server.rows.rows.items()}
+        for server in up:
+            lacking = [
+                item
+                for item in rows.items()
+                if item[0] not in server.rows.rows and not self._foreign(server, item[0][1:])
+            ]
+            if lacking:
+                at_once(server.blobs.merge(lacking))
+        for server in up if len(up) == NODES else ():
+            if foreign := [name for name in server.names() if self._foreign(server, name)]:
+                at_once(server.blobs.discard(foreign, lambda: True))
+
+    def _foreign(self, server: SweepServer, name: bytes) -> bool:
+        return server.number not in self.homes(server.role, name)
+
+    def whole(self) -> bool:
+        """Whether everybody is up, and has all that it should have."""
+        return all(server.up for server in self.servers) and not any(
+            self._lacks(servers[number - 1], name, source)
+            for servers in (self.chunkservers, self.metadata)
+            for source in servers
+            for name in source.names()
+            for number in self.homes(source.role, name)
+        )
+
+    def homes(self, role: str, name: bytes) -> Collection[int]:
+        """Who should have something."""
+        key = self.step, role, name
+        found = self._homes.get(key)
+        if found is None:
+            rows = self.map.write_sets(role, partition_of(name))
+            found = self._homes[key] = frozenset(number for row in rows for number in row)
+        return found
+
+    def repairs(self, role: str, name: bytes) -> bool:
+        """Whether the homes of a chunk copy it from somebody, unless they have it."""
+        if role != CHUNK:
+            return False
+        source = next(server for server in self.chunkservers if server.holds(name))
+        homes = [self.chunkservers[number - 1] for number in self.homes(role, name)]
+        return all(home.holds(name) or self._lacks(home, name, source) for home in homes)
+
+    def _lacks(self, server: SweepServer, name: bytes, source: SweepServer) -> bool:
+        """Whether it should copy something that the source has."""
+        if server.holds(name):
+            return False
+        entry = source.chunks.store.index.get(name) if server.role == CHUNK else None
+        return entry is None or not server.chunks.store.condemned(name, entry.stamp)
+
+    async def _pull(self, server: SweepServer) -> None:
+        for other in self.chunkservers:
+            if other is server or not other.up:
+                continue
+            for chunk_id in other.names():
+                mine = server.up and not self._foreign(server, chunk_id)
+                if mine and other.holds(chunk_id) and self._lacks(server, chunk_id, other):
+                    await server.catch_up._pull(other.number, chunk_id)
+
+
+def _joined(buffers: Buffers) -> bytes:
+    if isinstance(buffers, bytes | bytearray | memoryview):
+        return bytes(buffers)
+    return b"".join(buffers)

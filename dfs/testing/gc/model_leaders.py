@@ -1,0 +1,499 @@
+"""Volumes for `dfs.testing.gc.scenario_sweep`: their homes, and sessions of clients there.
+
+A volume is the product's `LeaderCore` with a journal that is chosen at once, and its `Checkpointer`.
+Homes take over from one another; what they know then comes from the journal.
+"""
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, TypeVar, cast
+
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.connect import Cluster
+from dfs.client.session.state import SessionState
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.env import Handler, RequestContext
+from dfs.errors import (
+    DeadlineExceeded,
+    DfsError,
+    InUse,
+    NotFound,
+    Unreachable,
+    VolumeNotFound,
+)
+from dfs.metadata.gc.counting import references
+from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.deletion import client_sessions
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Close, Commit, Delete, Mark, Open, Request, Rollback
+from dfs.testing.gc.fast_loop import sleep
+from dfs.testing.gc.model_clients import SweepBlobs
+from dfs.testing.gc.model_cluster import WAY, SweepCluster
+from dfs.testing.leader.journal_model import ModelState
+from dfs.volume import effects, entries, items, tree
+from dfs.volume.checkpoint import build_checkpoint
+from dfs.volume.effects import Effect
+from dfs.volume.localtxn import LocalTxn
+from dfs.volume.node import Missing, decode
+from dfs.volume.nodecache import NodeCache
+from dfs.volume.view import Txn, View
+
+T = TypeVar("T")
+NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
+ASK = 3.0  # seconds that a home is given to answer
+
+
+class SweepVolume:
+    """One volume: its journal, who judges its commits now, and what it holds."""
+
+    def __init__(self, homes: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
+        """It was just created."""
+        self.homes = homes
+        self.volume = volume
+        self.log: list[bytes] = []
+        self.core = LeaderCore()
+        self.over = False
+        self.owned = True
+        self.checkpoint_at = self.stirred_at = homes.loop.now
+        self.folder_blobs = SweepBlobs(homes.cluster)
+        self.clock = homes.cluster.clock()
+        self.state = ModelState()
+        self._absorb(genesis)
+        self.state = ModelState(homes.holds(self.core.root))
+        self.checkpoints = Checkpointer(cast("Any", self), self.clock, cast("Any", self), self.fold)
+
+    # What a `Checkpointer` needs of a `VolumeReplica`, its journal, its tail, its term and a nursery.
+
+    @property
+    def term(self) -> "SweepVolume":
+        """There always is one."""
+        return self
+
+    @property
+    def journal(self) -> "SweepVolume":
+        """See `entries`."""
+        return self
+
+    @property
+    def tail(self) -> "SweepVolume":
+        """See `loose`."""
+        return self
+
+    @property
+    def loose(self) -> int:
+        """Entries after the last checkpoint."""
+        return self.core.seq - self.core.covered
+
+    loose_bytes = 0
+
+    def entries(self, after: int, _size: int) -> list[tuple[int, bytes]]:
+        """Numbered."""
+        return list(enumerate(self.log[after:], after + 1))
+
+    def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> None:
+        """Run it in the background."""
+        self.homes.loop.start(function(*args))
+
+    async def run(self, request: Request) -> Answer:
+        """See `decide`."""
+        return self.decide(request)
+
+    async def fold(self, root: bytes, salt: bytes, data: Sequence[bytes]) -> tuple[bytes, int]:
+        """A `TreeBuilder`, which may be slow."""
+        cluster, nodes = self.homes.cluster, NodeCache()
+        wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
+        while True:
+            try:
+                root, made = build_checkpoint(nodes.get, root, salt, wanted, NODE)
+                break
+            except Missing as e:
+                nodes.add(await self.folder_blobs.get_many(e.hashes))
+        slow = 2.0 if cluster.random.random() < self.homes.slow_folds else 0.0
+        if made:
+            await cluster.pause(slow)
+            await self.folder_blobs.put_many(list(made.values()))
+            await cluster.pause(slow)
+        return root, 0
+
+    # ------------------------------------------------------------------------------ the journal
+
+    def decide(self, request: Request) -> Answer:
+        """What a request comes to; raises the `DfsError` if it is one."""
+        core, found = self.core, []
+        core.submit(request)
+        while not core.idle:
+            formed = core.form_batch(self.clock.time_ns())
+            found += formed.answers
+            for doubtful in formed.confirm:
+                if (answer := core.answer_confirmed(doubtful)) is not None:
+                    found.append((doubtful, answer))
+            if formed.payload is not None:
+                found += self._absorb(formed.payload)
+        (answer,) = (answer for asked, answer in found if asked is request)
+        if isinstance(answer, DfsError):
+            raise answer
+        return answer
+
+    def _absorb(self, entry: bytes) -> Any:
+        self.log.append(entry)
+        seq = len(self.log)
+        answers = self.core.apply_entry(seq, entry)
+        decoded = entries.decode(entry)
+        if decoded.kind == entries.CHECKPOINT:
+            self.checkpoint_at = self.homes.loop.now
+        if entries.rolls_back(decoded, seq):
+            self.state = ModelState(self.homes.holds(self.core.root))
+        else:
+            effects.apply(self.state, effects.of_entry(decoded))
+        return answers
+
+    def take_over(self) -> None:
+        """Another home goes on: it knows what the journal says since the last checkpoint."""
+        core = LeaderCore(self.core.covered)
+        for seq, entry in self.entries(self.core.covered, 0):
+            core.apply_entry(seq, entry)
+        self.core = core
+
+    # ------------------------------------------------------------------------------ what is asked
+
+    def open(self, mode: str, name: str, *, force: bool) -> int:
+        """A new session; `force` ends those that are in its way."""
+        nonce = entries.REPORTS_GC_CYCLE + self.homes.cluster.random.randbytes(12)
+        self.homes.sids += 1
+        request = Open(self.homes.sids, mode, nonce, name)
+        try:
+            return int(self.decide(request))
+        except Excluded as e:
+            if not force:
+                raise InUse("somebody else has the volume open") from None
+            self.decide(Close(tuple(session.sid for session in e.rivals)))
+        return int(self.decide(request))
+
+    async def mark(self, number: int) -> tuple[Any, ...]:
+        """See `VolumeService.mark`."""
+        number = self.decide(Mark(number))
+        marked = self.core.marked
+        until, pause = self.homes.loop.now + 2, 0.02
+        while True:
+            self.checkpoints.tick(self.homes.loop.now)
+            if self.core.covered >= marked or self.homes.loop.now >= until:
+                break
+            await sleep(pause)
+            pause *= 2
+        core = self.core
+        writers = tuple(
+            (s.name, s.reports_gc_cycle)
+            for s in client_sessions(core.sessions.values())
+            if s.writes
+        )
+        return number, marked, core.covered, core.root, core.stamp, writers, -1
+
+    def delete(self, name: str) -> None:
+        """End the volume by force."""
+        self.homes.sids += 1
+        self.decide(Delete(self.homes.sids, name, force=True))
+        if left := client_sessions(self.core.sessions.values()):
+            self.decide(Close(tuple(session.sid for session in left)))
+
+    def roll_back(self, sid: int, root: bytes) -> None:
+        """Hold what an older tree holds; whoever else has the volume open is in the way."""
+        try:
+            self.decide(Rollback(sid, root))
+        except Excluded as e:
+            self.decide(Close(tuple(session.sid for session in e.rivals)))
+            self.decide(Rollback(sid, root))
+
+
+class SweepLeaders:
+    """All volumes, and the methods by which metadata nodes answer for them."""
+
+    def __init__(self, cluster: SweepCluster) -> None:
+        """There is the system volume."""
+        self.cluster = cluster
+        self.loop = cluster.loop
+        self.slow_folds = 0.0  # of folds sleep for some rounds
+        self.slow_clients = 0.0  # the same for steps of clients
+        self.sids = 0
+        self.volumes: dict[bytes, SweepVolume] = {}
+        self._reached: dict[bytes, tuple[frozenset[bytes], frozenset[bytes]]] = {}
+        genesis = entries.encode(entries.GENESIS, 1, {"salt": b"system"}, 1, (1, 2, 3))
+        self.system = self.volumes[SYSTEM_VOLUME] = SweepVolume(self, SYSTEM_VOLUME, genesis)
+        cluster.others = self.handlers()
+
+    def holds(self, root: bytes) -> dict[bytes, bytes]:
+        """The items of a tree, wherever its nodes are."""
+        return dict(tree.scan(lambda name: decode(self.cluster.made[name]), root, b"", None))
+
+    def snapshots(self, volume: bytes) -> dict[str, bytes]:
+        """Names and roots of a volume's snapshots."""
+        start = items.snapshot_key(volume, b"")
+        return {
+            key[len(start) :].decode(): items.decode_snapshot(value)[2]
+            for key, value in self.system.state.items()
+            if key.startswith(start)
+        }
+
+    def kept(self, volume: bytes) -> list[bytes]:
+        """Roots of the past states of a volume that are listed."""
+        start = items.state_key(volume, 0)[:-8]
+        found = [*self.snapshots(volume).values()]
+        for key, value in self.system.state.items():
+            if key.startswith(start):
+                found.append(items.decode_state(value)[1])
+        return found
+
+    def reach(self, root: bytes) -> tuple[frozenset[bytes], frozenset[bytes]]:
+        """The nodes of a tree, and the chunks that it names."""
+        found = self._reached.get(root)
+        if found is None:
+            node = decode(self.cluster.made[root])
+            if node.level:
+                below = [self.reach(child) for child in node.values]
+                nodes = frozenset({root}).union(*(nodes for nodes, _ in below))
+                found = nodes, frozenset[bytes]().union(*(chunks for _, chunks in below))
+            else:
+                found = frozenset({root}), frozenset(r.chunk_id for r in references(node))
+            self._reached[root] = found
+        return found
+
+    def needed(self) -> dict[str, dict[bytes, str]]:
+        """What volumes and kept states name, and why: chunks, and nodes.
+
+        A volume that has ended counts for as long as it has its name: it can still be cloned.
+        """
+        chunks: dict[bytes, str] = {}
+        nodes: dict[bytes, str] = {}
+
+        def need(root: bytes, why: str) -> None:
+            if root:
+                found = self.reach(root)
+                nodes.update(dict.fromkeys(found[0], why))
+                chunks.update(dict.fromkeys(found[1], why))
+
+        need(self.system.core.root, "the system volume")
+        for key, value in self.system.state.items():
+            if key[8] != items.VOLUME:
+                continue
+            volume, _, params = items.decode_volume(value)
+            name = key[items.GROUP_SIZE :].decode()
+            for root in (params.get("root", b""), *self.kept(volume)):
+                need(root, f"a kept state of {name}")
+            found = self.volumes.get(volume)
+            if found is None:
+                continue
+            need(found.core.root, f"the newest tree of {name}")
+            for k, v in found.state.items():
+                if k[8] == items.EXTENT:
+                    chunks[items.decode_extent(v)[2]] = f"a commit to {name}"
+        return {CHUNK: chunks, METADATA: nodes}
+
+    def find(self, volume: bytes) -> SweepVolume:
+        """Raises `VolumeNotFound`."""
+        found = self.volumes.get(volume)
+        if found is None:
+            raise VolumeNotFound("it has no journal")
+        return found
+
+    def handlers(self) -> dict[str, Handler]:
+        """By method."""
+
+        async def genesis(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
+            volume, entry = args
+            if volume not in self.volumes:
+                self.volumes[volume] = SweepVolume(self, volume, entry)
+            return (), b""
+
+        async def commit(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
+            volume, sid, no, base, _, txns, oldest, epoch = args
+            found = self.find(volume).decide(Commit(sid, no, base, txns, oldest, epoch))
+            return found, b""
+
+        async def mark(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
+            return await self.find(args[0]).mark(args[1]), b""
+
+        async def rollback(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
+            volume, sid, root, _ = args
+            self.find(volume).roll_back(sid, root)
+            return (), b""
+
+        async def delete(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
+            self.find(args[0]).delete("somebody")
+            return (), b""
+
+        async def wrote(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
+            return ((), (), -1), b""
+
+        return {
+            "jrnl.genesis": genesis,
+            "vol.commit": commit,
+            "vol.mark": mark,
+            "vol.rollback": rollback,
+            "vol.delete": delete,
+            "vol.wrote": wrote,
+        }
+
+    @asynccontextmanager
+    async def open_session(
+        self,
+        cluster: Cluster,
+        volume: bytes,
+        *,
+        mode: str = "rw",
+        name: str = "",
+        deadline: float = 30,
+        force: bool = False,
+        nodes: NodeCache | None = None,
+    ) -> AsyncIterator["SweepSession"]:
+        """Stands for `dfs.client.session.session.open_session`."""
+        del nodes
+        session = SweepSession(self, cluster, volume, mode, deadline)
+        await session.open(name, force=force)
+        try:
+            yield session
+        finally:
+            with suppress(DfsError):
+                session.home.decide(Close((session.sid,)))
+
+
+class SweepSession:
+    """A session at a volume, as far as the registry, snapshots and the collector need one."""
+
+    def __init__(
+        self, homes: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
+    ) -> None:
+        """Not open yet."""
+        self.homes = homes
+        self.cluster = cluster
+        self.volume = volume
+        self.mode = mode
+        self.deadline = deadline
+        self.home = homes.find(volume)
+        self.sid = self.no = 0
+        self.view: View
+        self.params: dict[str, Any] = {}
+
+    async def open(self, name: str, *, force: bool = False) -> None:
+        """Raises `InUse`, `VolumeDeleted`."""
+        await self._way()
+        self.sid = self.home.open(self.mode, name, force=force)
+        core = self.home.core
+        self.params = core.params
+        self._round = core.params.get("round", 0)
+        self.view = View(NodeCache(), core.root, core.covered, core.params["salt"])
+        await self.refresh()
+
+    @property
+    def least_stamp(self) -> int:
+        """See `SessionState.min_gc_epoch`."""
+        return int(cast("Any", SessionState.min_gc_epoch).fget(self))
+
+    async def _way(self) -> None:
+        cluster = self.homes.cluster
+        await sleep(cluster.random.random() * WAY)
+        if cluster.random.random() < self.homes.slow_clients:
+            await cluster.pause(cluster.random.choice((0.3, 2)))
+
+    async def refresh(self) -> None:
+        """See `Session.refresh`."""
+        await self._way()
+        while self.view.seq < self.home.core.seq:
+            entry = self.home.log[self.view.seq]
+            try:
+                self.view.apply_entry(self.view.seq + 1, entry)
+            except Missing as e:
+                await self._fetch(e)
+            else:
+                self._round = max(self._round, entries.marked(entries.decode(entry)))
+
+    async def _fetch(self, missing: Missing) -> None:
+        """Get tree nodes, or go on from the newest tree if they are gone."""
+        view = self.view
+        root = view.root
+        try:
+            view.nodes.add(await self.cluster.blobs.get_many(missing.hashes))
+        except NotFound:
+            core = self.home.core
+            if core.root == root:
+                raise
+            view.reset(core.root, core.covered)
+
+    async def read(self, op: Callable[[Txn], T]) -> T:
+        """See `Session.read`."""
+        while True:
+            try:
+                return op(LocalTxn(self.view))
+            except Missing as e:
+                await self._fetch(e)
+
+    async def transact(self, op: Callable[[Txn], T], *, oldest: int = 0, kept: bool = False) -> T:
+        """See `Session.transact`."""
+        del kept
+        while True:
+            txn = self.view.begin()
+            try:
+                result = op(txn)
+            except Missing as e:
+                await self._fetch(e)
+                continue
+            if not txn.effects:
+                return result
+            reads = tuple(txn.keys), tuple(txn.groups)
+            if await self.commit(txn.effects, oldest, reads, txn.base):
+                await self.refresh()
+                return result
+            await self.refresh()
+
+    async def commit(
+        self,
+        wanted: Sequence[Effect],
+        oldest: int,
+        reads: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ()),
+        base: int = 0,
+    ) -> bool:
+        """Send one request until it is answered; whether it was accepted."""
+        await self._way()
+        self.no += 1
+        txns = ((*reads, tuple(wanted)),)
+        args = (self.volume, self.sid, self.no, base or self.home.core.seq, 0, txns, oldest, 0)
+        current = self.cluster.get_map()
+        node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
+        while True:
+            try:
+                (_, verdicts), _ = await self.cluster.rpc.call(
+                    current.address(METADATA, node), "vol.commit", args, timeout=ASK
+                )
+            except (DeadlineExceeded, Unreachable):
+                node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
+                await sleep(0.5)
+            else:
+                return bool(verdicts[0])
+
+
+class SweepSnapshotSession:
+    """Reads a past state; stands for `dfs.client.session.fixed.FixedSession`."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        _volume: bytes,
+        params: dict[str, Any],
+        root: bytes,
+        seq: int,
+        *,
+        deadline: float,
+    ) -> None:
+        """At the tree `root`."""
+        del deadline
+        self.params = params
+        self._cluster = cluster
+        self._view = View(NodeCache(), root, seq, params["salt"])
+
+    async def read(self, op: Callable[[Txn], T]) -> T:
+        """See `Session.read`; raises `NotFound` if the state was given up."""
+        while True:
+            try:
+                return op(LocalTxn(self._view))
+            except Missing as e:
+                self._view.nodes.add(await self._cluster.blobs.get_many(e.hashes))

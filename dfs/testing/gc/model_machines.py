@@ -1,0 +1,95 @@
+"""What the machines of `dfs.testing.gc.model_cluster` consist of: quick, and small."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar, cast
+
+from dfs.base.hashing import PARTITIONS, partition_of
+from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex
+from dfs.testing.gc.fast_loop import Loop
+from dfs.testing.simulator.disk import SimDisk
+from dfs.testing.sync.model_nodes import Op, Rows
+
+T = TypeVar("T")
+EPOCH = 1_800_000_000 * 10**9  # ns of wall time when a run begins
+
+
+class WrongClock:
+    """The clock of a machine, whose wall time is off by `offset` seconds."""
+
+    def __init__(self, loop: Loop, offset: float) -> None:
+        """It runs as fast as all others."""
+        self._loop = loop
+        self._offset = offset
+
+    def monotonic(self) -> float:
+        """See `Clock.monotonic`."""
+        return self._loop.now
+
+    def elapsed_ns(self) -> int:
+        """See `Clock.elapsed_ns`."""
+        return int(self._loop.now * 1e9) + 1
+
+    def time_ns(self) -> int:
+        """See `Clock.time_ns`."""
+        return EPOCH + int((self._loop.now + self._offset) * 1e9)
+
+
+class QuickDisk(SimDisk):
+    """A simulated disk that takes no time."""
+
+    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+        """See `Disk.run`."""
+        return fn(*args)
+
+    async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
+        """See `Disk.sync`."""
+        del turn
+        fdatasync()
+
+
+class _Parts(defaultdict[int, dict[bytes, ChunkEntry]]):
+    """Partitions of an index, of which most have nothing."""
+
+    def __init__(self) -> None:
+        super().__init__(dict)
+
+
+class SmallIndex(ChunkIndex):
+    """An index that costs next to nothing while it has few chunks."""
+
+    def __init__(self) -> None:
+        """Start empty."""
+        self._parts = cast("Any", _Parts())
+        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}
+        self._count = self._bytes = 0
+
+    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
+        """See `ChunkIndex.after`."""
+        del last
+        found = [i for i in self if i > chunk_id][:limit]
+        return [(i, self._parts[partition_of(i)][i]) for i in found]
+
+    def __iter__(self) -> Iterator[bytes]:
+        """See `ChunkIndex`."""
+        parts = cast("Any", self._parts)
+        return iter(sorted([i for part in parts.values() for i in part]))
+
+
+class BlobRows(Rows):
+    """The store of a metadata node, as far as `BlobService` needs it."""
+
+    def scan(
+        self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False
+    ) -> list[tuple[bytes, bytes]]:
+        """See `Store.scan`."""
+        del skip_lost
+        return super().scan(prefix, after, limit)
+
+    async def batch(self, ops: Sequence[Op], *, sync: bool = True) -> None:
+        """See `Store.batch`."""
+        del sync
+        self.apply(ops)
+
+    async def sync(self) -> None:
+        """See `Store.sync`."""

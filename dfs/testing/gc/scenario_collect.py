@@ -1,0 +1,402 @@
+"""Collection: garbage goes while clients write, remove, and put equal data again; then judged.
+
+Clients share a volume on four machines.  What they write comes from a few payloads, so that they
+find chunks that are dying; and they are slow: between a chunk and the commit that names it lie up
+to several rounds of the collector.  Machines die, are cut off and hear of rounds late.  One
+collector takes over from another now and then.
+
+    C4   whatever the newest tree or a kept state names is on W disks, after every round
+    C5   every file reads as its only writer left it; `fsck` finds nothing
+    C6   once all is quiet, nothing is stored that no tree names
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+import trio
+
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.chunkserver.service import ChunkNode
+from dfs.client import states
+from dfs.client.chunks.dedup import DedupChunkClient
+from dfs.client.chunks.store import PreparedChunk
+from dfs.client.connect import Cluster
+from dfs.client.filesystem import FileSystem
+from dfs.client.fsck import fsck
+from dfs.client.registry import create_volume, open_registry, open_volume_by_name
+from dfs.client.rollback import roll_back
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.session import open_session
+from dfs.client.session.state import SessionState
+from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.errors import DfsError, FsError
+from dfs.metadata.gc.counting import references
+from dfs.metadata.gc.cycle import GcCycle, GcServer
+from dfs.metadata.gc.refcounts import CHUNK, Garbage, RefCounts
+from dfs.metadata.leader import core
+from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.volume.node import decode
+
+NAME = "collect"
+VOLUME = "v"
+SECONDS = 300.0  # virtual, with faults
+SETTLE = 60.0
+PAYLOADS = 8
+FILES = 6  # of each client
+_HISTORY = states.history  # as it is without mutants
+SLOW = (0.0, 0.0, 0.0, 2.0, 20.0, 60.0)  # seconds between a chunk and its commit
+STANDSTILL = (0.0, 0.0, 20.0, 40.0)  # seconds between a collector's decision and its request
+
+MUTANTS = {
+    "late_commit": "homes take commits whose chunks may be collected already",
+    "this_round": "what was put or touched in the last rounds is deleted, too",
+    "no_recheck": "servers do not look whether a chunk was touched since it was judged",
+    "no_states": "what only history names is garbage",
+}
+
+
+@dataclass
+class _History:
+    """What a run came to."""
+
+    violations: list[str] = field(default_factory=list)
+    clones: list[str] = field(default_factory=list)
+    counts: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(
+            (
+                *("rounds", "deleted", "writes", "failed", "states", "snapshots", "clones"),
+                *("asked_back", "rollbacks"),
+            ),
+            0,
+        )
+    )
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Run one seed; returns the violations, each a line."""
+    return trace(seed, mutant=mutant).violations
+
+
+def trace(seed: int, *, mutant: str | None = None) -> _History:
+    """Run one seed; returns what was done, too."""
+    history = _History()
+    with _broken(mutant):
+        run_seeded(_main, seed, history, seed=seed)
+    return history
+
+
+async def _main(seed: int, history: _History) -> None:
+    random = Random(seed)
+    async with make_whole_cluster(random, machines=4) as world:
+        policy = random.choice(("none", "10s:1m 1m:10m"))
+        await create_volume(world.connect("operator"), VOLUME, {"history": policy})
+        files: dict[bytes, bytes | None] = {}
+        payloads = [random.randbytes(random.randrange(5000, 40_000)) for _ in range(PAYLOADS)]
+        with trio.move_on_after(SECONDS):
+            async with trio.open_nursery() as nursery:
+                for i in range(random.choice((1, 2, 3))):
+                    name = f"client{i}"
+                    nursery.start_soon(_client, world, name, payloads, files, history)
+                nursery.start_soon(_weather, world)
+                nursery.start_soon(_keep, world, files, history)
+                nursery.start_soon(_collect, world, history)
+        world.network.heal()
+        for machine in world.machines:
+            if not machine.up:
+                await machine.start()
+        await trio.sleep(SETTLE)
+        await _judge(world, files, history)
+
+
+# ---------------------------------------------------------------------------------------- clients
+
+
+class _SlowChunks(DedupChunkClient):
+    """Asks first whether a chunk is there, and lets its commit wait."""
+
+    pauses: Random
+
+    async def put_prepared(
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
+    ) -> int:
+        stamp = await super().put_prepared(prepared, durable=durable, least=least)
+        if not least:  # else it has been slow enough
+            await trio.sleep(self.pauses.choice(SLOW) * self.pauses.random())
+        return stamp
+
+
+async def _client(
+    world: WholeCluster,
+    name: str,
+    payloads: list[bytes],
+    files: dict[bytes, bytes | None],
+    history: _History,
+) -> None:
+    random = Random(world.random.random())
+    world.chunk_client = _SlowChunks
+    _SlowChunks.pauses = random
+    while True:
+        with suppress(DfsError):
+            async with world.filesystem(world.connect(name), VOLUME) as fs:
+                while True:
+                    await trio.sleep(random.uniform(0, 3))
+                    path = f"{name}-{random.randrange(FILES)}".encode()
+                    try:
+                        await _step(fs, path, random, payloads, files, history)
+                        history.counts["writes"] += 1
+                    except FsError:
+                        files.pop(path, None)  # whatever it holds now
+                        history.counts["failed"] += 1
+        await trio.sleep(1)
+
+
+async def _step(
+    fs: FileSystem,
+    path: bytes,
+    random: Random,
+    payloads: list[bytes],
+    files: dict[bytes, bytes | None],
+    history: _History,
+) -> None:
+    """Write or remove a file of our own; it may hold anything until that has ended well."""
+    files.pop(path, None)
+    before = history.counts["asked_back"]
+    if random.random() < 0.4:
+        with suppress(FileNotFoundError):
+            if await fs.find(ROOT_INO, path) is not None:
+                await fs.unlink(ROOT_INO, path)
+        await fs.session.commit_pending()
+        if before == history.counts["asked_back"]:
+            files[path] = None
+        return
+    data = random.choice(payloads)
+    _, handle = await fs.create(ROOT_INO, path, 0o644, exclusive=False, truncate=True)
+    try:
+        await fs.write(handle, 0, data)
+        await fs.fsync(handle)
+    finally:
+        await fs.release(handle)
+    if before == history.counts["asked_back"]:
+        files[path] = data
+
+
+async def _keep(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
+    """Snapshots of now come and go, and clones; and the volume goes back to one now and then.
+
+    Right after that the snapshot is deleted.
+    """
+    random = Random(world.random.random())
+    names: list[str] = []
+    while True:
+        await trio.sleep(random.uniform(0, 20))
+        cluster = world.connect("keeper")
+        with suppress(DfsError):
+            async with open_registry(cluster, deadline=5) as registry:
+                if names and random.random() < 0.1:
+                    history.counts["asked_back"] += 1
+                    files.clear()  # what was written may be gone
+                    name = names.pop()
+                    try:
+                        await roll_back(registry, VOLUME, name, force=True)
+                        history.counts["rollbacks"] += 1
+                    finally:
+                        history.counts["asked_back"] += 1
+                        files.clear()
+                    await delete_snapshot(registry, VOLUME, name)
+                elif len(names) > random.randrange(4):
+                    await delete_snapshot(registry, VOLUME, names.pop(0))
+                elif random.random() < 0.2:
+                    name = f"clone{history.counts['clones']}"
+                    history.counts["clones"] += 1
+                    await clone_volume(registry, VOLUME, name)
+                    history.clones.append(name)
+                else:
+                    name = f"s{history.counts['snapshots']}"
+                    history.counts["snapshots"] += 1
+                    await create_snapshot(registry, VOLUME, name)
+                    names.append(name)
+
+
+# ----------------------------------------------------------------------------------------- faults
+
+
+async def _weather(world: WholeCluster) -> None:
+    """Machines die, or are cut off, one at a time."""
+    random, network = world.random, world.network
+    while True:
+        await trio.sleep(random.uniform(1, 40))
+        machine = random.choice(world.machines)
+        if random.random() < 0.5:
+            machine.crash()
+            await trio.sleep(random.uniform(0.1, 30))
+            await machine.start()
+        else:
+            for name in machine.names():
+                network.isolate(name)
+            await trio.sleep(random.uniform(1, 40))
+            network.heal()
+
+
+class _Round(GcCycle):
+    """Of a cluster without users: they would only change what is random here.
+
+    It may stand still between what it decides and the deletion, so that clients get in between.
+    """
+
+    pause = 0.0
+
+    async def _delete(
+        self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int
+    ) -> set[bytes]:
+        if rows and kind == CHUNK:
+            await trio.sleep(self.pause)
+        return await super()._delete(kind, rows, ready, number)
+
+    async def _look_after_users(self, *_: object) -> None:
+        """There are none."""
+
+
+async def _collect(world: WholeCluster, history: _History) -> None:
+    """Round after round, by one collector or another."""
+    random = world.random
+    tables = [RefCounts(":memory:") for _ in range(2)]
+    at = 0
+    while True:
+        await trio.sleep(random.uniform(1, 15))
+        cluster = world.connect(f"collector{at}")
+        one = _Round(cluster, tables[at], urgent=random.random() < 0.7)
+        one.pause = random.choice(STANDSTILL)
+        try:
+            report = await one.run()
+        except DfsError:
+            history.counts["failed"] += 1
+        else:
+            history.counts["rounds"] += 1
+            history.counts["deleted"] += report.deleted
+            history.violations += await _below_quorum(world, cluster, history)
+        if random.random() < 0.03:
+            at = 1 - at
+
+
+# --------------------------------------------------------------------------------------- judgement
+
+
+async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History) -> list[str]:
+    """Chunks that a tree names and fewer than W disks have; a machine that is down may have any."""
+    try:
+        kept = await _kept(cluster)
+        named: dict[bytes, str] = {}
+        for what, root in kept.items():
+            for chunk_id in await _chunks_of(cluster, root):
+                named.setdefault(chunk_id, what)
+        history.counts["states"] += len(kept) - 1
+        after = await _kept(cluster)
+    except DfsError:
+        return []  # nobody can look now
+    stores = [node.store for node in world.nodes("chunk") if hasattr(node, "store")]
+    down = len(world.machines) - len(stores)  # or still looking at its disk
+    return [
+        f"C4: {what} names chunk {chunk_id.hex()[:16]}, and {held} disks have it"
+        for chunk_id, what in named.items()
+        if what in after and (held := sum(store.has(chunk_id) for store in stores)) + down < 2
+    ]
+
+
+async def _kept(cluster: Cluster, volume: str = VOLUME) -> dict[str, bytes]:
+    """Roots that must be whole, by what keeps them."""
+    info = await open_volume_by_name(cluster, volume)
+    async with open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=3) as session:
+        found = await session.read(partial(_HISTORY, volume_id=info.volume_id))
+        found += await session.read(partial(states.snapshots, volume_id=info.volume_id))
+    newest = (await force_checkpoint(cluster, info.volume_id, deadline=3)).root
+    kept = {f"state {s.name or s.seq}": s.root for s in found}
+    return {"the newest tree": newest} | kept
+
+
+async def _chunks_of(cluster: Cluster, root: bytes) -> set[bytes]:
+    found: set[bytes] = set()
+    row = [root] if root else []
+    while row:
+        blobs = await cluster.blobs.get_many(row, timeout=3)
+        nodes = [decode(blob) for blob in blobs.values()]
+        found |= {r.chunk_id for node in nodes if not node.level for r in references(node)}
+        row = [child for node in nodes if node.level for child in node.values]
+    return found
+
+
+async def _judge(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
+    found, cluster = history.violations, world.connect("judge")
+    try:
+        for volume in (VOLUME, *history.clones):
+            report = await fsck(cluster, volume)
+            found += [f"C5: {volume}: {kind}: {text}" for kind, text in report.problems]
+        async with world.filesystem(cluster, VOLUME) as fs:
+            for path, data in sorted(files.items()):
+                found += await _wrong(fs, path, data)
+        table = RefCounts(":memory:")
+        for _ in range(5):
+            await _Round(cluster, table, urgent=True).run()
+            await trio.sleep(1)
+        named: set[bytes] = set()
+        for volume in (VOLUME, *history.clones):
+            for root in (await _kept(cluster, volume)).values():
+                named |= await _chunks_of(cluster, root)
+        found += [
+            f"C6: nothing names chunk {chunk_id.hex()[:16]}, and node {i} has it"
+            for i, node in enumerate(world.nodes("chunk"), 1)
+            for chunk_id in node.store.index
+            if chunk_id not in named
+        ]
+    except DfsError as e:
+        found.append(f"liveness: after the faults the volume is not usable: {e}")
+
+
+async def _wrong(fs: FileSystem, path: bytes, data: bytes | None) -> list[str]:
+    attr = await fs.find(ROOT_INO, path)
+    if data is None or attr is None:
+        return [] if data is None and attr is None else [f"C5: {path!r} is there, or is not"]
+    try:
+        handle = await fs.open(attr.ino)
+        content = bytes(await fs.read(handle, 0, attr.size))
+        await fs.release(handle)
+    except FsError as e:
+        return [f"C5: {path!r} cannot be read: {e}"]
+    return [] if content == data else [f"C5: {path!r} holds something else"]
+
+
+# ----------------------------------------------------------------------------------------- mutants
+
+
+@contextmanager
+def _broken(mutant: str | None) -> Iterator[None]:
+    """Replace one rule for the length of the block."""
+    changes: dict[str, list[tuple[Any, str, Any]]] = {
+        "late_commit": [
+            (core, "gc_cycle_of", lambda _stamp: 1 << 60),
+            (SessionState, "least_stamp", 0),
+        ],
+        "this_round": [(GcCycle, "SPARED", -1)],
+        "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
+        "no_states": [(states, "history", lambda txn, volume_id: [])],
+    }
+    changed = changes[mutant] if mutant else []
+    kept = [(place, name, getattr(place, name)) for place, name, _ in changed]
+    for place, name, value in changed:
+        setattr(place, name, value)
+    try:
+        yield
+    finally:
+        for place, name, value in kept:
+            setattr(place, name, value)
+
+
+def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
+    async def trusting(self: ChunkNode, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
+        return await delete(self, ctx, args[:1], data)
+
+    return trusting

@@ -1,0 +1,334 @@
+"""Volumes come and go while machines die and the collector has homes forget them; then judged.
+
+Users make volumes, write into them and delete them.  Ghosts repeat what was sent about volumes that
+are gone: their genesis, messages between replicas, opens.  Machines lose power or are cut off, so
+that some of them miss the end of a volume, or that it was forgotten.
+
+    E1   nobody opens a volume whose deletion was acknowledged
+    E2   volumes that were not deleted hold what was written into them
+    E3   once all is quiet, no node has a journal of what was deleted, and most of its homes know
+         that it has ended; power cuts and late messages change nothing about that
+"""
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.connect import Cluster
+from dfs.client.registry import Registry, VolumeInfo, create_volume, delete_volume, open_registry
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA
+from dfs.errors import DfsError
+from dfs.metadata.gc import deleted_volumes
+from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.journal.log import JournalLog
+from dfs.metadata.journal.messages import PREPARE
+from dfs.metadata.leader import checkpointer
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.node import MetadataNode
+from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.volume import entries
+from dfs.volume.items import DIR, Inode, inode_key
+from dfs.volume.view import Txn
+
+NAME = "endings"
+SECONDS = 60.0  # virtual, with faults
+DEADLINE = 4.0  # seconds for a request of a user
+SEGMENT_BYTES = 4000  # of the journals' log: segments come and go
+CHECKPOINT_BYTES = 2000  # of the journal of volumes, so that it is trimmed
+MACHINES = 4
+MUTANTS = {
+    "names_only": "what has no name yet is forgotten, ended or not",
+    "volatile": "that a volume has ended is not written down",
+    "uncarried": "that a volume has ended is lost with the segment that says so",
+    "stranger": "who has forgotten a journal takes part in it as if he never had one",
+    "own_eyes": "nodes forget only what ended by their own journal",
+}
+
+
+@dataclass
+class DeletionTrace:
+    """What a run came to."""
+
+    violations: list[str] = field(default_factory=list)
+    alive: dict[bytes, int] = field(default_factory=dict)  # volume -> item that was written
+    deleted: dict[bytes, VolumeInfo] = field(default_factory=dict)
+    forgotten: int = 0
+    refused: int = 0  # requests of ghosts
+
+    def fail(self, text: str) -> None:
+        """Note a violation."""
+        if text not in self.violations:
+            self.violations.append(text)
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Run one seed; returns the violations, each a line."""
+    return trace(seed, mutant=mutant).violations
+
+
+def trace(seed: int, *, mutant: str | None = None) -> DeletionTrace:
+    """Run one seed; returns what was done, too."""
+    history = DeletionTrace()
+    with _broken(mutant):
+        run_seeded(_main, seed, history, seed=seed)
+    return history
+
+
+async def _main(seed: int, history: DeletionTrace) -> None:
+    async with make_whole_cluster(Random(seed), machines=MACHINES) as world:
+        with trio.move_on_after(SECONDS):
+            async with trio.open_nursery() as nursery:
+                for number in range(2):
+                    nursery.start_soon(_user, world, f"user{number}", history)
+                nursery.start_soon(_ghost, world, history)
+                nursery.start_soon(_weather, world)
+                nursery.start_soon(_collect, world, history)
+        world.network.heal()
+        for machine in world.machines:
+            if not machine.up:
+                await machine.start()
+        await trio.sleep(30)
+        await _judge(world, history)
+
+
+# ----------------------------------------------------------------------------------------- actors
+
+
+async def _user(world: WholeCluster, name: str, history: DeletionTrace) -> None:
+    """Make a volume, write into it, and delete it or not."""
+    random = Random(world.random.random())
+    number = 0
+    while True:
+        number += 1
+        cluster = world.connect(name)
+        with suppress(DfsError):
+            info = await create_volume(cluster, f"{name}-{number}")
+            ino = random.randrange(ROOT_INO + 1, 1 << 30)
+            async with open_session(cluster, info.volume_id, deadline=DEADLINE) as session:
+                await session.transact(partial(_write, ino=ino))
+                await session.commit_pending()
+            history.alive[info.volume_id] = ino
+            await trio.sleep(random.uniform(0, 3))
+            if random.random() < 0.8:
+                del history.alive[info.volume_id]  # it may be gone from here on
+                await delete_volume(cluster, info.name)
+                history.deleted[info.volume_id] = info
+        await trio.sleep(random.uniform(0, 1))
+
+
+def _write(txn: Txn, ino: int) -> None:
+    txn.put(inode_key(ino), Inode(DIR, 0o755).encode())
+
+
+async def _ghost(world: WholeCluster, history: DeletionTrace) -> None:
+    """Repeat what was sent about volumes that are gone."""
+    random = Random(world.random.random())
+    while True:
+        await trio.sleep(random.uniform(0, 0.3))
+        if history.deleted:
+            info = random.choice(list(history.deleted.values()))
+            await random.choice((_genesis, _prepare, _open))(world, info, random, history)
+
+
+async def _genesis(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
+    homes = world.map.volume_replicas(info.volume_id)
+    entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
+    await _send(world, random.choice(homes), "jrnl.genesis", (info.volume_id, entry), history)
+
+
+async def _prepare(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
+    homes = list(world.map.volume_replicas(info.volume_id))
+    random.shuffle(homes)
+    message = PREPARE, (random.randrange(1, 9), homes[1]), 0
+    await _send(world, homes[0], "jrnl", (info.volume_id, homes[1], message), history)
+
+
+async def _open(
+    world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
+) -> None:
+    args = (info.volume_id, "rw", random.randbytes(16), "a ghost")
+    home = random.choice(world.map.volume_replicas(info.volume_id))
+    if await _send(world, home, "vol.open", args, history):
+        history.fail(f"E1: {info.name} was deleted, and can be opened")
+
+
+async def _send(
+    world: WholeCluster, node: int, method: str, args: tuple[Any, ...], history: DeletionTrace
+) -> bool:
+    try:
+        rpc = world.connect("ghost").rpc
+        await rpc.call(world.map.address(METADATA, node), method, args, timeout=DEADLINE)
+    except DfsError:
+        history.refused += 1
+        return False
+    return True
+
+
+async def _weather(world: WholeCluster) -> None:
+    """Machines die, one or all, or are cut off."""
+    random, network = world.random, world.network
+    while True:
+        await trio.sleep(random.uniform(1, 10))
+        victims = world.machines if random.random() < 0.2 else [random.choice(world.machines)]
+        if random.random() < 0.6:
+            for machine in victims:
+                machine.crash()
+            await trio.sleep(random.uniform(0.1, 8))
+            for machine in victims:
+                await machine.start()
+        else:
+            for name in victims[0].names():
+                network.isolate(name)
+            await trio.sleep(random.uniform(1, 8))
+            network.heal()
+
+
+async def _collect(world: WholeCluster, history: DeletionTrace) -> None:
+    """What each round of the collector does about deleted volumes."""
+    while True:
+        await trio.sleep(world.random.uniform(0.5, 5))
+        with suppress(DfsError):
+            history.forgotten += await _forget(world.connect("collector"))
+
+
+async def _forget(cluster: Cluster) -> int:
+    async with open_registry(cluster, deadline=DEADLINE) as registry:
+        return await deleted_volumes.forget(cluster, registry)
+
+
+# --------------------------------------------------------------------------------------- judgement
+
+
+async def _judge(world: WholeCluster, history: DeletionTrace) -> None:
+    random = Random(world.random.random())
+    try:
+        for _ in range(3):
+            await _forget(world.connect("collector"))
+            await trio.sleep(2)
+        _look(world, history, "after the last round")
+        for machine in world.machines:
+            machine.crash()
+        for machine in world.machines:
+            await machine.start()
+        _look(world, history, "after a power cut")
+        for info in history.deleted.values():
+            for late in (_genesis, _genesis, _prepare, _prepare, _open):
+                await late(world, info, random, history)
+        await _forget(world.connect("collector"))  # a home may have heard of it for the first time
+        _look(world, history, "after late messages")
+        for volume, ino in history.alive.items():
+            await _read(world.connect("judge"), volume, ino, history)
+    except DfsError as e:
+        history.fail(f"liveness: after the faults the cluster is not usable: {e}")
+
+
+def _look(world: WholeCluster, history: DeletionTrace, when: str) -> None:
+    hosts: dict[int, JournalHost] = {
+        m.number: m.services[METADATA].journals for m in world.machines
+    }
+    for volume, info in history.deleted.items():
+        for number, host in hosts.items():
+            if volume in host._journals:
+                history.fail(f"E3: {when} node {number} has a journal of {info.name}")
+        homes = world.map.volume_replicas(volume)
+        if sum(volume in hosts[home].deleted for home in homes) <= len(homes) // 2:
+            history.fail(f"E3: {when} most homes do not know that {info.name} has ended")
+
+
+async def _read(cluster: Cluster, volume: bytes, ino: int, history: DeletionTrace) -> None:
+    try:
+        async with open_session(cluster, volume, mode="ro", deadline=20) as session:
+            if await session.read(lambda txn: txn.get(inode_key(ino))) is None:
+                history.fail(f"E2: what was written into volume {volume.hex()} is gone")
+    except DfsError as e:
+        history.fail(f"E2: volume {volume.hex()} was not deleted, and cannot be opened: {e}")
+
+
+# ----------------------------------------------------------------------------------------- mutants
+
+
+class _Small(JournalHost):
+    """Its log has small segments."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **{**options, "segment_bytes": SEGMENT_BYTES})
+
+
+class _Stranger(_Small):
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(super().run)
+            self.deleted = ()
+            task_status.started()
+
+
+def _volatile(self: JournalLog, volume: bytes) -> None:
+    self._abandon(volume)
+    self.deleted[volume] = 0
+
+
+async def _names_first(cluster: Cluster, names: Registry) -> int:
+    listed = await names.list()
+    await trio.sleep(1)
+
+    class Listed:
+        async def list(self) -> Sequence[VolumeInfo]:
+            return listed
+
+    return await _FORGET(cluster, Listed())
+
+
+async def _always(_self: VolumeReplica) -> bool:
+    return True
+
+
+async def _own_eyes(cluster: Cluster, method: str, args: Any) -> Any:
+    """Tell nobody of an end that his own journal does not show."""
+    if method == "jrnl.forget":
+        known = await _ASK_ALL(cluster, "vol.ended", args) or {}
+        args = {node: (tuple(known.get(node, ())),) for node in args}
+    return await _ASK_ALL(cluster, method, args)
+
+
+_FORGET: Callable[..., Awaitable[int]] = deleted_volumes.forget
+_ASK_ALL: Callable[..., Awaitable[Any]] = deleted_volumes._ask_all
+
+
+@contextmanager
+def _broken(mutant: str | None) -> Iterator[None]:
+    """Small segments and checkpoints, and one rule replaced, for the length of the block."""
+    changes: dict[str, list[tuple[Any, str, Any]]] = {
+        "names_only": [
+            (deleted_volumes, "forget", _names_first),
+            (VolumeReplica, "ended", _always),
+        ],
+        "volatile": [(JournalLog, "end", _volatile)],
+        "uncarried": [(JournalLog, "_carry_ends", lambda _self, _number: None)],
+        "stranger": [(MetadataNode, "journals_class", _Stranger)],
+        "own_eyes": [(deleted_volumes, "_ask_all", _own_eyes)],
+    }
+    changed = [
+        (checkpointer, "CHECKPOINT_BYTES", CHECKPOINT_BYTES),
+        (MetadataNode, "journals_class", _Small),
+        *(changes[mutant] if mutant else ()),
+    ]
+    kept = [(place, name, getattr(place, name)) for place, name, _ in changed]
+    for place, name, value in changed:
+        setattr(place, name, value)
+    try:
+        yield
+    finally:
+        for place, name, value in reversed(kept):
+            setattr(place, name, value)

@@ -1,0 +1,394 @@
+"""Collection by its rules alone: thousands of seeds, a tenth of a second each; then judged.
+
+The collector's `GcCycle` runs over the product's chunkservers, blobs, homes and clients, without
+machines and without waiting (`dfs.testing.gc.fast_loop`, `sweepcluster`, `sweephomes`); steps of all
+of them come in any order.  Programs put equal data again while it is dying, and wait for hours
+before they commit; servers die, lose their disks, and hear of rounds late; homes move; messages are
+lost, or arrive an hour late; clocks are wrong by an hour; two collectors work at the same time; a
+volume has ended, and its name is still there.
+`scenario_collect` has the rest of the cluster, too, and takes a hundred times as long.
+
+    C4   whatever a volume or a kept state names is on W disks after every round, or, if it is a
+         chunk, on one from which the others get it again
+    C6   once all is quiet, nothing is stored that no tree names
+    C7   who sleeps for less than a day finds what he had put, unless room was needed
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from math import inf
+from random import Random
+from typing import Any
+
+from dfs.base.gc_epochs import gc_cycle_of
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.chunkserver import ledger, segmentfiles, segments, writes
+from dfs.chunkserver.records import TOUCH
+from dfs.chunkserver.service import ChunkNode
+from dfs.client import registry, rollback, snapshots, states
+from dfs.client.chunks import client as chunkclient
+from dfs.client.chunks import dedup, put, touch
+from dfs.client.registry import Registry
+from dfs.client.rollback import roll_back
+from dfs.client.session import checkpoints
+from dfs.client.session import router as selector
+from dfs.client.session.volume_deletion import mark_volume_deleted
+from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.cluster.map import CHUNK
+from dfs.daemon import gc_cycle, workers
+from dfs.daemon.arrivals import ArrivalLog
+from dfs.disk import groupsync
+from dfs.errors import DfsError
+from dfs.metadata import blobs
+from dfs.metadata.gc import cycle as collecting
+from dfs.metadata.gc import deleted_volumes
+from dfs.metadata.gc.counting import RootCounter
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.leader import checkpointer, core
+from dfs.rpc import hedging
+from dfs.testing.gc import fast_loop
+from dfs.testing.gc.fast_loop import Loop, Task, sleep
+from dfs.testing.gc.model_cluster import LATE, SweepCluster, SweepServer, maps
+from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
+from dfs.testing.gc.model_machines import SmallIndex
+from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
+
+NAME = "sweep"
+ROUNDS = 16
+MUTANTS = {
+    "late_commit": "homes take commits whose chunks were put or touched a round too early",
+    "any_commit": "homes take every commit",
+    "last_round": "what was put or touched a round later than it may be is deleted, too",
+    "unaware": "servers delete that did not know the round before",
+    "no_day": "what no tree ever named is not spared for a day",
+    "no_states": "what only history names is garbage",
+    "given_up": "what was listed when a round began is not kept in it",
+    "no_recheck": "chunkservers do not look whether a chunk was touched since it was judged",
+    "no_node_recheck": "metadata nodes do not look whether a tree node was put since",
+    "untouched": "a touch leaves the stamp as it is",
+    "unjudged": "nobody looks whether anything names what has come to a server",
+    "for_ever": "a tree that was counted once is never given up",
+}
+_WAIT = (  # modules whose coroutines run in a `quickloop`
+    *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
+    *(gc_cycle, segmentfiles, segments, selector, touch, workers),
+)
+_OPEN = (collecting, registry, rollback)  # modules that open sessions
+_PATIENT = [  # programs of a version that waits for each server until it answers or time is up
+    (selector, "HEAD_START", inf), (hedging, "STRAGGLER_TIMEOUT", inf),
+    (touch, "PATIENCE", inf), (touch, "GRACE", inf),
+]  # fmt: skip
+
+
+class SweepWorld:
+    """One run: a cluster, and who does what to it."""
+
+    def __init__(self, seed: int) -> None:
+        """Everything is drawn from `seed`."""
+        self.random = random = Random(seed)
+        self.loop = Loop()
+        self.cluster = SweepCluster(random, self.loop)
+        self.homes = SweepLeaders(self.cluster)
+        self.found: list[str] = []
+        self.counts: Counter[str] = Counter()
+        self.tasks: list[Task] = []
+        self.rounds = 0
+        self.lost: set[SweepServer] = set()  # their disks were, and are not full again
+        self.cluster.every = random.choice((5.0, 20.0, 60.0))
+        self.payloads = payloads(random, random.choice((3, 8)))
+
+    async def run(self) -> None:
+        """All of it; `found` has the violations."""
+        random, cluster, loop = self.random, self.cluster, self.loop
+        operator = SweepProgram(cluster, self.homes)
+        policy = random.choice(("none", "10s:1m 1m:10m", "1m:1h"))
+        async with self.homes.open_session(operator.cluster, SYSTEM_VOLUME) as session:
+            volumes = Registry(operator.cluster, session)  # type: ignore[arg-type]  # a stand-in
+            await volumes.create("v", {"history": policy, "salt": SALT})
+        cluster.loss = random.choice((0.0, 0.01, 0.05))
+        cluster.hearing = random.choice((0.0, 4.0))
+        self.deaf = random.choice((0.0, 0.7))
+        cluster.latest = random.choice((LATE, 8 * cluster.every))
+        self.homes.slow_folds = random.choice((0.0, 0.0, 0.1))
+        self.homes.slow_clients = random.choice((0.0, 0.1))
+        every = cluster.every
+        slow = random.choice(((0.0, 1.0), (0.0, 2.0, 4.0), (1.0, 10.0)))
+        writers = [
+            SweepWriter(cluster, self.homes, self.payloads, slow, self.found)
+            for _ in range(random.choice((1, 2, 3)))
+        ]
+        self.tasks = [loop.start(writer.run()) for writer in writers]
+        self.tasks += [loop.start(self.keep()), loop.start(self.weather())]
+        collectors = [loop.start(self.collect(i)) for i in range(random.choice((1, 1, 2)))]
+        while self.rounds < ROUNDS and not self.found:
+            await sleep(every)
+        for task in (*collectors, *self.tasks):
+            task.kill()
+        self.counts["writes"] = sum(writer.writes for writer in writers)
+        self.counts["outdated"] = sum(writer.outdated for writer in writers)
+        if not self.found:
+            await self.settle()
+
+    # ------------------------------------------------------------------------------ who acts
+
+    async def keep(self) -> None:
+        """Snapshots and clones come and go, and volumes go back to some."""
+        random, homes = self.random, self.homes
+        program = SweepProgram(self.cluster, homes)
+        while True:
+            await program.rest(2)
+            if random.random() < 0.4:
+                await self.cluster.bell.wait()
+            with suppress(DfsError):
+                async with homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
+                    volumes = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
+                    await self._keep(volumes)
+
+    async def _keep(self, volumes: Registry) -> None:
+        random = self.random
+        names = [info.name for info in await volumes.list()]
+        volume, luck = random.choice(names), random.random()
+        kept = sorted(self.homes.snapshots((await volumes.find(volume)).volume_id))
+        if luck < 0.15 and len(names) < 4:
+            self.counts["clones"] += 1
+            await clone_volume(volumes, volume, f"c{self.counts['clones']}")
+        elif luck < 0.25 and len(names) > 1:
+            if random.random() < 0.2:  # he is interrupted before the name is gone
+                found = await volumes.find(volume)
+                await mark_volume_deleted(
+                    volumes.cluster, found.volume_id, by="", force=True, deadline=30
+                )
+                return
+            await volumes.delete(volume, force=True)
+            self.counts["deleted"] += 1
+        elif luck < 0.6 or not kept:
+            self.counts["snapshots"] += 1
+            await create_snapshot(volumes, volume, f"s{self.counts['snapshots']}")
+        elif luck < 0.75:
+            name = random.choice(kept)
+            await roll_back(volumes, volume, name, force=True)
+            self.counts["rollbacks"] += 1
+            await delete_snapshot(volumes, volume, name)
+        else:
+            await delete_snapshot(volumes, volume, random.choice(kept))
+
+    async def weather(self) -> None:
+        """Servers die and come back, perhaps with an empty disk; homes move, and change."""
+        random, cluster = self.random, self.cluster
+        while True:
+            await cluster.rest(2)
+            luck = random.random()
+            server = random.choice(cluster.servers)
+            if luck < 0.3 and all(s.up for s in cluster.servers):
+                machine = [s for s in cluster.servers if s.number == server.number]
+                for each in machine:
+                    each.crash()
+                await cluster.pause(random.choice((0.1, 1, 5)))
+                for each in machine:
+                    self.start(each)
+            elif luck < 0.4 and not self.lost:
+                self.lost.add(server)
+                server.lose_disk()
+                self.start(server)
+            elif luck < 0.7:
+                await self.catch_up()
+            elif luck < 0.8:
+                random.choice([*self.homes.volumes.values()]).take_over()
+            else:
+                await self.move()
+
+    def start(self, server: SweepServer) -> None:
+        """A server is there again, and asks for the round."""
+        if not server.up:
+            server.start()
+        asked = [node.metadata_addr for node in self.cluster.map.nodes]
+        self.tasks.append(self.loop.start(server.rounds.ask(server.rpc, lambda: asked)))
+
+    async def catch_up(self) -> bool:
+        """Servers copy what they lack; whether each has all that it should have."""
+        await self.cluster.catch_up()
+        whole = self.cluster.whole()
+        if whole:
+            self.lost.clear()
+        return whole
+
+    async def move(self) -> None:
+        """The next map, if nothing can be lost by that."""
+        cluster = self.cluster
+        if cluster.step + 1 < len(maps()) and (
+            cluster.map.transition is None or await self.catch_up()
+        ):
+            cluster.step += 1
+            self.counts["maps"] += 1
+
+    async def collect(self, number: int) -> None:
+        """One round after the other; all but the first collector begin if none has for a while."""
+        random, cluster = self.random, self.cluster
+        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
+        hurry, full = random.choice((0.0, 0.5, 1.0)), random.choice((0.0, 0.0, 0.5))
+        program.rpc.sleepy = random.choice((0.0, 0.01))
+        while True:
+            known = cluster.begun
+            await sleep(cluster.every * random.uniform(0.5, 1.5))
+            if number and cluster.begun != known and random.random() < 0.9:
+                continue
+            if random.random() < 0.05:
+                cluster.quiet = self.loop.now + random.choice((1, 9)) * LATE
+                await sleep(cluster.quiet - self.loop.now)
+            urgent, cluster.level = random.random() < hurry, int(random.random() < full)
+            cluster.begin()
+            if random.random() < 0.5:
+                server = random.choice(cluster.servers)
+                hears = random.random() >= self.deaf
+                cluster.deaf = "" if hears else cluster.map.address(server.role, server.number)
+            cluster.hurried += urgent or cluster.level
+            try:
+                report = await GcCycle(program.cluster, table, urgent=urgent).run()
+            except DfsError as e:
+                self.counts[f"failed: {type(e).__name__}"] += 1
+                continue
+            self.rounds += 1
+            self.counts["collected"] += report.deleted
+            self.counts["swept"] += report.swept
+            self.judge()
+
+    # ------------------------------------------------------------------------------ judgement
+
+    def judge(self) -> None:
+        """What somebody can reach is there."""
+        for role, names in self.homes.needed().items():
+            servers = self.cluster.chunkservers if role == CHUNK else self.cluster.metadata
+            gone = len(self.lost.intersection(servers))
+            for name, why in names.items():
+                held = sum(server.holds(name) for server in servers)
+                if not held or (held + gone < 2 and not self.cluster.repairs(role, name)):
+                    self.found.append(f"C4: {role} {name.hex()[:16]} of {why} has {held} copies")
+
+    async def settle(self) -> None:
+        """The weather is fine, nobody writes, and rounds go on: garbage goes."""
+        cluster = self.cluster
+        cluster.loss, cluster.level, cluster.deaf = 0.0, 0, ""
+        self.homes.slow_folds = 0.0
+        for server in cluster.servers:
+            if not server.up:
+                self.start(server)
+        await sleep(LATE + 60)  # what was late has arrived
+        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
+        while cluster.map.transition is not None:
+            await self.move()
+        passing: set[bytes] = set()
+        try:
+            for turn in range(6):
+                if turn == 1:  # so the table knows these volumes
+                    await self.finish_deletions(program)
+                await self.catch_up()
+                for server in cluster.metadata:  # somebody writes all the time
+                    passing |= {*await server.blobs.put([b"%d" % self.loop.now])}
+                report = await GcCycle(program.cluster, table, urgent=True).run()
+        except DfsError as e:
+            self.found.append(f"liveness: nobody can collect when all is well: {e!r}")
+            return
+        self.judge()
+        self.table = table
+        needed = self.homes.needed()
+        for roots in table.heads().values():  # somebody may be reading the one before
+            for root in filter(None, roots):
+                needed["metadata"] |= dict.fromkeys(self.homes.reach(root)[0], "")
+        self.found += [
+            f"C6: {server.role} {name.hex()[:16]} is at node {server.number}, and nothing names it"
+            f" ({', '.join(report.held_up)})"
+            for server in cluster.servers
+            for name in server.names()
+            if name not in needed[server.role] and name not in passing
+        ]
+
+    async def finish_deletions(self, program: SweepProgram) -> None:
+        """Delete volumes that have ended, and kept their names as somebody was interrupted."""
+        volumes = self.homes.volumes
+        async with self.homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
+            registry = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
+            for info in await registry.list():
+                if info.volume_id in volumes and volumes[info.volume_id].core.deletion:
+                    await registry.delete(info.name, force=True)
+                    self.counts["deleted again"] += 1
+
+
+# ----------------------------------------------------------------------------------------- running
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Run one seed; returns the violations, each a line."""
+    return play(seed, mutant=mutant).found
+
+
+def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
+    """Run one seed; the world at its end.  If it is odd, all programs are patient."""
+    changes = [
+        (ledger, "ChunkIndex", SmallIndex),
+        *_broken(mutant),
+        *(_PATIENT if seed % 2 else ()),
+    ]
+    with _replaced(changes), fast_loop.replacing(_WAIT):
+        world = SweepWorld(seed)
+        sessions = [(place, "open_session", world.homes.open_session) for place in _OPEN]
+        pasts = [(place, "FixedSession", SweepSnapshotSession) for place in (rollback, snapshots)]
+        with _replaced([(deleted_volumes, "forget", _forgetting_none), *pasts, *sessions]):
+            world.loop.run(world.run())
+    return world
+
+
+async def _forgetting_none(*_: Any) -> int:
+    return 0  # journals of deleted volumes are the matter of `scenario_endings`
+
+
+@contextmanager
+def _replaced(changes: Iterable[tuple[Any, str, Any]]) -> Iterator[None]:
+    """Have attributes of modules and classes be something else for the length of the block."""
+    with ExitStack() as stack:
+        for place, name, value in changes:
+            stack.callback(setattr, place, name, getattr(place, name))
+            setattr(place, name, value)
+        yield
+
+
+# ----------------------------------------------------------------------------------------- mutants
+
+
+def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
+    """What to replace so that one rule is broken."""
+    changes: dict[str, list[tuple[Any, str, Any]]] = {
+        "late_commit": [(core, "gc_cycle_of", lambda stamp: gc_cycle_of(stamp) + 1)],
+        "any_commit": [(core, "gc_cycle_of", lambda _stamp: 1 << 60)],
+        "last_round": [(GcCycle, "SPARED", GcCycle.SPARED - 1)],
+        "unaware": [(GcCycle, "KNOWN", 1 << 30)],
+        "no_day": [(collecting, "DAY", 0)],
+        "no_states": [(states, "history", lambda txn, volume_id: [])],
+        "given_up": [(GcCycle, "_listed", _listing_nothing)],
+        "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
+        "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
+        "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
+        "unjudged": [(GcCycle, "_judge", _doing_nothing)],
+        "for_ever": [(RootCounter, "unname", _doing_nothing)],
+    }
+    return changes[mutant] if mutant else []
+
+
+async def _doing_nothing(*_: Any) -> None:
+    pass
+
+
+async def _listing_nothing(*_: Any) -> dict[bytes, bytes]:
+    return {}
+
+
+def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
+    async def trusting(self: ChunkNode, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
+        return await delete(self, ctx, args[:1], data)
+
+    return trusting
+
+
+def _untouched(as_needed: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda write, ledger: None if write.kind == TOUCH else as_needed(write, ledger)

@@ -1,0 +1,120 @@
+"""Swim cores that break one rule each: what the checks of `scenario_gossip` must find.
+
+`nobuddy` only costs time, which the directed tests of the core see and the scenario does not.
+"""
+
+from dfs.gossip.member_table import Member
+from dfs.gossip.messages import DEAD, MemberClaim
+from dfs.gossip.swim import Swim
+
+MUTANTS = {
+    "norefute": "who is accused does not raise its incarnation",
+    "noindirect": "nobody else is asked before a silent peer is suspected",
+    "nosuspicion": "a silent peer is dead at once",
+    "hasty": "a suspect has 0.3 seconds to refute",
+    "endless": "there is no limit to how often news is told",
+    "mute": "news is told once",
+    "forgetdead": "the dead are forgotten at once",
+    "bootless": "a claim of an earlier run outranks the present one",
+    "squatter": "a process goes on when a later one has its identity",
+    "sleeper": "who slept holds it against the others that nothing arrived meanwhile",
+    "loner": "nobody speaks to the dead",
+    "nosync": "tables are not compared",
+    "unaware": "who is slow itself judges others as if it were not",
+    "nobuddy": "the suspect is not told that it is suspected",
+}
+
+
+class _NoRefute(Swim):
+    def rule_refuted(self, claim: MemberClaim) -> int:
+        return self.me.incarnation
+
+
+class _NoIndirect(Swim):
+    def rule_relays(self) -> int:
+        return 0
+
+
+class _NoSuspicion(Swim):
+    def rule_suspicion(self) -> float:
+        return 0.0
+
+
+class _Hasty(Swim):
+    def rule_suspicion(self) -> float:
+        return 0.3 / 6
+
+
+class _Endless(Swim):
+    def rule_limit(self) -> int:
+        return 1000
+
+
+class _Mute(Swim):
+    def rule_limit(self) -> int:
+        return 1
+
+
+class _ForgetDead(Swim):
+    def _adopt(self, claim: MemberClaim, raw: bytes, now: float, *, relay: bool) -> None:
+        super()._adopt(claim, raw, now, relay=relay)
+        if claim.status >= DEAD:
+            self.table.forget(claim.key)
+
+
+class _Bootless(Swim):
+    def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
+        return (new.incarnation, new.status) > (old.incarnation, old.status)
+
+
+class _Squatter(Swim):
+    def rule_usurps(self, claim: MemberClaim) -> bool:
+        return False
+
+
+class _Sleeper(Swim):
+    def _slept(self, late: float) -> None:
+        pass
+
+
+class _Loner(Swim):
+    def _seldom(self, now: float) -> None:
+        self._seldom_at = now + 10.0
+
+
+class _NoSync(Swim):
+    def _send_sync(self, member: Member) -> None:
+        pass
+
+
+class _Unaware(Swim):
+    def rule_slow(self, change: int) -> None:
+        pass
+
+
+class _NoBuddy(Swim):
+    def rule_first(self, member: Member) -> bytes:
+        return b""
+
+
+_CLASSES: dict[str, type[Swim]] = {
+    "norefute": _NoRefute,
+    "noindirect": _NoIndirect,
+    "nosuspicion": _NoSuspicion,
+    "hasty": _Hasty,
+    "endless": _Endless,
+    "mute": _Mute,
+    "forgetdead": _ForgetDead,
+    "bootless": _Bootless,
+    "squatter": _Squatter,
+    "sleeper": _Sleeper,
+    "loner": _Loner,
+    "nosync": _NoSync,
+    "unaware": _Unaware,
+    "nobuddy": _NoBuddy,
+}
+
+
+def core_class(mutant: str | None) -> type[Swim]:
+    """The core with that rule broken; the real one for None."""
+    return Swim if mutant is None else _CLASSES[mutant]

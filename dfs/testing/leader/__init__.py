@@ -1,0 +1,1 @@
+"""Simulations of a volume's leader: commits, write leases, intents and session recovery."""

@@ -1,0 +1,110 @@
+"""Random schedules for rollbacks: those of `scenario_exclusion`, in which volumes go back in time.
+
+Now and then some session asks for the tree of an older state.  The model of the volume then *is*
+that state, and whatever is committed later must follow from it: a transaction that read before the
+rollback and is let through afterwards is found, as is what was acknowledged under a delegation.
+
+Checked besides: by the chosen journal only an exclusive session that is alone rolls back.
+"""
+
+from typing import Any
+
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Request, Rollback
+from dfs.metadata.leader.sessions import EXCLUSIVE
+from dfs.testing.leader.journal_model import Violation, judged
+from dfs.testing.leader.scenario_exclusion import ExclusionWorld
+from dfs.testing.leader.scenario_home import ModelReplica
+from dfs.volume import entries
+from dfs.volume.conflict_window import ConflictWindow
+
+NAME = "rollback"
+STEPS = 4000
+MUTANTS = {
+    "delegated": "a volume is rolled back under a delegation, whose commits are not judged",
+    "beside_others": "a volume is rolled back by a session that is not alone",
+    "old_reads": "what was read just before a rollback is not in conflict with it",
+}
+
+
+class _Broken(LeaderCore):
+    """Rolls back whenever `_may` says so."""
+
+    def _form_control(self, request: Request, now: int, formed: Any) -> None:
+        session = self.sessions.get(request.sid) if isinstance(request, Rollback) else None
+        if isinstance(request, Rollback) and session is not None and self._may(session.mode):
+            body = (self.seq, request.root, self.control_state(0, timeline=self.seq + 1))
+            self._start_batch(formed, entries.CHECKPOINT, now, body, [(request, ())])
+        else:
+            super()._form_control(request, now, formed)
+
+    def _may(self, mode: str) -> bool:
+        return False
+
+
+class _Delegated(_Broken):
+    def _may(self, mode: str) -> bool:
+        return mode == EXCLUSIVE
+
+
+class _BesideOthers(_Broken):
+    def _may(self, mode: str) -> bool:
+        return not self.holder
+
+
+class _OldReads(LeaderCore):
+    def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
+        window, self._window = self._window, ConflictWindow(0)
+        super()._apply_checkpoint(covered, root, control)
+        self._window = window
+        window.forget(covered)
+
+
+CORES: dict[str, type[LeaderCore]] = {
+    "delegated": _Delegated,
+    "beside_others": _BesideOthers,
+    "old_reads": _OldReads,
+}
+
+
+class RollbackWorld(ExclusionWorld):
+    """One schedule; see the module's docstring."""
+
+    def __init__(self, seed: int, mutant: str | None = None) -> None:
+        """Everything is drawn from `seed`."""
+        super().__init__(seed, mutant)
+        self.counts["rollbacks"] = 0
+
+    def core_class(self) -> type[LeaderCore]:
+        """A core with the mutant's rule broken."""
+        return CORES.get(self.mutant or "", LeaderCore)
+
+    def turn(self, home: ModelReplica) -> None:
+        """A home does one piece of its work, or is asked for a rollback."""
+        core, r = home.core, self.random
+        if core is not None and core.sessions and r.random() < 0.1:
+            then = r.randrange(max(1, len(self.ledger.log) - 40), len(self.ledger.states))
+            core.submit(Rollback(r.choice(sorted(core.sessions)), b"state %d" % then))
+        super().turn(home)
+
+    def choose(self, payload: bytes) -> None:
+        """An entry is chosen: it may bring back a state."""
+        super().choose(payload)
+        entry = entries.decode(payload)
+        if entry.kind != entries.CHECKPOINT or not entry.body[1].startswith(b"state "):
+            return
+        if list(self.modes.values()) != [EXCLUSIVE]:
+            raise Violation("rolled back by a session that is not alone")
+        self.ledger.states[-1] = self.ledger.states[int(entry.body[1][6:])]
+        self.counts["rollbacks"] += 1
+
+
+def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
+    """Run one schedule; the world at its end and what was violated."""
+    world = RollbackWorld(seed, mutant)
+    return world, judged(world, steps, f"{NAME} seed {seed}")
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Violations of one schedule; empty is good."""
+    return play(seed, mutant=mutant)[1]

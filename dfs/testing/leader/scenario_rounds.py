@@ -1,0 +1,89 @@
+"""Random schedules for transactions that depend on the round: `scenario_home` and MARKs.
+
+In the model the round is an item of the volume's state, which each MARK changes.  Some operations
+create a name only if the round is still the one that their client knew when it began, as whoever
+lists a tree in the system volume does (`dfs.client.snapshots`).  A home that lets one through after
+the next round has begun is found by the replay of the journal.
+"""
+
+from typing import Any
+
+from dfs.base.codec import pack
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Mark
+from dfs.testing.leader.journal_model import Op, judged
+from dfs.testing.leader.scenario_home import LeaderWorld, ModelClient, ModelReplica
+from dfs.volume import entries
+from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.items import ROUND_KEY
+
+NAME = "rounds"
+STEPS = 2500
+MUTANTS = {
+    "unread": "a MARK is no conflict for who read the round",
+    "taken_over": "a new owner forgets the MARKs before the checkpoint that it begins with",
+}
+
+
+class _Unread(LeaderCore):
+    def _apply_mark(self, seq: int, number: int) -> None:
+        window, self._window = self._window, ConflictWindow(0)
+        super()._apply_mark(seq, number)
+        self._window = window
+
+
+class _TakenOver(_Unread):
+    def _apply_mark(self, seq: int, number: int) -> None:
+        if self.complete:
+            LeaderCore._apply_mark(self, seq, number)
+        else:
+            super()._apply_mark(seq, number)
+
+
+CORES: dict[str, type[LeaderCore]] = {"unread": _Unread, "taken_over": _TakenOver}
+
+
+class GcCycleWorld(LeaderWorld):
+    """One schedule; see the module's docstring."""
+
+    def __init__(self, seed: int, mutant: str | None = None) -> None:
+        """Everything is drawn from `seed`."""
+        self.counts = {"rounds": 0}
+        super().__init__(seed, mutant)
+
+    def core_class(self) -> type[LeaderCore]:
+        """A core with the mutant's rule broken."""
+        return CORES.get(self.mutant or "", LeaderCore)
+
+    def turn(self, home: ModelReplica) -> None:
+        """A home does one piece of its work, or a round begins."""
+        if home.core is not None and self.random.random() < 0.05:
+            home.core.submit(Mark(-1))
+        super().turn(home)
+
+    def choose(self, payload: bytes) -> None:
+        """An entry is chosen: a MARK changes the round."""
+        super().choose(payload)
+        number = entries.marked(entries.decode(payload))
+        if number >= 0:
+            self.counts["rounds"] += 1
+            self.ledger.states[-1] = {**self.ledger.states[-1], ROUND_KEY: pack((1, number))}
+
+    def invent(self, client: ModelClient) -> Op:
+        """A random operation, often one that depends on the round."""
+        op = super().invent(client)
+        if op[0] != "create" or self.random.random() < 0.2:
+            return op
+        known = self.ledger.states[min(client.seq, len(self.ledger.states) - 1)].get(ROUND_KEY)
+        return ("pin", *op[1:], known)
+
+
+def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
+    """Run one schedule; the world at its end and what was violated."""
+    world = GcCycleWorld(seed, mutant)
+    return world, judged(world, steps, f"{NAME} seed {seed}")
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Violations of one schedule; empty is good."""
+    return play(seed, mutant=mutant)[1]

@@ -1,0 +1,245 @@
+"""Random schedules for sessions that succeed others: those of `scenario_exclusion`, with crashes.
+
+Clients crash often, most of them with a request on its way, and start again at once.  They name the
+sessions that they had, and the home ends those without waiting for their silence.
+
+Checked besides what `scenario_exclusion` checks: nobody but its successor opens beside an exclusive
+session or the holder of the delegation; no session is told to two processes, since inode numbers
+are made of its id; once the successor is told anything, nothing of the dead process gets into the
+journal; and what it is told of the last request of that one is what the journal says.
+"""
+
+from typing import Any
+
+from dfs.base.ids import SessionId
+from dfs.metadata.leader.batches import Answer, Answers, FormedBatch
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.requests import Open, Request, Succeed
+from dfs.metadata.leader.sessions import Outcome, SessionRecord
+from dfs.testing.leader.journal_model import Violation, judged
+from dfs.testing.leader.scenario_delegation import ModelLeaseHolder
+from dfs.testing.leader.scenario_exclusion import ExclusionWorld
+from dfs.testing.leader.scenario_home import ModelClient, ModelReplica
+from dfs.volume import entries
+
+NAME = "succession"
+STEPS = 4000
+MUTANTS = {
+    "past_holders": "a successor opens whoever has the delegation",
+    "past_writers": "a successor opens exclusively whoever writes",
+    "old_epoch": "the successor gets the delegation with the epoch that it had",
+    "taken_over": "the session of the dead process is used on",
+    "told_early": "a successor is told that it is open before the session before it has ended",
+    "outcome_early": "what became of the last request is looked at when the successor opens",
+}
+
+
+class _PastHolders(LeaderCore):
+    def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
+        holder = self.holder
+        if isinstance(request, Open) and request.before:
+            self.holder = 0
+        super()._form_control(request, now, formed)
+        self.holder = holder
+
+
+class _PastWriters(LeaderCore):
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
+        return () if request.before else super().conflicting_sessions(request)
+
+
+class _OldEpoch(LeaderCore):
+    def _start_batch(
+        self, formed: FormedBatch, kind: int, now: int, body: Any, answers: Any
+    ) -> None:
+        if kind == entries.DELEGATION and len(body) > 2 and body[1]:
+            body = (self.epoch, *body[1:])
+        super()._start_batch(formed, kind, now, body, answers)
+
+
+class _TakenOver(LeaderCore):
+    def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
+        if isinstance(request, Open):
+            for old in request.before:
+                if old in self.nonces:
+                    self.nonces[request.nonce] = self.nonces[old]
+        super()._form_control(request, now, formed)
+
+
+class _OutcomeEarly(LeaderCore):
+    def _add(self, session: SessionRecord) -> None:
+        super()._add(session)
+        self.early = getattr(self, "early", {})
+        self.early[session.sid] = {s.nonce: s.outcome for s in self.sessions.values()}
+
+    def _answers_of(self, flight: Any) -> Answers:
+        return [
+            (r, self.early[r.sid].get(r.nonce, answer) if isinstance(r, Succeed) else answer)
+            for r, answer in super()._answers_of(flight)
+        ]
+
+
+CORES: dict[str, type[LeaderCore]] = {
+    "past_holders": _PastHolders,
+    "past_writers": _PastWriters,
+    "old_epoch": _OldEpoch,
+    "taken_over": _TakenOver,
+    "outcome_early": _OutcomeEarly,
+}
+
+
+class ModelSuccessor(ModelLeaseHolder):
+    """A client that names the sessions it had before it crashed."""
+
+    before: tuple[bytes, ...] = ()
+
+    def restart(self) -> None:
+        """Crash and start again: whether the last open came to something is not known."""
+        if self.opens:
+            self.before = (*self.before, self.nonce)[-3:]
+        super().restart()
+
+
+class SuccessionWorld(ExclusionWorld):
+    """One schedule; see the module's docstring."""
+
+    client_type: type[ModelClient] = ModelSuccessor
+
+    def __init__(self, seed: int, mutant: str | None = None) -> None:
+        """Everything is drawn from `seed`."""
+        self.named: dict[bytes, tuple[bytes, ...]] = {}  # nonce -> those that it replaces
+        self.last: dict[SessionId, Outcome] = {}  # of the last request in the journal
+        self.over: set[SessionId] = set()  # those whose successors were told that they are open
+        self.users: dict[SessionId, bytes] = {}  # nonces of who was told of a session
+        self.sent: list[dict[str, Any]] = []  # by processes that died, and never answered
+        super().__init__(seed, mutant)
+        self.counts |= dict.fromkeys(("succeeded", "delegated", "outcomes"), 0)
+
+    def step(self) -> None:
+        """One random event.
+
+        Owners often change while both sessions are open, and the next one may hear first what the
+        dead process had sent.
+        """
+        if self.leaving and self.random.random() < 0.05:
+            home = self.random.choice(self.homes)
+            self.takeover(home)
+            late = [m for m in self.sent if m["sid"] in self.leaving]
+            self.mail[:0] = [(self.homes.index(home), m) for m in late]
+        super().step()
+
+    def core_class(self) -> type[LeaderCore]:
+        """A core with the mutant's rule broken."""
+        return CORES.get(self.mutant or "", LeaderCore)
+
+    def choose(self, payload: bytes) -> None:
+        """An entry is chosen: it may be the end of a session that has an heir."""
+        entry = entries.decode(payload)
+        if entry.kind == entries.SESSION:
+            before = self.named.get(entry.body[2], ())
+            open_before = {self.ledger.nonces[old] for old in before if old in self.ledger.nonces}
+            self.leaving |= open_before
+        elif entry.kind == entries.DATA:
+            for sid, no, verdicts, _ in entry.body[0]:
+                if sid in self.over:
+                    raise Violation("a late request of a dead process was taken")
+                self.last[sid] = (no, len(self.ledger.log) + 1, verdicts)
+        elif entry.kind == entries.DELEGATION and len(entry.body) > 2 and entry.body[1]:
+            if self.holder != entry.body[2]:
+                raise Violation("a delegation was handed on by who did not have it")
+            self.counts["delegated"] += 1
+        self.counts["succeeded"] += len(self.leaving.intersection(entries.closed(entry)))
+        super().choose(payload)
+        self.leaving.difference_update(entries.closed(entry))
+
+    # --------------------------------------------------------------------------------- homes
+
+    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+        """A message arrives at a home that believes that it owns the ballot."""
+        if m["k"] == "open":
+            self.named[m["no"]] = m["before"]
+        super().serve(home, core, m)
+
+    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
+        """Turn an outcome of the core into a message; an open goes on until all have ended."""
+        if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
+            self.standing(home).touch(answer, self.now(home))
+            self.succeed(home, request, answer, ())
+        elif isinstance(request, Succeed) and isinstance(answer, tuple):
+            opening, outcomes = request.token["opening"], request.token["outcomes"]
+            self.succeed(home, opening, request.sid, (*outcomes, answer))
+        else:
+            super().answer(home, request, answer)
+
+    def succeed(
+        self, home: ModelReplica, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
+    ) -> None:
+        """End the next of the sessions that a new one replaces, or answer it."""
+        if home.core is None or sid not in home.core.sessions:  # it made way meanwhile
+            self.reply(opening, {"k": "busy"})
+            return
+        if len(outcomes) == len(opening.before):
+            opening.token["outcomes"] = outcomes
+            super().answer(home, opening, sid)
+            return
+        request = Succeed(sid, opening.before[len(outcomes)])
+        request.token = {**opening.token, "opening": opening, "outcomes": outcomes}
+        home.core.submit(request)
+
+    def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
+        """Send an answer about now."""
+        if kind == "opened":
+            more |= {"outcomes": m.get("outcomes", ()), "before": m["before"]}
+            self.over |= {sid for sid, nonce in self.users.items() if nonce in m["before"]}
+        super().speak(m, kind, seq, state, **more)
+
+    # ------------------------------------------------------------------------------- clients
+
+    def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
+        """Send a request."""
+        if kind == "open" and isinstance(client, ModelSuccessor):
+            message["before"] = client.before
+        super().ask(client, kind, **message)
+
+    def client_turn(self, client: ModelClient) -> None:
+        """A client does something, or crashes."""
+        if client.sid and client.request is not None and self.random.random() < 0.01:
+            about = {"client": client.number, "sid": client.sid, "asked": self.clock(client)}
+            self.sent.append({"k": "commit", **about, **client.request})
+            self.dead.add(client.sid)
+            client.restart()
+            client.stopped = 0
+        else:
+            super().client_turn(client)
+
+    def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
+        """An answer arrives at a client."""
+        fresh = not client.sid
+        super().client_message(client, m)
+        if (
+            m["k"] != "opened"
+            or not fresh
+            or not client.sid
+            or not isinstance(client, ModelSuccessor)
+        ):
+            return
+        if self.users.setdefault(client.sid, client.nonce) != client.nonce:
+            raise Violation("two processes have the same session, and give out the same numbers")
+        sids = {nonce: sid for sid, nonce in self.users.items()}
+        for nonce, outcome in zip(m["before"], m["outcomes"], strict=False):
+            if outcome and nonce in sids:
+                self.counts["outcomes"] += bool(outcome[0])
+                if outcome != self.last.get(sids[nonce], (0, 0, ())):
+                    raise Violation("a successor was told something else than the journal says")
+        client.before = ()
+
+
+def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
+    """Run one schedule; the world at its end and what was violated."""
+    world = SuccessionWorld(seed, mutant)
+    return world, judged(world, steps, f"{NAME} seed {seed}")
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Violations of one schedule; empty is good."""
+    return play(seed, mutant=mutant)[1]

@@ -1,0 +1,1 @@
+"""Simulations of changes to the cluster map."""

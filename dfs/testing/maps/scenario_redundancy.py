@@ -1,0 +1,151 @@
+"""Nodes that stay away, under load: whole metadata nodes make up for them and take them in again.
+
+Five nodes serve volumes and blobs while messages are lost.  One after the other a node loses power
+for long, two are cut off for long, and one is started again at once.  Checked at each map: who goes
+out was away for the time that is set.  Then: others take over in time, from one node only, and who
+is back is home of what it was home of.  At the end all that was acknowledged is there, as in
+`dfs.testing.maps.scenario_maps`, whose load and checks these are.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from unittest import mock
+
+import trio
+
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.mark_out import MarkOutRules
+from dfs.cluster.settings import KEY, ClusterSettings
+from dfs.metadata.maps.redundancy import Redundancy
+from dfs.testing.leader.journal_model import Violation
+from dfs.testing.maps import scenario_maps
+from dfs.testing.simulator.seeded import run_judged
+
+NAME = "redundancy"
+AFTER = 60.0  # virtual seconds away until others take over
+SOON = 60.0  # seconds that finding out, and a change, may take
+MUTANTS = {
+    "hasty": "others take over from who is away for a moment",
+    "deaf": "the time that operators set is not looked at",
+    "forever": "who was out stays out",
+}
+
+
+class _Hasty(MarkOutRules):
+    def due(self, seconds: float, after: float) -> bool:
+        return True
+
+    def moment(self, after: float) -> float:
+        return 0.0
+
+
+class _Forever(MarkOutRules):
+    def steady(self, after: float, times: int) -> float:
+        return 1e9
+
+
+@contextlib.contextmanager
+def _changed(mutant: str | None) -> Iterator[None]:
+    async def default(_self: Redundancy, _current: ClusterMap) -> ClusterSettings:
+        return ClusterSettings()
+
+    with contextlib.ExitStack() as stack:
+        if mutant == "deaf":
+            stack.enter_context(mock.patch.object(Redundancy, "_settings", default))
+        elif mutant is not None:
+            rules = {"hasty": _Hasty, "forever": _Forever}[mutant]()
+            stack.enter_context(mock.patch.object(Redundancy, "rules", rules))
+        yield
+
+
+class SlowLoadClient(scenario_maps.LoadClient):
+    """One that leaves time for minutes."""
+
+    pace = 5.0
+
+
+class RedundancyRun(scenario_maps.MapsRun):
+    """One schedule."""
+
+    nodes = 5
+    client_class: type[scenario_maps.LoadClient] = SlowLoadClient
+
+    async def trouble(self) -> None:
+        """None but what `operate` makes."""
+
+    async def operate(self) -> None:
+        """Nobody changes the members; nodes come and go."""
+        self.first = self.cluster.newest
+        self.away: dict[int, float] = {}
+        self.cluster.on_map = self.judge
+        await self.operator.call(
+            self.cluster.live()[0].address,
+            "kv.put",
+            (CLUSTER_SPACE, KEY, ClusterSettings(AFTER).encode(), None, {}),
+            timeout=30,
+        )
+        kinds = [self.death, self.restart, self.cut]
+        self.random.shuffle(kinds)
+        for kind in kinds:
+            await kind()
+            await trio.sleep(SOON / 2)  # whoever is up again has to be seen
+            self.changes += 1
+
+    def judge(self, new: ClusterMap) -> None:
+        """A map is seen first."""
+        self.check_phase(new)
+        now = self.cluster.clock.monotonic()
+        for number in set(new.out(METADATA)).difference(self.cluster.newest.out(METADATA)):
+            if now - self.away.get(number, now) < AFTER:
+                raise Violation(f"node {number} is out, and was not away for {AFTER:g} s")
+
+    async def until(self, out: tuple[int, ...], within: float) -> None:
+        """Wait until exactly these nodes are out and nothing moves."""
+        deadline = self.cluster.clock.monotonic() + within
+        while self.cluster.clock.monotonic() < deadline:
+            if not self.cluster.newest.transition and self.cluster.newest.out(METADATA) == out:
+                return
+            await trio.sleep(0.5)
+        told = [
+            m.node.redundancy.progress for m in self.cluster.live() if m.node and m.node.redundancy
+        ]
+        raise Violation(f"after {within:g} s not {out} are out: {told}; {self.why()}")
+
+    async def death(self) -> None:
+        """Others take over from a node that has no power, until it has."""
+        machines = self.cluster.live()
+        machine = machines[self.random.randrange(len(machines))]
+        machine.crash()
+        self.away[machine.number] = self.cluster.clock.monotonic()
+        await self.until((machine.number,), AFTER + SOON)
+        await trio.sleep(self.random.uniform(0, 30))
+        await machine.start()
+        await self.until((), SOON)
+        del self.away[machine.number]
+        if self.cluster.newest.tables != self.first.tables:
+            raise Violation(f"node {machine.number} is back, and homes are not where they were")
+
+    async def restart(self) -> None:
+        """A node is away for half of the time."""
+        machines = self.cluster.live()
+        machine = machines[self.random.randrange(len(machines))]
+        machine.crash()
+        await trio.sleep(AFTER / 2)
+        await machine.start()
+
+    async def cut(self) -> None:
+        """Two nodes and the others do not hear each other for long: that is no reason."""
+        names = [f"node{m.number}" for m in self.cluster.live()]
+        self.random.shuffle(names)
+        self.network.partition([names[:2], names[2:]])
+        await trio.sleep(2 * AFTER)
+        self.network.heal()
+        await self.until((), SOON)
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Violations of one schedule; empty is good."""
+    made = RedundancyRun(seed, mutant)
+    with _changed(mutant):
+        return run_judged(made.main, seed=seed, name=NAME, wanted=(Violation,))

@@ -1,0 +1,1 @@
+"""The simulated environment: network, disks, processes and a seeded scheduler."""

@@ -1,0 +1,1 @@
+"""The simulation of anti-entropy, hinted handoff and tombstone purging."""

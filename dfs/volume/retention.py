@@ -1,0 +1,108 @@
+"""Which past states of a volume history keeps, by their age and the distance to their neighbours.
+
+A policy is a list of *tiers*, written `1m:1h 1h:1d 1d:30d`: one state a minute for an hour, one an
+hour for a day, one a day for thirty days.  `none` keeps nothing.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from dfs.base import durations
+from dfs.errors import InvalidArgument
+
+PARAMETER = "history"  # of a volume: its policy, as text
+DEFAULT = "1m:1h 1h:1d 1d:30d"
+NONE = "none"
+_STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
+
+
+class Tier(NamedTuple):
+    """One state each `step` ns, for `span` ns."""
+
+    step: int
+    span: int
+
+
+def parse(text: str) -> tuple[Tier, ...]:
+    """The tiers of a policy; raises `InvalidArgument`."""
+    if text == NONE:
+        return ()
+    try:
+        tiers = tuple(map(_tier, text.split()))
+        why = "" if tiers else "it is empty"
+    except InvalidArgument as e:
+        why = str(e)
+    if why:
+        raise InvalidArgument(
+            f"{text!r} is not a valid retention policy: {why}. Write `{NONE}`, or STEP:SPAN pairs"
+            f" such as `{DEFAULT}` (one restore point a minute for an hour, and so on)"
+        )
+    return tiers
+
+
+def _tier(word: str) -> Tier:
+    if word.count(":") != 1:
+        raise InvalidArgument(f"{word!r} is not STEP:SPAN")
+    step, span = (durations.parse(part).total() for part in word.split(":"))
+    if not 0 < step <= span or step % 1 or span % 1:
+        raise InvalidArgument(f"{word!r} needs whole seconds, and a step no longer than its span")
+    return Tier(int(step) * 10**9, int(span) * 10**9)
+
+
+def storable(text: str) -> str:
+    """A policy in the form in which it is stored; raises `InvalidArgument`.
+
+    COMPAT(0.2): older collectors read one number of up to six digits and one letter only.
+    """
+    tiers = parse(text)
+    if not tiers or all(map(_STORED.fullmatch, text.split())):
+        return text
+    words = [
+        ":".join(durations.format_duration(ns // 10**9, "ydhms") for ns in tier) for tier in tiers
+    ]
+    if not all(map(_STORED.fullmatch, words)):
+        raise InvalidArgument(f"retention policy {text!r} is too precise: round it to whole hours")
+    return " ".join(words)
+
+
+def policy_of(params: Mapping[str, Any]) -> tuple[Tier, ...]:
+    """The policy of a volume with these parameters."""
+    return parse(params.get(PARAMETER, DEFAULT))
+
+
+def surplus(times: Sequence[int], now: int, tiers: Sequence[Tier]) -> list[int]:
+    """Indexes of states that the policy does not ask for; `times` in ns, ascending.
+
+    Each tier keeps the first state of each of its steps.  Steps lie on multiples of their length,
+    so what is kept today is kept until its tier ends, whatever comes.
+    """
+    kept: set[int] = set()
+    for step, span in tiers:
+        before = None
+        for i, time in enumerate(times):
+            if now - time <= span and time // step != before:
+                kept.add(i)
+                before = time // step
+    return [i for i in range(len(times)) if i not in kept]
+
+
+def least_useful(times: Sequence[int], now: int, count: int) -> list[int]:
+    """Indexes of `count` states to give up first when room is needed; `times` ascending.
+
+    Those whose neighbours are closest for their age: whoever looks for something of an hour ago
+    misses a minute less than whoever looks for something of a minute ago.
+    """
+    left = list(range(len(times)))
+    gone: list[int] = []
+
+    def worth(at: int) -> float:
+        i = left[at]
+        later = times[left[at + 1]] if at + 1 < len(left) else now
+        earlier = times[left[at - 1]] if at else 2 * times[i] - later
+        return (later - earlier) / max(1, now - times[i])
+
+    while left and len(gone) < count:
+        at = min(range(len(left)), key=worth)
+        gone.append(left.pop(at))
+    return gone

@@ -1,0 +1,1 @@
+"""Keeps the kernel's caches of names, attributes and pages coherent with the volume."""

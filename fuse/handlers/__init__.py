@@ -1,0 +1,1 @@
+"""The handlers of FUSE requests, which both transports call."""

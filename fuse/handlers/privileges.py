@@ -1,0 +1,140 @@
+"""Clearing set-ID bits and file capabilities when a file changes, where the kernel does not.
+
+Linux removes `security.capability` with every change of content or owner.  It clears set-ID bits
+with every change of owner, and with changes of content by callers without CAP_FSETID.  For a FUSE
+file system the kernel does only a part of that:
+
+- With HANDLE_KILLPRIV_V2, which mounts with extended attributes use, it clears no bits.  It marks
+  WRITE and SETATTR requests instead, but not FALLOCATE and COPY_FILE_RANGE.
+- It never clears bits for O_TRUNC.
+- It decides by the mode in its cache, which another mount may have changed since the open.
+- On a mount without extended attributes it cannot see the capabilities that another mount has set.
+
+So every handler that changes a file comes here first.  /proc is read only for the rare file that
+has set-ID bits.
+"""
+
+import errno
+from collections.abc import Callable, Container
+from pathlib import Path
+from typing import Any
+
+from dfs.base.ids import HISTORY_INO
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix import privileges
+from dfs.errors import FsError
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.callers import read_proc, status_field, uid_of
+
+CAP_FOWNER, CAP_FSETID = 3, 4
+
+
+def has_capability(ctx: Any, capability: int) -> bool:
+    """Whether a caller has a capability in the user namespace of this process.
+
+    A caller in a PID namespace that is not visible from here has it if it is known to be root.
+    """
+    status, users = read_proc(ctx.pid, "status"), read_proc(ctx.pid, "uid_map")
+    if status is None or users is None:
+        return not ctx.uid
+    effective = int(status_field(status, b"CapEff")[0], 16)
+    return bool(effective >> capability & 1) and users == Path("/proc/self/uid_map").read_bytes()
+
+
+class PrivilegeDropper:
+    """Drops the privileges of a mount's files; call from the loop.
+
+    `plain` holds open files that are known to have none, so that most writes cost one look at it.
+    """
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        invalidator: Invalidator,
+        capable: Callable[[Any, int], bool],
+        groups_of: Callable[[Any], Container[int]],
+        *,
+        xattrs: bool,
+    ) -> None:
+        """`capable` and `groups_of` describe callers; `xattrs`: whether the mount serves them."""
+        self.unprivileged: set[int] = set()
+        self._fs = fs
+        self._invalidator = invalidator
+        self._capable = capable
+        self._groups_of = groups_of
+        self._xattrs = xattrs
+        self._stripped: set[int] = set()  # open files whose capabilities were just removed
+
+    async def drop(
+        self, ino: int, ctx: Any, *, forced: bool = False, capability: bool = True
+    ) -> bool:
+        """Drop what a change by this caller takes away; returns whether the file had privileges.
+
+        `ctx` is None if the caller is unknown, and then the bits stay.  `forced`: the bits go
+        whatever /proc says of the caller.  `capability`: whether the capabilities go.
+        """
+        if ino >= HISTORY_INO:  # the change itself is refused
+            return False
+        session = self._fs.session
+        set_id, capable = await session.read(lambda txn: privileges.find(txn, ino))
+        if not (set_id or capable):
+            return False
+        groups = None
+        if set_id and ctx is not None and not self._capable(ctx, CAP_FSETID):
+            groups = self._groups_of(ctx)
+        set_id = set_id and (forced or groups is not None)
+        if set_id or (capable and capability):
+            now = session.cluster.clock.time_ns()
+            if await session.transact(
+                lambda txn: privileges.drop(
+                    txn, ino, now, set_id=set_id, capability=capability, groups=groups
+                )
+            ):
+                self._invalidator.expire_attributes(ino)
+        return True
+
+    async def before_write(self, ino: int, ctx: Any, *, forced: bool) -> None:
+        """`drop` for a write; `ctx` is None for pages that the kernel writes back.
+
+        Those may be older than capabilities that were set on this mount, which therefore stay.
+        A write that the kernel did not mark is buffered even while the cluster does not answer.
+        """
+        if not (forced or self._fs.session.fresh):
+            return
+        capability = ctx is not None or not self._xattrs
+        self.unprivileged.add(
+            ino
+        )  # before the wait, so that a change during it takes the inode out again
+        had = True
+        try:
+            had = await self.drop(ino, ctx, forced=forced, capability=capability)
+        except FsError as e:
+            if forced or e.errno != errno.ESTALE:  # the commit reports a file that is gone
+                raise
+        finally:
+            if had:
+                self.unprivileged.discard(ino)
+
+    async def empty_setattr(self, ino: int, ctx: Any, owner: int) -> None:
+        """Handle a SETATTR without fields, for a file of the user `owner`.
+
+        The kernel sends one for `chown(-1, -1)`, and before a change of content when it has decided
+        that set-ID bits or capabilities must go.  Unless it has just removed capabilities, it means
+        the bits: that is its verdict on callers whom /proc does not show.
+        """
+        stripped = ino in self._stripped
+        self._stripped.discard(ino)
+        if any(h.writable and h.file.ino == ino for h in self._fs.handles.files()):
+            await self.drop(ino, ctx, forced=not stripped)
+        elif 0 < uid_of(ctx) == owner or self._capable(ctx, CAP_FOWNER):
+            await self.drop(ino, ctx, forced=True)
+
+    def xattr_removed(self, ino: int, name: bytes) -> None:
+        """An extended attribute was removed on this mount."""
+        if name == privileges.CAPABILITY and self._fs.files.is_open(ino):
+            self._stripped.add(ino)
+
+    def released(self, ino: int) -> None:
+        """A handle of the file was closed."""
+        self.unprivileged.discard(ino)
+        self._stripped.discard(ino)

@@ -1,0 +1,99 @@
+"""A mount that belongs to one group, which may do what owners may: `--gid`.
+
+That is how a pod's group gets a volume without a change to each of its files.  The kernel is shown
+this group for every file, and with the owner's rights for all files of other groups.  What is made
+here is the group's, and it may use it as the owner does if the mode gives it anything.  Who changes
+the owner or mode of a file here makes real what was shown: from then on its mode is what he says,
+so programs that insist on 0700 get it.
+"""
+
+import stat
+from typing import Any
+
+from dfs.client.filesystem import Attr
+from dfs.client.posix.attributes import without_privileges
+from dfs.fuse.binding import EntryAttributes, FileInfo
+from dfs.fuse.callers import Requester
+from dfs.fuse.ids.mapped import MappedOperations
+
+OWNER, GROUP = 0o700, 0o070
+
+
+def shared(mode: int) -> int:
+    """A mode that gives the group what it gives the owner."""
+    return mode | (mode & OWNER) >> 3
+
+
+class _OwnerToo:
+    """The fields of a SETATTR, and group and mode."""
+
+    update_mode = update_gid = True
+
+    def __init__(self, fields: Any) -> None:
+        self._fields = fields
+        self.only_chmod = not (fields.update_uid or fields.update_gid)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._fields, name)
+
+
+class GroupedOperations(MappedOperations):
+    """`Operations` on a mount of one group."""
+
+    group = 0
+
+    def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
+        super()._fill(entry, attr)
+        if attr.gid != self.group:
+            entry.st_gid = self.group
+            entry.st_mode = shared(entry.st_mode)
+        return entry
+
+    def _new(self, mode: int, ctx: Any) -> tuple[int, Requester]:
+        """(mode, who makes it) of something new."""
+        who = Requester(ctx.uid, self.group, ctx.pid, ctx.umask)
+        return shared(mode) if mode & GROUP else mode, who
+
+    async def mknod(
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+    ) -> EntryAttributes:
+        """MKNOD."""
+        mode, who = self._new(mode, ctx)
+        return await super().mknod(parent, name, mode, rdev, who)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+        """MKDIR."""
+        return await super().mkdir(parent, name, *self._new(mode, ctx))
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+        """SYMLINK."""
+        return await super().symlink(parent, name, target, self._new(0, ctx)[1])
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """CREATE."""
+        mode, who = self._new(mode, ctx)
+        return await super().create(parent, name, mode, flags, who)
+
+    async def tmpfile(
+        self, parent: int, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """TMPFILE."""
+        mode, who = self._new(mode, ctx)
+        return await super().tmpfile(parent, mode, flags, who)
+
+    async def setattr(
+        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+    ) -> EntryAttributes:
+        """SETATTR."""
+        if fields.update_mode or fields.update_uid or fields.update_gid:
+            now = await self._replaced.attributes(ino)
+            if not fields.update_mode:
+                mode = now.mode if now.gid == self.group else shared(now.mode)
+                attr.st_mode = mode if now.is_dir else without_privileges(mode)
+            else:
+                attr.st_mode = stat.S_IMODE(attr.st_mode)
+            attr.st_gid = self.group
+            fields = _OwnerToo(fields)
+        return await super().setattr(ino, attr, fields, fh, ctx)

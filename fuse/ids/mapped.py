@@ -1,0 +1,108 @@
+"""A mount that shows other numbers of users and groups than its volume keeps: `--map-uid`.
+
+The kernel sees the machine's numbers everywhere, in attributes and in access control lists, so its
+own checks of permissions fit.  The volume has its own: owners are translated on their way out, and
+callers, new owners and lists on their way in.
+"""
+
+from collections.abc import Callable, Container
+from typing import Any
+
+from dfs.base.idmap import IDENTITY
+from dfs.client.filesystem import Attr
+from dfs.client.posix import acl
+from dfs.fuse.binding import EntryAttributes, FileInfo
+from dfs.fuse.callers import Requester
+from dfs.fuse.handlers.operations import Operations
+
+
+class _Members:
+    """Groups of the volume whose members are in one of these groups of the machine."""
+
+    def __init__(self, groups: Container[int], outward: Callable[[int], int]) -> None:
+        self._groups = groups
+        self._outward = outward
+
+    def __contains__(self, gid: object) -> bool:
+        return isinstance(gid, int) and self._outward(gid) in self._groups
+
+
+class MappedOperations(Operations):
+    """`Operations` with mapped numbers of users and groups."""
+
+    uids = IDENTITY
+    gids = IDENTITY
+
+    def _volume(self, ctx: Any) -> Requester:
+        """The caller, by the volume's numbers."""
+        return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)
+
+    def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
+        super()._fill(entry, attr)
+        entry.st_uid = self.uids.outward(attr.uid)
+        entry.st_gid = self.gids.outward(attr.gid)
+        return entry
+
+    def _list(self, value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
+        """An access control list with other numbers."""
+        numbers = {acl.USER: uid, acl.GROUP: gid}
+        return acl.encode(
+            [
+                (tag, permissions, numbers[tag](who) if tag in numbers else who)
+                for tag, permissions, who in acl.decode(value)
+            ]
+        )
+
+    def _groups_of(self, ctx: Any) -> Container[int]:
+        return _Members(super()._groups_of(ctx), self.gids.outward)
+
+    async def mknod(
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+    ) -> EntryAttributes:
+        """MKNOD."""
+        return await super().mknod(parent, name, mode, rdev, self._volume(ctx))
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+        """MKDIR."""
+        return await super().mkdir(parent, name, mode, self._volume(ctx))
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+        """SYMLINK."""
+        return await super().symlink(parent, name, target, self._volume(ctx))
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """CREATE."""
+        return await super().create(parent, name, mode, flags, self._volume(ctx))
+
+    async def tmpfile(
+        self, parent: int, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """TMPFILE."""
+        made: tuple[FileInfo, EntryAttributes]
+        made = await super().tmpfile(parent, mode, flags, self._volume(ctx))
+        return made
+
+    async def setattr(
+        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+    ) -> EntryAttributes:
+        """SETATTR; chown names somebody by the machine's number."""
+        if fields.update_uid:
+            attr.st_uid = self.uids.inward(attr.st_uid)
+        if fields.update_gid:
+            attr.st_gid = self.gids.inward(attr.st_gid)
+        return await super().setattr(ino, attr, fields, fh, ctx)
+
+    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+        """GETXATTR."""
+        value = await super().getxattr(ino, name, ctx)
+        if name in (acl.ACCESS, acl.DEFAULT):
+            return self._list(value, self.uids.outward, self.gids.outward)
+        return value
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+        """SETXATTR."""
+        if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
+            value = self._list(value, self.uids.inward, self.gids.inward)
+        await super().setxattr(ino, name, value, ctx, flags)

@@ -1,0 +1,322 @@
+"""A mount on which root of the machine is nobody special: `--root-squash`.
+
+What root does is done as an anonymous user, as with NFS.  The kernel does not know that: it checks
+permissions for who really asks, and root may do everything.  So whatever a request of root would
+need as that user is checked here.  The kernel names the caller with each request but those about
+open handles; these were checked when they were opened.
+
+For a second it also goes through directories that it knows without asking, so for what has an inode
+the way to it is checked as well.  Only attributes are shown then that root could not have seen.
+"""
+
+import errno
+import os
+import stat
+from typing import Any
+
+from dfs.client.filesystem import Attr, Caller
+from dfs.client.posix import acl
+from dfs.client.posix.attributes import S_ISGID, fs_error
+from dfs.client.posix.namespace import RENAME_EXCHANGE
+from dfs.errors import FsError
+from dfs.fuse.binding import EntryAttributes, FileInfo
+from dfs.fuse.callers import Requester
+from dfs.fuse.ids.mapped import MappedOperations
+from dfs.fuse.processes.visitor import is_visitor
+
+R, W, X = 4, 2, 1
+EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
+MAX_REFUSED = 1000  # threads that were just refused something
+NOW = 1_000_000_000  # nanoseconds: who may only write may set times to about now
+
+
+class SquashedOperations(MappedOperations):
+    """`Operations` that do for an anonymous user what root asks for."""
+
+    anonymous = Caller(65534, 65534)  # by the machine's numbers
+    brief = True  # what the kernel knows, it shows to root
+    idmappable = False  # each request must say whether it is root's
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        """As `Operations`."""
+        super().__init__(*args, **options)
+        self._refused: dict[int, int] = {}  # thread of root -> inode whose name it may not see
+
+    # ------------------------------------------------------------------ who may
+
+    @property
+    def _me(self) -> Caller:
+        """The anonymous user by the volume's numbers."""
+        uid, gid = self.anonymous
+        return Caller(self.uids.inward(uid), self.gids.inward(gid))
+
+    def _squashed(self, ctx: Any) -> Requester:
+        return Requester(*self.anonymous, ctx.pid, ctx.umask)
+
+    def _capable(self, ctx: Any, capability: int) -> bool:
+        return ctx.uid != 0 and super()._capable(ctx, capability)
+
+    async def _grants(self, attr: Attr, wanted: int) -> bool:
+        entries = acl.from_mode(attr.mode)
+        if self.enable_acl:
+            try:
+                entries = acl.decode(await self._fs.getxattr(attr.ino, acl.ACCESS))
+            except FsError as e:
+                if e.errno != errno.ENODATA:
+                    raise
+        return acl.grants(entries, (attr.uid, attr.gid), self._me, wanted)
+
+    async def _reach(self, ino: int) -> None:
+        """Raise EACCES if he could not search all directories on the way to an inode."""
+        while (place := self.inodes.name_of(ino)) is not None:
+            ino = place[0]
+            if not await self._grants(await self._replaced.attributes(ino), X):
+                raise fs_error(errno.EACCES)
+
+    async def _check(self, ino: int, wanted: int) -> Attr:
+        """The attributes of an inode; raises EACCES if he may not do that with it."""
+        await self._reach(ino)
+        attr = await self._replaced.attributes(ino)
+        if not await self._grants(attr, wanted):
+            raise fs_error(errno.EACCES)
+        return attr
+
+    async def _check_owner(self, ino: int) -> Attr:
+        """The attributes of an inode; raises EPERM if it is somebody else's."""
+        await self._reach(ino)
+        attr = await self._replaced.attributes(ino)
+        if attr.uid != self._me.uid:
+            raise fs_error(errno.EPERM)
+        return attr
+
+    async def _check_removal(self, parent: int, name: bytes) -> Attr | None:
+        """What a name stands for; raises EACCES, EPERM if he may not take the name away."""
+        above = await self._check(parent, W | X)
+        attr = await self._fs.find(parent, name)
+        sticky = above.mode & stat.S_ISVTX and self._me.uid != above.uid
+        if attr is not None and sticky and self._me.uid != attr.uid:
+            raise fs_error(errno.EPERM)
+        return attr
+
+    async def _check_new(self, parent: int, mode: int) -> int:
+        """Raise EACCES if he may make nothing there; returns the mode that it may have."""
+        above = await self._check(parent, W | X)
+        if above.mode & S_ISGID and above.gid != self._me.gid:
+            return mode & ~S_ISGID
+        return mode
+
+    # ------------------------------------------------------------------ names
+
+    async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
+        """LOOKUP.
+
+        The kernel drops a name that it is refused, and shows what that stood for as deleted to who
+        works there or has it open.  So it is given what it knows already, and root is refused the
+        attributes, which are asked for next.
+        """
+        if ctx.uid:
+            return await super().lookup(parent, name, ctx)
+        try:
+            await self._check(parent, X)
+        except FsError:
+            if is_visitor(ctx.pid):  # the mount's own `StatProber`
+                return await super().lookup(parent, name, ctx)
+            attr = await self._fs.find(parent, name)
+            if attr is None or not ctx.pid or self.inodes.name_of(attr.ino) != (parent, name):
+                raise
+            entry = await super().lookup(parent, name, ctx)
+            entry.entry_timeout = entry.attr_timeout = 0.0
+            if len(self._refused) >= MAX_REFUSED:
+                self._refused.clear()
+            self._refused[ctx.pid] = entry.st_ino
+            return entry
+        return await super().lookup(parent, name, ctx)
+
+    async def mknod(
+        self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
+    ) -> EntryAttributes:
+        """MKNOD."""
+        if not ctx.uid:
+            mode = await self._check_new(parent, mode)
+            if stat.S_ISCHR(mode) or stat.S_ISBLK(mode):
+                raise fs_error(errno.EPERM)
+            ctx = self._squashed(ctx)
+        return await super().mknod(parent, name, mode, rdev, ctx)
+
+    async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
+        """MKDIR."""
+        if not ctx.uid:
+            await self._check(parent, W | X)
+            ctx = self._squashed(ctx)
+        return await super().mkdir(parent, name, mode, ctx)
+
+    async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
+        """SYMLINK."""
+        if not ctx.uid:
+            await self._check(parent, W | X)
+            ctx = self._squashed(ctx)
+        return await super().symlink(parent, name, target, ctx)
+
+    async def link(self, ino: int, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
+        """LINK."""
+        if not ctx.uid:
+            await self._reach(ino)
+            await self._check(parent, W | X)
+        return await super().link(ino, parent, name, ctx)
+
+    async def readlink(self, ino: int, ctx: Any) -> bytes:
+        """READLINK."""
+        if not ctx.uid:
+            await self._reach(ino)
+        return await super().readlink(ino, ctx)
+
+    async def unlink(self, parent: int, name: bytes, ctx: Any) -> None:
+        """UNLINK."""
+        if not ctx.uid:
+            await self._check_removal(parent, name)
+        await super().unlink(parent, name, ctx)
+
+    async def rmdir(self, parent: int, name: bytes, ctx: Any) -> None:
+        """RMDIR."""
+        if not ctx.uid:
+            await self._check_removal(parent, name)
+        await super().rmdir(parent, name, ctx)
+
+    async def rename(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, ctx: Any
+    ) -> None:
+        """RENAME and RENAME2."""
+        if not ctx.uid:
+            moved = await self._check_removal(parent, name)
+            other = await self._check_removal(new_parent, new_name)
+            if parent != new_parent:  # `..` of a directory changes, which is a write to it
+                for attr in (moved, other if flags & RENAME_EXCHANGE else None):
+                    if attr is not None and attr.is_dir and not await self._grants(attr, W):
+                        raise fs_error(errno.EACCES)
+        await super().rename(parent, name, new_parent, new_name, flags, ctx)
+
+    # ------------------------------------------------------------------ attributes
+
+    async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
+        """GETATTR; for who has a file open, too, whose name he could not look up."""
+        if self._refused and self._refused.pop(ctx.pid, 0) == ino:
+            raise fs_error(errno.EACCES)
+        return await super().getattr(ino, ctx, opened)
+
+    async def setattr(
+        self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
+    ) -> EntryAttributes:
+        """SETATTR."""
+        if not ctx.uid:
+            if fields.update_mode or fields.update_uid or fields.update_gid:
+                await self._check_new_owner(await self._check_owner(ino), attr, fields)
+            if fields.update_size and fh is None:
+                await self._check(ino, W)
+            if fields.update_atime or fields.update_mtime:
+                await self._check_times(ino, attr, fields)
+        return await super().setattr(ino, attr, fields, fh, ctx)
+
+    async def _check_new_owner(self, now: Attr, attr: EntryAttributes, fields: Any) -> None:
+        """Raise EPERM if he gives away what is his; only in its group he may set set-group-ID."""
+        if fields.update_uid and attr.st_uid != self.anonymous.uid:
+            raise fs_error(errno.EPERM)
+        if fields.update_gid and self.gids.inward(attr.st_gid) not in (self._me.gid, now.gid):
+            raise fs_error(errno.EPERM)
+        if fields.update_mode and not now.is_dir and now.gid != self._me.gid:
+            attr.st_mode &= ~S_ISGID
+
+    async def _check_times(self, ino: int, attr: EntryAttributes, fields: Any) -> None:
+        """Who may write may set times to now, which arrives as any other time does."""
+        times = [attr.st_atime_ns] if fields.update_atime else []
+        times += [attr.st_mtime_ns] if fields.update_mtime else []
+        now = self._time_ns()
+        if (await self._replaced.attributes(ino)).uid == self._me.uid:
+            await self._reach(ino)
+        elif all(abs(time - now) < NOW for time in times):
+            await self._check(ino, W)
+        else:
+            await self._check_owner(ino)
+
+    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+        """GETXATTR; the kernel itself asks for those of the system, for whoever is there."""
+        if self.xattrs and not ctx.uid and name.startswith((b"user.", b"trusted.")):
+            await self._check(ino, R)
+            if name.startswith(b"trusted."):
+                raise fs_error(errno.ENODATA)
+        return await super().getxattr(ino, name, ctx)
+
+    async def _check_xattr(self, ino: int, name: bytes) -> None:
+        if name.startswith(b"user."):
+            await self._check(ino, W)
+        elif name.startswith(b"system."):
+            await self._check_owner(ino)
+        else:
+            raise fs_error(errno.EPERM)
+
+    async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
+        """SETXATTR."""
+        if self.xattrs and not ctx.uid:
+            await self._check_xattr(ino, name)
+            # Without a process: the groups of this one are root's.
+            ctx = self._squashed(ctx)._replace(pid=0)
+        await super().setxattr(ino, name, value, ctx, flags)
+
+    async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
+        """REMOVEXATTR."""
+        if self.xattrs and not ctx.uid:
+            await self._check_xattr(ino, name)
+        await super().removexattr(ino, name, ctx)
+
+    # ------------------------------------------------------------------ files and directories
+
+    async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
+        """OPEN."""
+        self._refused.pop(ctx.pid, None)
+        if not ctx.uid and not await self._is_gone(ino):
+            wanted = {os.O_RDONLY: R, os.O_WRONLY: W}.get(flags & os.O_ACCMODE, R | W)
+            if flags & os.O_TRUNC:
+                wanted |= W
+            await self._check(ino, X if flags & EXEC else wanted)
+            if wanted & W:  # the kernel does that when somebody writes, but not for root
+                await self._privileges.drop(ino, ctx, capability=False)
+            ctx = self._squashed(ctx)
+        return await super().open(ino, flags, ctx)
+
+    async def _is_gone(self, ino: int) -> bool:
+        """Whether there is nothing to open, which is told in the way of all mounts."""
+        try:
+            await self._fs.getattr(ino)
+        except FsError as e:
+            if e.errno != errno.ESTALE:
+                raise
+            return True
+        return False
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """CREATE."""
+        if not ctx.uid:
+            mode = await self._check_new(parent, mode)
+            ctx = self._squashed(ctx)
+        return await super().create(parent, name, mode, flags, ctx)
+
+    async def tmpfile(
+        self, parent: int, mode: int, flags: int, ctx: Any
+    ) -> tuple[FileInfo, EntryAttributes]:
+        """TMPFILE."""
+        if not ctx.uid:
+            mode = await self._check_new(parent, mode)
+            ctx = self._squashed(ctx)
+        return await super().tmpfile(parent, mode, flags, ctx)
+
+    async def opendir(self, ino: int, ctx: Any) -> int:
+        """OPENDIR; this mount's own processes open its root, to have everything written back."""
+        self._refused.pop(ctx.pid, None)
+        if not ctx.uid:
+            try:
+                await self._check(ino, R)
+            except FsError:
+                if self.inodes.name_of(ino) is not None or not is_visitor(ctx.pid):
+                    raise
+        return await super().opendir(ino, ctx)

@@ -1,0 +1,161 @@
+"""What handlers answer, as the kernel wants it: attributes, entries, pages of a listing."""
+
+import os
+from typing import Any
+
+from dfs.fuse import protocol as wire
+from dfs.fuse.forms import ReplyForms
+
+NS = 1_000_000_000
+_PADDING = tuple(bytes(-length % 8) for length in range(8))  # after a name, by its length modulo 8
+_ENTRY, _ATTR = wire.ENTRY_OUT.pack, wire.ATTR_OUT.pack
+_DIRENT, _ENTRY_DIRENT = wire.DIRENT.pack, wire.ENTRY_DIRENT.pack
+ABSENT = bytes(wire.ENTRY_OUT.size)  # node 0 stands for ENOENT
+
+
+class ReplyAttributes:
+    """Attributes of an inode, with the names of pyfuse3's `EntryAttributes` and half the cost."""
+
+    __slots__ = (
+        "attr_timeout", "entry_timeout", "generation", "st_atime_ns", "st_blksize", "st_blocks",
+        "st_ctime_ns", "st_gid", "st_ino", "st_mode", "st_mtime_ns", "st_nlink", "st_rdev",
+        "st_size", "st_uid",
+    )  # fmt: skip
+
+    attr_timeout: float  # seconds
+    entry_timeout: float
+    generation: int
+    st_atime_ns: int
+    st_blksize: int
+    st_blocks: int
+    st_ctime_ns: int
+    st_gid: int
+    st_ino: int
+    st_mode: int
+    st_mtime_ns: int
+    st_nlink: int
+    st_rdev: int
+    st_size: int
+    st_uid: int
+
+    def __init__(self) -> None:
+        """Of an inode that has not been reused; the rest is to be filled in."""
+        self.generation = 0
+
+
+class NameOnlyEntry:
+    """An entry of a listing of which only the inode's number and type are told."""
+
+    __slots__ = ("ino", "kind")
+
+    def __init__(self) -> None:
+        """To be filled before each use."""
+        self.ino = self.kind = 0
+
+    def fill(self, ino: int, kind: int) -> "NameOnlyEntry":
+        """`kind` is the inode's `S_IFMT >> 12`."""
+        self.ino, self.kind = ino, kind
+        return self
+
+
+class DirectoryPage:
+    """The answer to READDIRPLUS while it is being filled."""
+
+    __slots__ = ("parts", "room")
+
+    def __init__(self, room: int) -> None:
+        """Empty, for so many bytes."""
+        self.parts: list[bytes] = []
+        self.room = room
+
+
+def _valid(seconds: float) -> tuple[int, int]:
+    whole = int(seconds)
+    return whole, int((seconds - whole) * NS) if seconds != whole else 0
+
+
+def entry(of: Any) -> bytes:
+    """`fuse_entry_out`: an inode that the kernel holds from now on, or none."""
+    ino = of.st_ino
+    if not ino:
+        return wire.ABSENT_OUT.pack(int(of.entry_timeout))
+    name, name_ns = _valid(of.entry_timeout)
+    valid, valid_ns = _valid(of.attr_timeout)
+    atime, atime_ns = divmod(of.st_atime_ns, NS)
+    mtime, mtime_ns = divmod(of.st_mtime_ns, NS)
+    ctime, ctime_ns = divmod(of.st_ctime_ns, NS)
+    return _ENTRY(
+        ino, of.generation, name, valid, name_ns, valid_ns,
+        ino, of.st_size, of.st_blocks, atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns,
+        of.st_mode, of.st_nlink, of.st_uid, of.st_gid, of.st_rdev, of.st_blksize, 0,
+    )  # fmt: skip
+
+
+def attributes(of: Any) -> bytes:
+    """`fuse_attr_out`."""
+    valid, valid_ns = _valid(of.attr_timeout)
+    atime, atime_ns = divmod(of.st_atime_ns, NS)
+    mtime, mtime_ns = divmod(of.st_mtime_ns, NS)
+    ctime, ctime_ns = divmod(of.st_ctime_ns, NS)
+    return _ATTR(
+        valid, valid_ns,
+        of.st_ino, of.st_size, of.st_blocks, atime, mtime, ctime, atime_ns, mtime_ns, ctime_ns,
+        of.st_mode, of.st_nlink, of.st_uid, of.st_gid, of.st_rdev, of.st_blksize, 0,
+    )  # fmt: skip
+
+
+def statx(of: Any, birth: int) -> bytes:
+    """`fuse_statx_out`: attributes, and the time at which the inode was made."""
+    valid, valid_ns = _valid(of.attr_timeout)
+    times = (of.st_atime_ns, birth, of.st_ctime_ns, of.st_mtime_ns)
+    return wire.STATX_OUT.pack(
+        *(valid, valid_ns, wire.STATX_KNOWN, of.st_blksize, 0),
+        *(of.st_nlink, of.st_uid, of.st_gid, of.st_mode, of.st_ino, of.st_size, of.st_blocks, 0),
+        *(part for time in times for part in divmod(time, NS)),
+        *(os.major(of.st_rdev), os.minor(of.st_rdev), 0, 0),
+    )
+
+
+def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
+    """Put an entry into a page, `ReplyAttributes` or `NameOnlyEntry`; False if there is no room."""
+    length = len(name)
+    room = page.room - 152 - (length + 7 & ~7)  # fuse_entry_out, fuse_dirent and the name
+    if room < 0:
+        return False
+    page.room = room
+    if of.__class__ is NameOnlyEntry:
+        head = ABSENT + _DIRENT(of.ino, cookie, length, of.kind)
+    else:  # as `entry`, in one go: large directories are made of this
+        ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
+        atime, mtime, ctime = of.st_atime_ns, of.st_mtime_ns, of.st_ctime_ns
+        fraction = int((valid - whole) * NS) if valid != whole else 0
+        head = _ENTRY_DIRENT(
+            ino, of.generation, whole, whole, fraction, fraction,
+            ino, of.st_size, of.st_blocks, atime // NS, mtime // NS, ctime // NS,
+            atime % NS, mtime % NS, ctime % NS,
+            mode, of.st_nlink, of.st_uid, of.st_gid, of.st_rdev, of.st_blksize, 0,
+            ino, cookie, length, mode >> 12,
+        )  # fmt: skip
+    page.parts += (head, name, _PADDING[length & 7])
+    return True
+
+
+def opened(info: Any) -> bytes:
+    """`fuse_open_out` of a pyfuse3 `FileInfo`."""
+    flags = wire.OPEN_KEEP_CACHE if info.keep_cache else 0
+    if info.direct_io:
+        flags |= wire.OPEN_DIRECT
+    if info.nonseekable:
+        flags |= wire.OPEN_NONSEEKABLE
+    return wire.OPEN_OUT.pack(info.fh, flags)
+
+
+def statfs(of: Any) -> bytes:
+    """`fuse_statfs_out` of a pyfuse3 `StatvfsData`."""
+    return wire.STATFS_OUT.pack(
+        *(of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree),
+        *(of.f_bsize, of.f_namemax, of.f_frsize),
+    )
+
+
+FORMS = ReplyForms(ReplyAttributes, add_entry, NameOnlyEntry)

@@ -1,0 +1,1 @@
+"""`flock` and `fcntl` locks, between the kernel and the client library."""

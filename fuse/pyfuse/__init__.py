@@ -1,0 +1,1 @@
+"""The FUSE transport that uses libfuse through pyfuse3."""

@@ -1,0 +1,1 @@
+"""`--survive`: a supervisor keeps the mount open, and a new process recovers its state."""

@@ -1,0 +1,45 @@
+"""Accounts of users at chunkservers: what the collector knows to be named is taken off them.
+
+See "Accounts of users" in `chunkserver/README.md`.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from dfs.errors import DfsError, UnknownMethod
+from dfs.metadata.gc.refcounts import CHUNK, RefCounts
+
+PAGE = 1000  # chunks in one answer
+
+Ask = Callable[[int, tuple[Any, ...]], Awaitable[tuple[int, tuple[tuple[bytes, bool], ...]]]]
+
+
+async def settle(
+    counts: RefCounts, servers: Iterable[int], ask: Ask, *, believe: bool
+) -> dict[int, DfsError]:
+    """Look at all accounts; errors by server.  `ask` sends `chunk.accounts` to one.
+
+    `believe`: not all trees could be read, so whatever is on an account may be named.  What is not,
+    and has to go soon, is due from now on.
+    """
+    failed: dict[int, DfsError] = {}
+    for number in servers:
+        at, named = 0, tuple[bytes, ...]()
+        try:
+            while True:
+                after, page = await ask(number, (at, PAGE, named))
+                known = (
+                    {i for i, _ in page}
+                    if believe
+                    else counts.referenced(CHUNK, [i for i, _ in page])
+                )
+                counts.end_grace(CHUNK, [i for i, hurry in page if hurry and i not in known])
+                named = tuple(sorted(known))
+                if after == at:
+                    break
+                at = after
+        except UnknownMethod:  # of a version without accounts
+            continue
+        except DfsError as e:
+            failed[number] = e
+    return failed

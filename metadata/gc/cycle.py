@@ -1,0 +1,513 @@
+"""One round of the collector; README.md here has the protocol and why it is safe.
+
+It runs in a process of its own, as a client of the cluster: volumes answer it as they do anybody,
+and chunkservers and metadata nodes judge each deletion themselves.
+"""
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
+from dfs.base.hashing import partition_of
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client import states
+from dfs.client.connect import Cluster
+from dfs.client.pins import expired
+from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
+from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint, recent_writers
+from dfs.client.session.session import Session, open_session
+from dfs.client.states import State
+from dfs.cluster import chunk_replicas
+from dfs.cluster.map import CHUNK, METADATA, ClusterNode
+from dfs.env import Priority
+from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
+from dfs.metadata.gc import accounts, deleted_volumes, orphans, reclaimable
+from dfs.metadata.gc import refcounts as table
+from dfs.metadata.gc.counting import RootCounter, Unreadable
+from dfs.metadata.gc.history import WRITERS, history_transaction, inherit_writers
+from dfs.metadata.gc.quotas import QuotaEnforcer, writable
+from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
+from dfs.metadata.gc.report import GcReport
+from dfs.volume.entries import BARRIER, NEXT
+from dfs.volume.retention import least_useful, policy_of, surplus
+
+log = logging.getLogger(__name__)
+
+TOLD = 5.0  # seconds that a daemon is given to know a round
+FOLD = 600.0  # seconds that a volume is given to fold up to its MARK
+ANSWER = 30.0  # seconds that its homes are given to say anything
+VOLUMES = 16  # marked at once
+PAGE = 1000  # names in one request
+REQUEST = 30.0  # seconds for one
+DAY = 24 * 3600 * 10**9  # ns that what no tree ever named is spared, unless room is needed
+SPREAD = 60.0  # seconds that a round may take to delete slowly
+SHARE = 2  # one in so many states of history goes in each round while room is needed
+
+USERS = "volumes that users may write"  # a note
+
+_ROLES = {table.CHUNK: CHUNK, table.NODE: METADATA}
+_METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
+
+
+class GcServer(NamedTuple):
+    """A daemon in one of its roles, as `counts` numbers them."""
+
+    kind: int
+    number: int
+
+
+class GcRoots(NamedTuple):
+    """Trees that are kept."""
+
+    named: dict[bytes, bytes]  # root -> family of its volume: its salt
+    heads: dict[bytes, tuple[bytes, bytes]]  # volume -> newest root, and the one before
+
+
+class GcCycle:
+    """Runs one round over `counts`; make a new one for the next."""
+
+    KNOWN = 1  # a server deletes if it was told of the round so many before this one
+    JUDGED = 2  # what came to a server is judged up to the round so many before this one
+    SPARED = 1  # rounds before this one in which nothing that was put or touched is deleted
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        counts: RefCounts,
+        *,
+        urgent: bool = False,
+        dry: bool = False,
+        rate: float = 0.0,
+        retention_time: int | None = None,
+    ) -> None:
+        """`urgent`: somebody wants room now; all garbage goes, but no history.
+
+        `dry`: garbage is found and counted, and stays.  `rate`: deletions in a second at most, if
+        no room is needed; what is left after a minute is the next round's.  `retention_time`: the
+        time in ns by which things expire (`retentionclock.py`); by default the wall clock's.
+        """
+        self._cluster = cluster
+        self._counts = counts
+        self._clock = cluster.clock
+        self._retention_time = retention_time
+        self._urgent = urgent
+        self.report = GcReport(rate=rate)
+        self._blocked: set[bytes] = set()  # families of volumes of which not all is known
+        self._dry = dry
+        self._asked: set[bytes] = set()  # volumes that were to be marked
+        self._waits = False  # nothing at all is deleted in this round
+
+    async def run(self) -> GcReport:
+        """Raises `DfsError` if the round cannot begin, or its number may be somebody else's."""
+        report, clock = self.report, self._clock
+        report.began, started = clock.time_ns(), clock.monotonic()
+        own = await force_checkpoint(self._cluster, SYSTEM_VOLUME, NEXT, deadline=FOLD)
+        report.round = number = own.gc_cycle
+        if self._counts.note("round") != number - 1:
+            self._counts.forget_cursors()  # what others judged meanwhile is not known here
+            self._hold(
+                "this is the first GC cycle on this node: it counts references and deletes nothing"
+                " yet"
+            )
+        if number == 1:  # whoever put something before it is not told that it may be gone
+            self._hold(
+                "this is the cluster's first GC cycle: it counts references and deletes nothing yet"
+            )
+        ready = await self._tell(number)
+        async with open_session(
+            self._cluster, SYSTEM_VOLUME, name="the collector", deadline=TOLD
+        ) as session:
+            registry = Registry(self._cluster, session)
+            volumes = await registry.list()
+            listed = await self._listed(session, volumes)
+            marks = await self._mark_all(volumes, number)
+            await self._purge(volumes, marks)
+            await self._keep_history(session, volumes, marks)
+            # Whoever asked for a tree before its volume was marked lists it by now, or has to ask
+            # again (`dfs.client.snapshots`).
+            await force_checkpoint(self._cluster, SYSTEM_VOLUME, BARRIER, deadline=FOLD)
+            volumes = await registry.list()
+            late = [info for info in volumes if info.volume_id not in self._asked]
+            marks |= await self._mark_all(late, number)
+            roots = await self._roots(session, volumes, marks, own)
+            # A volume may have been made of it, or rolled back to it, since its tree was looked at.
+            roots.named.update(listed)
+            if not self._dry:
+                report.forgotten = await deleted_volumes.forget(self._cluster, registry)
+        await self._count(roots)
+        await self._look_after_users(volumes, marks, roots)
+        if not self._waits:
+            await self._judge(ready, number)
+        if not self._waits and not self._dry:
+            await self._sweep(ready, number)
+            report.swept = True
+        self._counts.put_note("round", number)
+        stays = {head: roots.named.get(head, b"") for head, _ in roots.heads.values()} | listed
+        report.reclaimable = await reclaimable.reclaimable(self._cluster, self._counts, stays)
+        report.totals = self._counts.totals()
+        report.took = clock.monotonic() - started
+        return report
+
+    def _expiry_time(self) -> int:
+        return self._clock.time_ns() if self._retention_time is None else self._retention_time
+
+    def _hold(self, why: str, family: bytes | None = None) -> None:
+        """Something is not collected: of a family of volumes, or nothing at all."""
+        log.info("GC cycle %d: %s", self.report.round, why)
+        self.report.held_up.append(why)
+        if family is None:
+            self._waits = True
+        else:
+            self._blocked.add(family)
+
+    # ------------------------------------------------------------------------- rounds and marks
+
+    async def _tell(self, number: int) -> set[GcServer]:
+        """Tell all daemons of the round; those that knew the one before, which may delete."""
+        ready: set[GcServer] = set()
+
+        async def tell(kind: int, node: ClusterNode) -> None:
+            name = f"{_ROLES[kind]} daemon of {node.name}"
+            try:
+                (before, level), _ = await self._call(
+                    kind, node.number, "gc.round", (number,), TOLD
+                )
+            except UnknownMethod:
+                self._hold(f"the {name} runs a version without garbage collection: upgrade it")
+            except DfsError as e:  # it deletes nothing, and is judged anew when it is back
+                self.report.held_up.append(f"the {name} is skipped: {e}")
+                self._counts.put_cursor(kind, node.number, b"")
+            else:
+                self.report.need |= level > 0
+                self.report.level = max(self.report.level, level)
+                if before >= number - self.KNOWN:
+                    ready.add(GcServer(kind, node.number))
+
+        async with trio.open_nursery() as nursery:
+            for node in self._cluster.get_map().nodes:
+                if node.metadata_addr:
+                    nursery.start_soon(tell, table.NODE, node)
+                if node.chunk_addr:
+                    nursery.start_soon(tell, table.CHUNK, node)
+        return ready
+
+    async def _mark_all(
+        self, volumes: Sequence[VolumeInfo], number: int
+    ) -> dict[bytes, ForcedCheckpoint]:
+        marks: dict[bytes, ForcedCheckpoint] = {}
+        slots = trio.Semaphore(VOLUMES)
+
+        async def one(info: VolumeInfo) -> None:
+            self._asked.add(info.volume_id)
+            async with slots:
+                try:
+                    found = await force_checkpoint(
+                        self._cluster, info.volume_id, number, deadline=FOLD, patience=ANSWER
+                    )
+                except (VolumeNotFound, VolumeDeleted):
+                    return  # its creation did not come to a journal, or that is forgotten
+                except DfsError as e:
+                    self._hold(f"volume {info.name}: {e}", info.params.get("salt", b""))
+                    return
+            marks[info.volume_id] = found
+            older = [
+                name or "a session without a name" for name, tells in found.writers if not tells
+            ]
+            if older:
+                self._hold(
+                    f"volume {info.name} is open in clients of an older version"
+                    f" ({', '.join(older[:3])}): nothing is deleted until they exit"
+                )
+
+        async with trio.open_nursery() as nursery:
+            for info in volumes:
+                nursery.start_soon(one, info)
+        self.report.volumes += len(volumes)
+        return marks
+
+    async def _purge(
+        self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
+    ) -> None:
+        """Remove what programs that are gone had open of deleted files, where nobody else can."""
+        for info in volumes:
+            found = marks.get(info.volume_id)
+            if found is None or found.writers or info.state != CREATED:
+                continue  # what arrives in a volume that is received must stay as it was sent
+            note = f"{table.NO_ORPHANS}{info.volume_id.hex()}"
+            tree = int.from_bytes(found.root[:7])
+            if self._counts.note(note) == tree:
+                continue
+            try:
+                if inos := await orphans.left_in(self._cluster, found.root):
+                    self.report.purged += await orphans.purge(self._cluster, info, inos)
+                else:
+                    self._counts.put_note(note, tree)
+            except DfsError as e:
+                self.report.held_up.append(f"deleted files of volume {info.name}: {e}")
+
+    # ------------------------------------------------------------------------- what is kept
+
+    async def _keep_history(
+        self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
+    ) -> None:
+        """Add the states of this round, and give up what the policies or the disks ask for."""
+        now = self._clock.time_ns()
+        # New states are dated by the wall clock, and expire by the retention clock.
+        expiry = self._expiry_time()
+
+        def in_round() -> bool:
+            """Whether no other collector has begun one since: it may have collected these trees."""
+            return gc_cycle_of(session.least_stamp) < self.report.round
+
+        for info in volumes:
+            found = marks.get(info.volume_id)
+            kept = await session.read(partial(states.history, volume_id=info.volume_id))
+            new: list[State] = []
+            last = kept[-1].root if kept else b""
+            if found is not None and info.state == CREATED and found.root not in (b"", last):
+                names, _ = await recent_writers(self._cluster, info.volume_id)
+                new = [
+                    State(found.seq, now, found.root, made_by=tuple(dict.fromkeys(names))[:WRITERS])
+                ]
+            gone = self._surplus(info, [*kept, *new], expiry)
+            gone_seqs = {state.seq for state in gone}
+            new = [state for state in new if state.seq not in gone_seqs]
+            gone = [state for state in gone if state in kept]
+            pins = await session.read(partial(expired, volume_id=info.volume_id, now=expiry))
+            if new or gone or pins:
+                heirs = inherit_writers([*kept, *new], gone_seqs)
+                change = history_transaction(info.volume_id, [*new, *heirs], gone, pins, in_round)
+                await session.transact(change)
+            self.report.states += len(kept) + len(new) - len(gone)
+            self.report.dropped += len(gone)
+
+    def _surplus(self, info: VolumeInfo, kept: Sequence[State], now: int) -> list[State]:
+        times = [state.time for state in kept]
+        gone = {*surplus(times, now, policy_of(info.params))}
+        if self.report.need and not self._dry:  # a dry round would free no space by it
+            left = [i for i in range(len(kept)) if i not in gone]
+            most = -(-len(left) // SHARE)
+            gone |= {left[i] for i in least_useful([times[i] for i in left], now, most)}
+        return [kept[i] for i in sorted(gone)]
+
+    async def _listed(self, session: Session, volumes: Sequence[VolumeInfo]) -> dict[bytes, bytes]:
+        """What somebody keeps by name or makes a volume of: root -> family."""
+        found: dict[bytes, bytes] = {}
+        for info in volumes:
+            family = info.params.get("salt", b"")
+            kept = await session.read(partial(states.snapshots, volume_id=info.volume_id))
+            roots = (info.params.get(ROOT, b""), *(state.root for state in kept))
+            found.update((root, family) for root in roots if root)
+        return found
+
+    async def _roots(
+        self,
+        session: Session,
+        volumes: Sequence[VolumeInfo],
+        marks: dict[bytes, ForcedCheckpoint],
+        own: ForcedCheckpoint,
+    ) -> GcRoots:
+        """Everything that keeps something, as the system volume has it now."""
+        before = self._counts.heads()
+        heads: dict[bytes, tuple[bytes, bytes]] = {}
+        roots: dict[bytes, bytes] = {}
+
+        def add(volume: bytes, family: bytes, root: bytes) -> None:
+            last, older = before.get(volume, (b"", b""))
+            heads[volume] = (root, last) if root != last else (root, older)
+            # Somebody may be reading the tree before: where room is needed he has to move on.
+            keep = (root,) if self.report.need else (root, last)
+            roots.update((r, family) for r in keep if r)
+
+        add(SYSTEM_VOLUME, SYSTEM_VOLUME, own.root)
+        for info in volumes:
+            family = info.params.get("salt", b"")
+            found = marks.get(info.volume_id)
+            if found is not None:
+                add(info.volume_id, family, found.root)
+            elif info.volume_id in before:  # it does not answer now
+                last, older = heads[info.volume_id] = before[info.volume_id]
+                roots.update((r, family) for r in (last, older) if r)
+            elif base := info.params.get("root", b""):  # a clone that has only begun
+                roots[base] = family
+            for listed in (states.history, states.snapshots):
+                kept = await session.read(partial(listed, volume_id=info.volume_id))
+                roots.update((state.root, family) for state in kept if state.root)
+        return GcRoots(roots, heads)
+
+    async def _count(self, roots: GcRoots) -> None:
+        """Have the table count these roots and no others."""
+        try:
+            await self._recount(roots)
+        except Unreadable as e:  # of a tree that is given up: nobody knows what it named
+            self._hold(f"{e}: all references are recounted, and nothing is deleted yet")
+            self._counts.reset()
+            await self._recount(roots)
+
+    async def _recount(self, roots: GcRoots) -> None:
+        """Births come before deaths: what both trees have does not die."""
+
+        async def fetch(names: Sequence[bytes]) -> dict[bytes, bytes]:
+            return await self._cluster.blobs.get_many(names, timeout=REQUEST)
+
+        counts, report = self._counts, self.report
+        tally = RootCounter(counts, fetch)
+        with counts.transaction():
+            old = counts.roots()
+            for root in sorted(roots.named.keys() - old.keys()):
+                try:
+                    await tally.add_root(root, roots.named[root])
+                except Unreadable as e:
+                    self._hold(f"{e}: nothing of its volumes is collected", roots.named[root])
+            for root in sorted(old.keys() - roots.named.keys()):
+                if old[root] not in self._blocked:
+                    await tally.remove_root(root, old[root])
+            counts.put_heads(roots.heads)
+        report.read += tally.read
+        report.read_bytes += tally.read_bytes
+
+    async def _look_after_users(
+        self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint], roots: GcRoots
+    ) -> None:
+        """Take off their accounts what is named, and see who writes past a quota."""
+        try:
+            users = await writable(self._cluster)
+        except DfsError as e:
+            self.report.held_up.append(f"cannot read the users' grants: {e}")
+            return
+        if not users and not self._counts.note(USERS):
+            return
+        self._counts.put_note(USERS, len(users))  # after the last one there is one more look
+
+        async def ask(number: int, args: tuple[Any, ...]) -> Any:
+            answer, _ = await self._call(table.CHUNK, number, "chunk.accounts", args)
+            return answer
+
+        servers = [node.number for node in self._cluster.get_map().nodes if node.chunk_addr]
+        failed = await accounts.settle(self._counts, servers, ask, believe=bool(self._blocked))
+        self.report.held_up += [f"accounts at node {number}: {e}" for number, e in failed.items()]
+        quotas = QuotaEnforcer(self._cluster, self._counts, volumes, roots.named, users)
+        ready = [info.volume_id for info in volumes if info.state == CREATED]
+        closed = await quotas.check({v: marks[v].root for v in ready if v in marks})
+        self.report.closed = [*closed.values()]
+        self.report.held_up += quotas.errors
+
+    # ------------------------------------------------------------------------- what goes
+
+    async def _judge(self, ready: set[GcServer], number: int) -> None:
+        """Look whether anything names what has come to each server up to two rounds ago."""
+        for server in sorted(ready):
+            cursor = self._counts.cursor(*server)
+            method = f"{_METHODS[server.kind]}.arrived"
+            while True:
+                args = (cursor, max(0, number - self.JUDGED), PAGE)
+                try:
+                    (cursor, found), _ = await self._call(server.kind, server.number, method, args)
+                except DfsError as e:
+                    self.report.held_up.append(f"arrivals at node {server.number}: {e}")
+                    break
+                self._note(server, found)
+                self._counts.put_cursor(*server, cursor)
+                if not found:
+                    break
+
+    def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
+        """Note as garbage what nothing names of the things that came to a server."""
+        kind, number = server
+        named = self._counts.referenced(kind, [name for name, _ in found])
+        now = self._clock.time_ns()
+        self._counts.add_garbage(
+            Garbage(
+                kind,
+                name,
+                AT_REPLICAS if number in self._homes(kind, name) else number,
+                b"",
+                now,
+                n,
+            )
+            for name, n in found
+            if name not in named
+        )
+        self.report.judged += len(found)
+
+    async def _sweep(self, ready: set[GcServer], number: int) -> None:
+        """Delete garbage where it is, but what may be in use there."""
+        report = self.report
+        rate = 0.0 if self._urgent or report.need else report.rate
+        most = min(PAGE, max(1, int(rate))) if rate else PAGE
+        until = self._clock.monotonic() + SPREAD
+        for kind in (table.CHUNK, table.NODE):
+            after = b"", AT_REPLICAS
+            while page := self._counts.garbage(kind, after, most):
+                after = page[-1].id, page[-1].place
+                named = self._counts.referenced(kind, [row.id for row in page])
+                due = [row for row in page if row.id not in named and self._due(row)]
+                stayed = await self._delete(kind, due, ready, number)
+                gone = [row for row in due if row.id not in stayed]
+                self._counts.remove_garbage([*gone, *(row for row in page if row.id in named)])
+                report.young += len(page) - len(gone)
+                report.deleted += len(gone)
+                report.deleted_bytes += sum(row.size for row in gone)
+                if rate and due:
+                    if self._clock.monotonic() + len(due) / rate > until:
+                        return
+                    await trio.sleep(len(due) / rate)
+
+    def _due(self, row: Garbage) -> bool:
+        if self._blocked and (
+            row.kind == table.NODE or not row.family or row.family in self._blocked
+        ):
+            return False
+        hurry = self._urgent or self.report.need
+        return not row.since or hurry or self._expiry_time() - row.since > DAY
+
+    async def _delete(
+        self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int
+    ) -> set[bytes]:
+        """Ask for deletion; what stays somewhere since it was put or touched lately."""
+        stayed: set[bytes] = set()
+        before = number - self.SPARED
+        before = gc_epoch_of(before) if kind == table.CHUNK else before
+        places: dict[int, list[bytes]] = {}
+        for row in rows:
+            for node in self._homes(kind, row.id) if row.place == AT_REPLICAS else (row.place,):
+                places.setdefault(node, []).append(row.id)
+        for node, names in places.items():
+            if GcServer(kind, node) not in ready:
+                self._counts.put_cursor(kind, node, b"")  # it is judged anew when it is back
+                continue
+            try:
+                method = f"{_METHODS[kind]}.delete"
+                (left, *_), _ = await self._call(kind, node, method, (tuple(names), before))
+            except DfsError as e:
+                self.report.held_up.append(f"garbage at node {node}: {e}")
+                self._counts.put_cursor(kind, node, b"")
+            else:
+                stayed.update(left)
+        return stayed
+
+    def _homes(self, kind: int, name: bytes) -> tuple[int, ...]:
+        """Where it belongs, while homes move where it belonged, and who is out and keeps all."""
+        cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
+        homes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
+        homes += cluster.out(role)
+        if kind == table.CHUNK:
+            return tuple(dict.fromkeys((*homes, *chunk_replicas.replicas_of(cluster, name))))
+        return homes
+
+    async def _call(
+        self, kind: int, number: int, method: str, args: tuple[Any, ...], timeout: float = REQUEST
+    ) -> Any:
+        cluster = self._cluster.get_map()
+        return await self._cluster.rpc.call(
+            cluster.address(_ROLES[kind], number),
+            method,
+            args,
+            timeout=timeout,
+            priority=Priority.BACKGROUND,
+            epoch=cluster.epoch,
+        )

@@ -1,0 +1,128 @@
+"""Journals of deleted volumes: the collector has their homes forget them.
+
+A volume has a name before it has a journal, and loses it after that journal has ended.  So if some
+node held a journal before the names were listed, and it has none, nobody will find that volume
+again.  If it has ended, too, nothing but that need be known of it (`metadata/journal/README.md`).
+
+What has no name and has not ended is kept: the collector ends no volume.
+
+Whoever knows of the end answers for all: a node that was away, or is no home any more, may have
+missed it.  Everything may be repeated, and what fails is tried again in the next round.
+"""
+
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+import trio
+
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.connect import Cluster
+from dfs.client.registry import VolumeInfo
+from dfs.cluster.map import METADATA
+from dfs.env import Priority
+from dfs.errors import DfsError, UnknownMethod
+
+log = logging.getLogger(__name__)
+
+PAGE = 1000  # volumes in one request
+REQUEST = 30.0  # seconds for one: a node may have to read that many journals
+SETTLING = 5.0  # seconds for homes to decide what was in doubt when they started
+AT_ONCE = 16  # volumes that are asked for that
+
+
+class Names(Protocol):
+    """What lists all volumes: a `dfs.client.registry.Registry`."""
+
+    async def list(self) -> Sequence[VolumeInfo]:
+        """Those that have a name now."""
+
+
+async def forget(cluster: Cluster, names: Names) -> int:
+    """Have all nodes forget what has ended and has no name; returns how many volumes that were."""
+    nodes = [node.number for node in cluster.get_map().nodes if node.metadata_addr]
+    held = await _ask_all(cluster, "jrnl.volumes", dict.fromkeys(nodes, ()))
+    if held is None:
+        log.info("journals of deleted volumes are kept: a node runs a version that needs them")
+        return 0
+    named = {SYSTEM_VOLUME, *(info.volume_id for info in await names.list())}
+    gone = sorted(set().union(*held.values()) - named)
+    forgotten = 0
+    for start in range(0, len(gone), PAGE):
+        page = tuple(gone[start : start + PAGE])
+        answers = await _ask_all(cluster, "vol.ended", dict.fromkeys(nodes, (page,))) or {}
+        ended = set().union(*answers.values())
+        await _settle(cluster, [volume for volume in page if volume not in ended])
+        told = {}
+        for node in nodes:
+            mine = held.get(node, frozenset())
+            if found := tuple(v for v in sorted(ended) if v in mine or _is_home(cluster, node, v)):
+                told[node] = (found,)
+        await _ask_all(cluster, "jrnl.forget", told)
+        forgotten += len(ended)
+    return forgotten
+
+
+async def _settle(cluster: Cluster, volumes: Collection[bytes]) -> None:
+    """Have some home decide the last entry, which may be in doubt since all of them started."""
+    slots = trio.Semaphore(AT_ONCE)
+
+    async def one(volume: bytes) -> None:
+        async with slots:
+            for home in cluster.get_map().volume_replicas(volume):
+                try:
+                    await _call(cluster, home, "vol.sync", (volume,), SETTLING)
+                except DfsError as e:
+                    log.debug("volume %s at node %d: %s", volume.hex(), home, e)
+                else:
+                    return
+
+    async with trio.open_nursery() as nursery:
+        for volume in volumes:
+            nursery.start_soon(one, volume)
+
+
+def _is_home(cluster: Cluster, node: int, volume: bytes) -> bool:
+    """Whether a late genesis would find its way there."""
+    current = cluster.get_map()
+    old = current.old_replicas(METADATA, partition_of(digest(volume)))
+    return node in current.volume_replicas(volume) or node in old
+
+
+async def _ask_all(
+    cluster: Cluster, method: str, args: Mapping[int, tuple[Any, ...]]
+) -> dict[int, frozenset[bytes]] | None:
+    """The volumes that each node answers, if it does; None if one does not know the method."""
+    found: dict[int, frozenset[bytes]] = {}
+    older: list[int] = []
+
+    async def ask(node: int) -> None:
+        try:
+            answer = await _call(cluster, node, method, args[node], REQUEST)
+        except UnknownMethod:
+            older.append(node)
+        except DfsError as e:
+            log.info("%s at node %d: %s", method, node, e)
+        else:
+            found[node] = frozenset(answer[0] if answer else ())
+
+    async with trio.open_nursery() as nursery:
+        for node in args:
+            nursery.start_soon(ask, node)
+    return None if older else found
+
+
+async def _call(
+    cluster: Cluster, node: int, method: str, args: tuple[Any, ...], timeout: float
+) -> Any:
+    current = cluster.get_map()
+    answer, _ = await cluster.rpc.call(
+        current.address(METADATA, node),
+        method,
+        args,
+        timeout=timeout,
+        priority=Priority.BACKGROUND,
+        epoch=current.epoch,
+    )
+    return answer

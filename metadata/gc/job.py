@@ -1,0 +1,67 @@
+"""What the collector's process runs: one round, with nothing but its arguments."""
+
+from random import SystemRandom
+from typing import Any
+
+import trio
+
+from dfs.auth.credentials import revocation_reason
+from dfs.base.clock import SystemClock
+from dfs.client.connect import Cluster
+from dfs.client.membership import Membership
+from dfs.cluster.map import ClusterMap
+from dfs.metadata.gc import retentionclock
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts, opened
+from dfs.metadata.gc.report import GcReport
+from dfs.rpc.blobs import BlobClient
+from dfs.rpc.endpoint import RpcEndpoint
+from dfs.rpc.mapkeeper import MapKeeper
+
+
+def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
+    """See `RefCounts.about`."""
+    with opened(path) as counts:
+        return counts.about(prefix)
+
+
+async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[str, Any]:
+    """Run a round over the counts in the file `path`; its report as a codec value.
+
+    Homes may move meanwhile, so it learns newer maps as any client does.
+    """
+    first = ClusterMap.decode(map_bytes)
+    clock, random = SystemClock(), SystemRandom()
+    endpoint = RpcEndpoint(
+        cluster_id=first.cluster_id,
+        name="collector",
+        clock=clock,
+        random=random,
+        epoch=lambda: keeper.current.epoch,
+        welcome=lambda peer: revocation_reason(keeper.current, peer),
+    )
+    keeper = MapKeeper(first, rpc=endpoint, clock=clock, random=random)
+    with opened(path) as counts:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(endpoint.run)
+            blobs = BlobClient(endpoint, keeper, clock)
+            cluster = Cluster(endpoint, keeper, blobs, clock, random)
+            report = await run_cycle(cluster, counts, urgent=urgent, dry=dry)
+            nursery.cancel_scope.cancel()
+    return report.as_dict()
+
+
+async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: bool) -> GcReport:
+    """One round, with the cluster's settings and its retention clock."""
+    rate = (await Membership(cluster).settings()).gc_rate
+    reading = await retentionclock.tick(cluster)
+    now = reading.now
+    report = await GcCycle(
+        cluster, counts, urgent=urgent, dry=dry, rate=rate, retention_time=now
+    ).run()
+    if (minutes := (reading.wall - now) // (60 * 10**9)) > 0:
+        report.held_up.append(
+            f"history expires {minutes / 60:.1f} h late for up to a day, because the collector's"
+            " clock jumped ahead or the cluster was off: check the clocks of the metadata nodes"
+        )
+    return report

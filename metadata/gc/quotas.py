@@ -1,0 +1,209 @@
+"""Quotas: finds who writes past that of a volume, whatever his client counts.
+
+`README.md` has the rules.  Noted of a volume that is over its quota is how much it took when that
+was first seen, and a number below 0 once it is closed.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+import trio
+
+from dfs.auth.grants import PREFIX, merge_siblings
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.connect import Cluster
+from dfs.client.kv import KV
+from dfs.client.posix.limits import limits_of
+from dfs.client.registry import VolumeInfo
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA
+from dfs.env import Priority
+from dfs.errors import DfsError
+from dfs.metadata.gc.refcounts import OVER, RefCounts
+from dfs.metadata.gc.sizes import measure
+from dfs.volume import items, tree
+from dfs.volume.effects import ADD, INT_MIN
+from dfs.volume.node import Missing
+from dfs.volume.nodecache import NodeCache
+from dfs.volume.view import Txn
+
+log = logging.getLogger(__name__)
+
+BYTES, INODES = 1 << 30, 1 << 16  # by which a volume may grow after it was seen over its quota
+PER_INODE = 1 << 10  # bytes of names and attributes that are not counted
+CHUNKS = 2  # times its quota that the chunks of one state may take
+TIMEOUT = 10.0  # seconds
+
+
+async def writable(cluster: Cluster) -> set[bytes]:
+    """Volumes that some user may write; raises `NoQuorum` and the like."""
+    found: set[bytes] = set()
+    async for entry in KV(cluster, space=CLUSTER_SPACE, timeout=TIMEOUT).scan(PREFIX):
+        grants = merge_siblings(entry.values)
+        if grants is not None and not grants.admin:
+            found.update(volume for volume, (_, writes) in grants.volumes.items() if writes)
+    return found
+
+
+class QuotaEnforcer:
+    """Of all volumes, in one round of the collector."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        counts: RefCounts,
+        volumes: Sequence[VolumeInfo],
+        roots: Mapping[bytes, bytes],
+        users: set[bytes],
+    ) -> None:
+        """`roots`: all trees that are kept, and the families of their volumes.
+
+        `users`: volumes that some may write.
+        """
+        self._cluster = cluster
+        self._counts = counts
+        self._volumes = [info for info in volumes if info.volume_id in users]
+        self._states = Counter(roots.values())
+        self._members = Counter(info.params.get("salt", b"") for info in volumes)
+        self._chunks: dict[bytes, int] | None = None  # bytes by family
+        self.errors: list[str] = []
+
+    async def check(self, heads: Mapping[bytes, bytes]) -> dict[bytes, str]:
+        """Look at volumes whose newest trees are `heads`; those that are closed to users, and why.
+
+        All metadata nodes are told which those are.
+        """
+        closed = {info.volume_id: _why(info) for info in self._volumes if self._is_closed(info)}
+        for info in self._volumes:
+            if root := heads.get(info.volume_id, b""):
+                try:
+                    await self._look(info, root)
+                except DfsError as e:
+                    self.errors.append(f"the quota of volume {info.name}: {e}")
+            if self._is_closed(info) and info.volume_id not in closed:
+                closed[info.volume_id] = _why(info)
+                await self._tell(closed)  # before somebody has the delegation again
+            elif not self._is_closed(info):
+                closed.pop(info.volume_id, None)
+        await self._tell(closed)  # also nodes that have started since
+        return closed
+
+    async def _look(self, info: VolumeInfo, root: bytes) -> None:
+        """Compare what a tree holds with what it says and with what it may."""
+        counts, name = self._counts, f"{OVER}{info.volume_id.hex()}"
+        looked, tree_now = f"{name} looked", int.from_bytes(root[:7])
+        if counts.note(looked) == tree_now:
+            return
+        quota, usage, asked = await self._read(
+            root, items.QUOTA_KEY, items.USAGE_KEY, items.COPIES_KEY
+        )
+        limits = limits_of(info.params, quota)
+        if not any(limits):
+            for what in _LIMITS:
+                self._judge(f"{name} {what}", 0, 0, 0)
+        else:
+            was_closed = self._is_closed(info)
+            usual = self._cluster.get_map().n
+            size = await measure(counts, self._fetch, root, usual)
+            stored = size.stored // ((asked and items.decode_copies(asked)) or usual)
+            taken = max(size.files, stored, size.items - PER_INODE * size.inodes)
+            self._judge(f"{name} bytes", taken, limits[0], BYTES)
+            self._judge(f"{name} inodes", size.inodes, limits[1], INODES)
+            family = info.params.get("salt", b"")
+            if self._members[family] == 1:
+                most = CHUNKS * limits[0] * self._states[family]
+                self._judge(f"{name} chunks", self._chunks_of(family), most, BYTES)
+            said = (0, 0) if usage is None else items.decode_usage(usage)
+            wrong = size.files - said[0], size.inodes - said[1]
+            if any(wrong) or (self._is_closed(info) and not was_closed):
+                log.warning(
+                    "volume %s held (bytes, inodes) %s more than its usage record said",
+                    info.name,
+                    wrong,
+                )
+                await self._correct(info, *wrong)
+        if not any(counts.note(f"{name} {what}") for what in _LIMITS):
+            counts.put_note(looked, tree_now)
+
+    def _is_closed(self, info: VolumeInfo) -> bool:
+        name = f"{OVER}{info.volume_id.hex()}"
+        return any(self._counts.note(f"{name} {what}") < 0 for what in _LIMITS)
+
+    def _judge(self, name: str, taken: int, limit: int, margin: int) -> None:
+        counts, before = self._counts, self._counts.note(name)
+        if not limit or taken <= limit:
+            if before:
+                counts.put_note(name, 0)
+        elif not before:
+            counts.put_note(name, taken)
+        elif before > 0 and taken > before + margin:
+            counts.put_note(name, -1)
+
+    def _chunks_of(self, family: bytes) -> int:
+        if self._chunks is None:
+            self._chunks = self._counts.families()
+        return self._chunks.get(family, 0)
+
+    async def _fetch(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
+        return await self._cluster.blobs.get_many(names, timeout=TIMEOUT)
+
+    async def _read(self, root: bytes, *keys: bytes) -> list[bytes | None]:
+        nodes = NodeCache()
+        while True:
+            try:
+                return [tree.get(nodes.get, root, key) for key in keys]
+            except Missing as e:
+                nodes.add(await self._fetch(e.hashes))
+
+    async def _correct(self, info: VolumeInfo, size: int, inodes: int) -> None:
+        """Add to what a volume says it holds.  Whoever has the delegation loses it by that.
+
+        Others may change the volume meanwhile, so it is the difference that is right.
+        """
+        changes = tuple(
+            (field, ADD, max(more, INT_MIN))
+            for field, more in ((items.F_USAGE_BYTES, size), (items.F_USAGE_INODES, inodes))
+            if more
+        )
+
+        def add(txn: Txn) -> None:
+            if txn.get(items.USAGE_KEY) is None:
+                txn.put(items.USAGE_KEY, items.encode_usage(0, 0))
+            txn.patch(items.USAGE_KEY, changes)
+
+        async with open_session(
+            self._cluster, info.volume_id, name="the collector", deadline=TIMEOUT
+        ) as session:
+            if changes:
+                await session.transact(add)
+
+    async def _tell(self, closed: Mapping[bytes, str]) -> None:
+        current = self._cluster.get_map()
+
+        async def tell(address: str) -> None:
+            try:
+                await self._cluster.rpc.call(
+                    address,
+                    "vol.closed",
+                    (tuple(closed.items()),),
+                    timeout=TIMEOUT,
+                    priority=Priority.BACKGROUND,
+                )
+            except DfsError as e:  # it is told in the next round
+                log.info("%s does not know which volumes are closed: %s", address, e)
+
+        async with trio.open_nursery() as nursery:
+            for node in current.nodes:
+                if node.metadata_addr:
+                    nursery.start_soon(tell, node.address(METADATA))
+
+
+def _why(info: VolumeInfo) -> str:
+    return (
+        f"volume {info.name} is over its quota, but a client kept writing to it: delete data"
+        " first, or ask an operator to raise the quota"
+    )
+
+
+_LIMITS = ("bytes", "inodes", "chunks")

@@ -1,0 +1,45 @@
+"""Room that can be made where it is needed: what only history names.  `df` calls it free.
+
+An estimate from below: what the newest trees and snapshots of a family of volumes hold is added up,
+though they share much of it.  So where there are many, their history is taken for nothing.
+"""
+
+from collections.abc import Mapping
+
+from dfs.client.connect import Cluster
+from dfs.errors import DfsError
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.volume import items, tree
+from dfs.volume.node import Missing
+from dfs.volume.nodecache import NodeCache
+
+TIMEOUT = 10.0  # seconds
+
+
+async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]) -> int:
+    """Plain bytes of chunks that can be given up; `stays`: roots that cannot -> their family."""
+    known, needed = counts.sizes(), dict[bytes, int]()
+    left = counts.families()
+    for root, family in stays.items():
+        if left.get(family, 0) <= 0:
+            continue
+        try:
+            needed[root] = known[root] if root in known else await _size(cluster, root)
+        except DfsError:  # the round has told what cannot be read
+            left[family] = 0
+        else:
+            left[family] -= needed[root]
+    counts.put_sizes(needed)
+    return sum(size for size in left.values() if size > 0)
+
+
+async def _size(cluster: Cluster, root: bytes) -> int:
+    """What the files of a tree hold."""
+    nodes = NodeCache()
+    while True:
+        try:
+            value = tree.get(nodes.get, root, items.USAGE_KEY)
+        except Missing as e:
+            nodes.add(await cluster.blobs.get_many(e.hashes, timeout=TIMEOUT))
+        else:
+            return 0 if value is None else items.decode_usage(value)[0]

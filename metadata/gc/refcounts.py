@@ -1,0 +1,377 @@
+"""Counts: how often each tree node and chunk is named, by nodes that are alive and by roots.
+
+A scratch table beside the node's data, in SQLite: it can be made anew from the trees at any time,
+and is, when it does not fit them any more.  Rows of what nobody names do not exist.  Names are cut
+to 16 bytes, which tell a hundred million of them apart.
+
+Everything a round of the collector changes is one transaction.
+"""
+
+import contextlib
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dfs.errors import Corrupt, DiskFull, StoreFailed, leaves
+
+FORMAT = 1
+SHORT = 16  # bytes of a name
+CACHE = 32 << 10  # KiB
+NODE, CHUNK = 0, 1
+AT_REPLICAS = -1
+_PAGE = 500  # names in one query
+
+NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
+OVER = "over "  # a quota: the same
+_SIZE = "bytes in "  # a tree, by its root in hex: the same
+_SCHEMA = """
+CREATE TABLE node (id BLOB PRIMARY KEY, n INTEGER NOT NULL) WITHOUT ROWID;
+CREATE TABLE chunk (id BLOB PRIMARY KEY, n INTEGER NOT NULL, size INTEGER NOT NULL,
+                    ino INTEGER NOT NULL, family BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE root (id BLOB PRIMARY KEY, family BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE head (volume BLOB PRIMARY KEY, root BLOB NOT NULL, before BLOB NOT NULL) WITHOUT ROWID;
+CREATE TABLE waiting (kind INTEGER, id BLOB, place INTEGER, family BLOB NOT NULL,
+                      since INTEGER NOT NULL, size INTEGER NOT NULL,
+                      PRIMARY KEY (kind, id, place)) WITHOUT ROWID;
+CREATE TABLE server (kind INTEGER, number INTEGER, cursor BLOB NOT NULL,
+                     PRIMARY KEY (kind, number)) WITHOUT ROWID;
+CREATE TABLE note (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
+"""
+# Of nodes that are counted: what `dfs.metadata.gc.sizes` says.
+_SIZES = """
+CREATE TABLE IF NOT EXISTS size (id BLOB PRIMARY KEY, files INTEGER, inodes INTEGER,
+                                 stored INTEGER, items INTEGER) WITHOUT ROWID;
+"""
+
+
+class Reference(NamedTuple):
+    """A chunk as one extent names it."""
+
+    chunk_id: bytes
+    size: int  # plain bytes of the chunk
+    ino: int
+
+
+class Garbage(NamedTuple):
+    """Something that nothing names, and that is not deleted yet."""
+
+    kind: int
+    id: bytes
+    place: int  # the node that has it and is no home of it; HOMES: its homes may have it
+    family: bytes  # of the volume that named it last; b"" if none ever did, as far as is known
+    since: int  # ns: when it was found by itself; 0: something named it before
+    size: int
+
+
+class RefCounts:
+    """The table; `path` may be ":memory:"."""
+
+    def __init__(self, path: str) -> None:
+        """Open it, and begin anew if it is of another format or damaged."""
+        self._db = _connect(path)
+        try:
+            (found,) = self._db.execute("PRAGMA user_version").fetchone()
+            intact = found == FORMAT
+        except sqlite3.DatabaseError:
+            intact = False
+        if intact:
+            self._db.executescript(_SIZES)
+        else:
+            self.reset()
+
+    def reset(self) -> None:
+        """Forget everything; no transaction may be open."""
+        db = self._db
+        with contextlib.suppress(sqlite3.DatabaseError):
+            db.execute("ROLLBACK")
+        for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+            db.execute(f'DROP TABLE "{name}"')
+        db.executescript(_SCHEMA + _SIZES)
+        db.execute(f"PRAGMA user_version = {FORMAT}")
+
+    def close(self) -> None:
+        """Close the file; a transaction that is open is undone."""
+        self._db.close()
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """All changes of the block, or none."""
+        self._db.execute("BEGIN IMMEDIATE")
+        try:
+            yield
+        except BaseException:
+            if self._db.in_transaction:  # a full disk has ended it already
+                self._db.execute("ROLLBACK")
+            raise
+        self._db.execute("COMMIT")
+
+    @contextlib.contextmanager
+    def attempt(self) -> Iterator[None]:
+        """The same inside a transaction, which goes on."""
+        self._db.execute("SAVEPOINT attempt")
+        try:
+            yield
+        except BaseException:
+            if self._db.in_transaction:
+                self._db.execute("ROLLBACK TO attempt")
+                self._db.execute("RELEASE attempt")
+            raise
+        self._db.execute("RELEASE attempt")
+
+    # -- what is named
+
+    def ref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
+        """Count that nodes are named so many times more; those that nobody named before."""
+        held = self._held("node", times)
+        self._db.executemany(
+            "INSERT INTO node VALUES (?, ?) ON CONFLICT (id) DO UPDATE SET n = n + excluded.n",
+            [(name[:SHORT], n) for name, n in times.items()],
+        )
+        return [name for name in times if name[:SHORT] not in held]
+
+    def unref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
+        """Count that nodes are named so many times less; those that nobody names any more."""
+        self._db.executemany(
+            "UPDATE node SET n = n - ? WHERE id = ?",
+            [(n, name[:SHORT]) for name, n in times.items()],
+        )
+        dead = self._dead("node", times)
+        self._db.executemany("DELETE FROM size WHERE id = ?", [(name[:SHORT],) for name in dead])
+        return dead
+
+    def sizes_of(self, nodes: Iterable[bytes]) -> dict[bytes, tuple[int, ...]]:
+        """What was noted by `put_sizes_of`."""
+        full = {name[:SHORT]: name for name in nodes}
+        found: dict[bytes, tuple[int, ...]] = {}
+        for part in _pages(full):
+            marks = ",".join("?" * len(part))
+            rows = self._db.execute(f"SELECT * FROM size WHERE id IN ({marks})", part)  # noqa: S608 - it is ours
+            found.update((full[short], tuple(size)) for short, *size in rows)
+        return found
+
+    def put_sizes_of(self, nodes: Mapping[bytes, tuple[int, ...]]) -> None:
+        """Note what nodes hold, for as long as something names them; not within a transaction."""
+        with self.transaction():
+            self._db.executemany(
+                "INSERT OR REPLACE INTO size VALUES (?, ?, ?, ?, ?)",
+                [(name[:SHORT], *size) for name, size in nodes.items()],
+            )
+
+    def ref_chunks(self, found: Iterable[Reference], family: bytes) -> None:
+        """Count references to chunks."""
+        self._db.executemany(
+            "INSERT INTO chunk VALUES (?, 1, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + 1",
+            [(r.chunk_id[:SHORT], r.size, r.ino, family) for r in found],
+        )
+
+    def unref_chunks(self, gone: Sequence[Reference]) -> list[Reference]:
+        """Count references that are gone; one to each chunk that has none left."""
+        self._db.executemany(
+            "UPDATE chunk SET n = n - 1 WHERE id = ?", [(r.chunk_id[:SHORT],) for r in gone]
+        )
+        each = {r.chunk_id: r for r in gone}
+        return [each[name] for name in self._dead("chunk", each)]
+
+    def referenced(self, kind: int, names: Iterable[bytes]) -> set[bytes]:
+        """Those that something names."""
+        names = list(names)
+        held = self._held("chunk" if kind == CHUNK else "node", names)
+        return {name for name in names if name[:SHORT] in held}
+
+    def _held(self, table: str, names: Iterable[bytes]) -> set[bytes]:
+        found: set[bytes] = set()
+        for part in _pages(names):
+            marks = ",".join("?" * len(part))
+            rows = self._db.execute(f"SELECT id FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
+            found.update(row[0] for row in rows)
+        return found
+
+    def _dead(self, table: str, names: Iterable[bytes]) -> list[bytes]:
+        full = {name[:SHORT]: name for name in names}
+        dead: list[bytes] = []
+        for part in _pages(full):
+            marks = ",".join("?" * len(part))
+            rows = self._db.execute(
+                f"DELETE FROM {table} WHERE n <= 0 AND id IN ({marks}) RETURNING id",  # noqa: S608 - both are ours
+                part,
+            )
+            dead += [full[row[0]] for row in rows.fetchall()]
+        return dead
+
+    def about(self, prefix: bytes, limit: int = 20) -> list[dict[str, Any]]:
+        """What is known of chunks whose ids begin so.
+
+        Keys: `id`, `size`, `references` (0: garbage), `family` (salt of the volumes that name it,
+        or did), `inode` (one that has it), `since` (ns: when it was found to be named by nobody, 0
+        if somebody did before).
+        """
+        end = prefix + b"\xff" * (33 - len(prefix))
+        named = self._db.execute(
+            "SELECT id, size, n, family, ino, 0 FROM chunk WHERE id >= ? AND id < ? LIMIT ?",
+            (prefix[:SHORT], end, limit),
+        ).fetchall()
+        waiting = self._db.execute(
+            "SELECT id, size, 0, family, 0, since FROM waiting"
+            " WHERE kind = ? AND id >= ? AND id < ? LIMIT ?",
+            (CHUNK, prefix, end, limit),
+        ).fetchall()
+        keys = ("id", "size", "references", "family", "inode", "since")
+        return [dict(zip(keys, row, strict=True)) for row in (*named, *waiting)]
+
+    # -- roots
+
+    def roots(self) -> dict[bytes, bytes]:
+        """Roots that are counted, and the families of their volumes."""
+        return dict(self._db.execute("SELECT id, family FROM root"))
+
+    def put_root(self, root: bytes, family: bytes) -> None:
+        """A root is counted from now on."""
+        self._db.execute("INSERT INTO root VALUES (?, ?)", (root, family))
+
+    def drop_root(self, root: bytes) -> None:
+        """It is not any more."""
+        self._db.execute("DELETE FROM root WHERE id = ?", (root,))
+
+    def heads(self) -> dict[bytes, tuple[bytes, bytes]]:
+        """The newest tree of each volume in the last round, and that of the round before."""
+        return {v: (a, b) for v, a, b in self._db.execute("SELECT volume, root, before FROM head")}
+
+    def put_heads(self, heads: Mapping[bytes, tuple[bytes, bytes]]) -> None:
+        """Replace all of them; of other volumes nothing stays noted."""
+        self._db.execute("DELETE FROM head")
+        self._db.executemany(
+            "INSERT INTO head VALUES (?, ?, ?)", [(v, a, b) for v, (a, b) in heads.items()]
+        )
+        for prefix in (NO_ORPHANS, OVER):
+            self._db.execute(
+                "DELETE FROM note WHERE substr(name, 1, ?1) = ?2"
+                " AND substr(name, ?1 + 1, 32) NOT IN (SELECT lower(hex(volume)) FROM head)",
+                (len(prefix), prefix),
+            )
+
+    def families(self) -> dict[bytes, int]:
+        """Plain bytes of the chunks that volumes of each family name: reads the whole table."""
+        return dict(self._db.execute("SELECT family, sum(size) FROM chunk GROUP BY family"))
+
+    def sizes(self) -> dict[bytes, int]:
+        """What was noted by `put_sizes`."""
+        rows = self._db.execute(
+            "SELECT substr(name, ?1 + 1), value FROM note WHERE substr(name, 1, ?1) = ?2",
+            (len(_SIZE), _SIZE),
+        )
+        return {bytes.fromhex(root): size for root, size in rows}
+
+    def put_sizes(self, sizes: Mapping[bytes, int]) -> None:
+        """Note what the files of some trees hold, given by their roots, and forget all others."""
+        self._db.execute("DELETE FROM note WHERE substr(name, 1, ?) = ?", (len(_SIZE), _SIZE))
+        for root, size in sizes.items():
+            self.put_note(f"{_SIZE}{root.hex()}", size)
+
+    # -- garbage
+
+    def add_garbage(self, rows: Iterable[Garbage]) -> None:
+        """Note what nothing names; what is noted already keeps its age."""
+        self._db.executemany("INSERT OR IGNORE INTO waiting VALUES (?, ?, ?, ?, ?, ?)", rows)
+
+    def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Garbage]:
+        """Garbage after a name and place, in their order."""
+        rows = self._db.execute(
+            "SELECT * FROM waiting WHERE kind = ? AND (id, place) > (?, ?)"
+            " ORDER BY id, place LIMIT ?",
+            (kind, *after, limit),
+        )
+        return [Garbage(*row) for row in rows]
+
+    def end_grace(self, kind: int, names: Sequence[bytes]) -> None:
+        """What nothing ever named, as far as is known, is not spared any more."""
+        self._db.executemany(
+            "UPDATE waiting SET since = 0 WHERE kind = ? AND id = ?", [(kind, i) for i in names]
+        )
+
+    def remove_garbage(self, rows: Iterable[Garbage]) -> None:
+        """It is deleted, or named again."""
+        self._db.executemany(
+            "DELETE FROM waiting WHERE kind = ? AND id = ? AND place = ?", [row[:3] for row in rows]
+        )
+
+    # -- servers, and other notes
+
+    def cursor(self, kind: int, number: int) -> bytes:
+        """Up to where the arrivals of a server are judged; b"": none of them are."""
+        row = self._db.execute(
+            "SELECT cursor FROM server WHERE kind = ? AND number = ?", (kind, number)
+        ).fetchone()
+        return row[0] if row else b""
+
+    def put_cursor(self, kind: int, number: int, cursor: bytes) -> None:
+        """See `cursor`; with b"" everything is judged anew."""
+        self._db.execute("INSERT OR REPLACE INTO server VALUES (?, ?, ?)", (kind, number, cursor))
+
+    def forget_cursors(self) -> None:
+        """Judge everything anew, everywhere."""
+        self._db.execute("DELETE FROM server")
+
+    def note(self, name: str) -> int:
+        """A number that was noted, 0 if none was."""
+        row = self._db.execute("SELECT value FROM note WHERE name = ?", (name,)).fetchone()
+        return row[0] if row else 0
+
+    def put_note(self, name: str, value: int) -> None:
+        """See `note`."""
+        self._db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", (name, value))
+
+    def totals(self) -> dict[str, int]:
+        """What is counted: reads the whole table."""
+        nodes, chunks, size = self._db.execute(
+            "SELECT (SELECT count(*) FROM node), count(*), coalesce(sum(size), 0) FROM chunk"
+        ).fetchone()
+        waiting, garbage = self._db.execute(
+            "SELECT count(*), coalesce(sum(size), 0) FROM waiting"
+        ).fetchone()
+        return {
+            "nodes": nodes,
+            "chunks": chunks,
+            "chunk_bytes": size,
+            "waiting": waiting,
+            "waiting_bytes": garbage,
+        }
+
+
+@contextlib.contextmanager
+def opened(path: str) -> Iterator[RefCounts]:
+    """The table in the file `path`; raises `DiskFull`, and `Corrupt` if it has to begin anew."""
+    try:
+        with contextlib.closing(RefCounts(path)) as counts:
+            yield counts
+    except (sqlite3.Error, ExceptionGroup) as group:
+        error = next(leaves(group))
+        if not isinstance(error, sqlite3.Error):
+            raise
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL:
+            raise DiskFull(
+                f"{path}: {error}: free space on this disk manually; garbage collection cannot run"
+                " until then"
+            ) from error
+        if not isinstance(error, sqlite3.OperationalError):  # that is: the file itself is damaged
+            for end in ("", "-wal", "-shm"):
+                Path(path + end).unlink(missing_ok=True)
+            raise Corrupt(
+                f"{path}: {error}: the file was removed, and the next GC cycle recounts all"
+                " references"
+            ) from error
+        raise StoreFailed(f"{path}: {error}; check the health of the disk") from error
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    db = sqlite3.connect(path, isolation_level=None)
+    db.execute("PRAGMA journal_mode = WAL")
+    db.execute("PRAGMA synchronous = NORMAL")
+    db.execute(f"PRAGMA cache_size = -{CACHE}")
+    return db
+
+
+def _pages(names: Iterable[bytes]) -> Iterator[list[bytes]]:
+    short = sorted({name[:SHORT] for name in names})
+    for start in range(0, len(short), _PAGE):
+        yield short[start : start + _PAGE]

@@ -1,0 +1,75 @@
+"""Sizes: what a tree holds, as the sum over its nodes.
+
+Equal nodes hold the same, so what each comes to is kept in the table for as long as the node lives:
+a tree that shares most of its nodes with another costs their difference.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from dfs.base.codec import unpack
+from dfs.base.ids import copies_of
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.volume.items import EXTENT, F_KIND, F_SIZE, GROUP_SIZE, INODE, REG
+from dfs.volume.node import TreeNode, decode
+
+AT_ONCE = 256  # nodes in memory, for each level
+MOST = 1 << 62  # users put any number into an inode
+
+Fetch = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
+
+
+class Size(NamedTuple):
+    """What a node holds, or a tree; bytes, but for the inodes."""
+
+    files: int = 0  # as the sizes of regular files say
+    inodes: int = 0
+    stored: int = 0  # as their extents say, once for each copy that there is to be
+    items: int = 0  # of the tree itself
+
+
+async def measure(counts: RefCounts, fetch: Fetch, root: bytes, copies: int) -> Size:
+    """What the tree `root` holds; raises what `fetch` does, and `Corrupt`.
+
+    `copies`: as many as the cluster keeps of what asks for no other number.
+    """
+    return await _sum(counts, fetch, (root,), copies) if root else Size()
+
+
+async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: int) -> Size:
+    """The same of some nodes of one level."""
+    known = counts.sizes_of(names)
+    found = [Size(*size) for size in known.values()]
+    absent = [name for name in names if name not in known]
+    for start in range(0, len(absent), AT_ONCE):
+        page = absent[start : start + AT_ONCE]
+        blobs = await fetch(page)
+        new: dict[bytes, Size] = {}
+        for name in page:
+            node = decode(blobs.pop(name))
+            if node.level:
+                new[name] = await _sum(counts, fetch, node.values, copies)
+            else:
+                new[name] = _leaf(node, copies)
+        counts.put_sizes_of(new)
+        found += new.values()
+    return _total(found)
+
+
+def _total(sizes: Iterable[Size]) -> Size:
+    return Size(*(min(sum(column), MOST) for column in zip(Size(), *sizes, strict=True)))
+
+
+def _leaf(node: TreeNode, copies: int) -> Size:
+    files = inodes = stored = size = 0
+    for key, value in zip(node.keys, node.values, strict=True):
+        size += len(key) + len(value)
+        if key[8] == INODE and len(key) == GROUP_SIZE:
+            inode = unpack(value)
+            inodes += 1
+            if inode[F_KIND] == REG:
+                files += max(0, inode[F_SIZE])
+        elif key[8] == EXTENT:
+            length, kind, chunk_id, *_ = unpack(value)[1:]
+            stored += length * ((kind and copies_of(chunk_id)) or copies)
+    return Size(min(files, MOST), inodes, stored, size)

@@ -1,0 +1,120 @@
+"""What one replica holds: a chosen prefix, at most one entry accepted on top of it, a promise.
+
+This is the durable state, in memory: `ReplicaState` makes the records of its changes, except that whoever
+promises or accepts (`dfs.metadata.journal.acceptor`) writes that down himself.  It decides nothing.
+"""
+
+from collections import deque
+from collections.abc import Callable
+
+from dfs.metadata.journal.messages import CHOSEN, PERSIST, RESET, PaxosStep
+from dfs.metadata.journal.records import (
+    BASE,
+    ENTRY,
+    NO_BALLOT,
+    AcceptedEntry,
+    JournalBase,
+    RecoveredState,
+    apply_config,
+)
+
+TAIL_BYTES = 256 << 10  # payload kept in memory per journal
+
+
+class ReplicaState:
+    """The entries and the promise of replica `me`; the roles of the protocol share it.
+
+    `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
+    `tail_bytes` bounds the payload kept in memory.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        state: RecoveredState,
+        turn: PaxosStep,
+        *,
+        fetch: Callable[[int], tuple[bytes, bytes]],
+        tail_bytes: int = TAIL_BYTES,
+    ) -> None:
+        """Go on from durable state."""
+        self.me = me
+        self.step = turn
+        self.promised = state.promised
+        self.base: JournalBase = state.base
+        self.chosen = state.chosen  # last seq known to be chosen
+        self.head = state.head  # its chain hash
+        self.pending: AcceptedEntry | None = state.pending  # accepted at chosen + 1
+        self.configs = state.configs
+        self.fetch = fetch
+        self.tail: deque[tuple[bytes, bytes]] = deque()  # (prev_hash, payload) up to chosen
+        self.tail_size = 0
+        self.tail_limit = tail_bytes
+        for prev_hash, payload in state.log:
+            self._remember(prev_hash, payload)
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """Who decides the entry after the last chosen one; empty in a blank replica."""
+        return self.configs[-1][2] if self.configs else ()
+
+    @property
+    def blank(self) -> bool:
+        """Whether there is no entry at all, not even the genesis."""
+        return not self.chosen
+
+    def read(self, seq: int) -> tuple[bytes, bytes]:
+        """(prev_hash, payload) of chosen entry `seq`, base.seq < seq <= chosen."""
+        position = seq - (self.chosen - len(self.tail) + 1)
+        return self.tail[position] if position >= 0 else self.fetch(seq)
+
+    def contradicts(self, seq: int, chain_hash: bytes) -> bool:
+        """Whether entry `seq` is chosen here with another chain hash; False if it is trimmed."""
+        if seq == self.chosen:
+            return chain_hash != self.head
+        return self.base.seq <= seq < self.chosen and chain_hash != self.read(seq + 1)[0]
+
+    def choose(self, payload: bytes, here: bytes) -> None:
+        """The entry after the last chosen one is chosen; `here` is its chain hash."""
+        seq = self.chosen + 1
+        prev_hash = self.head
+        out = self.step.out
+        config = apply_config(self.configs, seq, payload)
+        # That an entry is chosen need not be remembered: the next one shows it.  A config is an
+        # exception, because its old members may be gone by then: see "wiping" in README.md.
+        if config or self.pending is None or self.pending.hash != here:
+            out.append((PERSIST, (ENTRY, seq, NO_BALLOT, prev_hash, payload, True)))
+        self.pending = None
+        self.chosen, self.head = seq, here
+        self._remember(prev_hash, payload)
+        if seq == 1:
+            self.base = self.base._replace(genesis=payload)
+        out.append((CHOSEN, seq, payload))
+
+    def install(self, base: JournalBase) -> None:
+        """Take a snapshot of the journal instead of the entries up to `base.seq`."""
+        self.base = base
+        self.chosen, self.head, self.pending = base.seq, base.hash, None
+        self.configs = [(base.seq, base.version, base.members)]
+        self.tail.clear()
+        self.tail_size = 0
+        self.step.out.append((PERSIST, (BASE, *base, self.promised)))
+        self.step.out.append((RESET, base.seq))
+
+    def trim(self, seq: int) -> None:
+        """Drop the entries up to `seq`, all of them chosen."""
+        if self.base.seq < seq <= self.chosen:
+            head = self.head if seq == self.chosen else self.read(seq + 1)[0]
+            while len(self.configs) > 1 and self.configs[1][0] <= seq:
+                del self.configs[0]
+            _, version, members = self.configs[0]
+            self.base = JournalBase(seq, head, version, members, self.base.genesis)
+            while len(self.tail) > self.chosen - seq:
+                self.tail_size -= len(self.tail.popleft()[1])
+            self.step.out.append((PERSIST, (BASE, *self.base, self.promised)))
+
+    def _remember(self, prev_hash: bytes, payload: bytes) -> None:
+        self.tail.append((prev_hash, payload))
+        self.tail_size += len(payload)
+        while self.tail_size > self.tail_limit and len(self.tail) > 1:
+            self.tail_size -= len(self.tail.popleft()[1])

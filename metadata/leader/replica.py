@@ -1,0 +1,297 @@
+"""One volume at one of its homes: follows its journal, takes the ballot and notices its loss.
+
+The journal calls `_chosen` for every chosen entry, in order, from trio's loop.  The core absorbs it
+in that very call and the requests it proves are answered there, so core and journal never differ
+when any other task runs.  What happens to requests while the ballot is owned is the matter of
+`dfs.metadata.leader.term`.
+"""
+
+import logging
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.base.ids import SessionId
+from dfs.errors import Busy, Corrupt, DfsError, NoQuorum
+from dfs.metadata.journal.host import JournalHandle, Trimmed
+from dfs.metadata.leader.core import LeaderCore
+from dfs.metadata.leader.deletion import client_sessions
+from dfs.metadata.leader.replay import Seal
+from dfs.metadata.leader.requests import Configure
+from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
+from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
+from dfs.metadata.leader.waiter import AnswerWaiter
+from dfs.rpc.latency import Latency
+from dfs.volume import entries
+
+log = logging.getLogger(__name__)
+
+ACQUIRE_TIMEOUT = 1.5  # seconds
+TAKE_OVER_WAIT = 1.0  # seconds that a request waits for a take-over
+READ_BYTES = 128 << 10  # of entries read without giving others a turn: a millisecond or two
+
+
+class _Attempt:
+    """A take-over under way."""
+
+    __slots__ = ("done", "error")
+
+    def __init__(self) -> None:
+        self.done = trio.Event()
+        self.error: DfsError | None = None
+
+
+class VolumeReplica:
+    """A volume whose journal has a replica here; there is a `term` while it owns the ballot."""
+
+    core_class: type[LeaderCore] = LeaderCore
+
+    def __init__(
+        self,
+        volume: bytes,
+        journal: JournalHandle,
+        number: int,
+        clock: Clock,
+        nursery: trio.Nursery,
+        seal: Seal,
+        quorum: Latency,
+    ) -> None:
+        """Follow the journal; `number` is this node's, `quorum` as for `LeaderTerm`."""
+        self.volume = volume
+        self.journal = journal
+        self.number = number
+        self.term: LeaderTerm | None = None
+        self.take_overs = 0
+        self.tail = JournalTail()  # of this term
+        self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
+        self.control_entry_at = (
+            0.0  # when somebody opened or closed the volume last, or the term began
+        )
+        self._clock = clock
+        self._nursery = nursery
+        self._seal = seal
+        self._quorum = quorum
+        self._watchers: dict[AnswerWaiter, SessionId] = {}
+        self._taking: _Attempt | None = None
+        self._covered = 0  # by the newest checkpoint seen here
+        self._configuring = False
+        journal.subscribe(self._on_chosen, self._reset)
+
+    def is_leader(self) -> bool:
+        """Whether this node owns the ballot, as far as it knows, and knows the control state."""
+        if self.term is not None and not self.journal.is_leader:
+            self.term.end("the journal has another leader")
+        return self.term is not None
+
+    def current_term(self) -> LeaderTerm:
+        """The present term; raises `OwnershipLost` if there is none."""
+        if self.term is None:
+            raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
+        return self.term
+
+    # ----------------------------------------------------------------------------- the journal
+
+    def _on_chosen(self, seq: int, entry: bytes) -> None:
+        """A journal entry was chosen; called by the journal, in order."""
+        term = self.term
+        own = 0
+        try:
+            if term is not None:
+                self.tail.append(seq, entry)
+                own = term.apply_entry(seq, entry)
+            kind = kind_of(entry)
+            if kind == entries.CHECKPOINT:
+                self._checkpointed(entries.decode(entry).body[0])
+            elif kind != entries.DATA:  # somebody came or went
+                self.control_entry_at = self._clock.monotonic()
+        except DfsError as e:
+            # Whoever takes over meets the same entry and says so to the clients.
+            log.exception("volume %s: entry %d", self.volume.hex(), seq)
+            if term is not None:
+                term.end(str(e))
+        if self._watchers:
+            self._wake_watchers(own)
+
+    def _reset(self, base: int) -> None:
+        """This replica was so far behind that it got a snapshot: entries up to `base` are gone."""
+        if self.term is not None:
+            self.term.end(f"entries up to {base} came as a snapshot")
+        self.tail = JournalTail()
+        self._wake_watchers()
+
+    def _checkpointed(self, covered: int) -> None:
+        """A checkpoint was chosen: forget what the one before it covers.
+
+        One interval more than needed is kept, for clients that lag: they catch up by entries
+        instead of comparing trees.
+        """
+        if covered <= self._covered:
+            return
+        before, self._covered = self._covered, covered
+        self.tail.cover(covered)
+        self.checkpoint_at = self._clock.monotonic()
+        if before:
+            self._nursery.start_soon(self._trim, before + 1)
+
+    async def _trim(self, below: int) -> None:
+        try:
+            await self.journal.trim(below)
+        except DfsError as e:
+            log.warning("volume %s: cannot trim the journal: %s", self.volume.hex(), e)
+
+    def entries_after(self, after: int, upto: int) -> tuple[Numbered, ...] | None:
+        """Entries in (after, upto], or the oldest of them; None if some are no longer held."""
+        found = self.tail.between(after, upto)
+        if found is not None:
+            return found
+        try:
+            held = self.journal.entries(after, ANSWER_BYTES)
+        except Trimmed:
+            return None
+        return tuple(item for item in held if item[0] <= upto)
+
+    # -------------------------------------------------------------------------------- watching
+
+    async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
+        """Wait for an entry that session `sid` does not know of, or its recall, or `timeout` s."""
+        waiter = AnswerWaiter()
+        self._watchers[waiter] = sid
+        with trio.move_on_after(timeout):
+            await waiter.wait()
+        self._watchers.pop(waiter, None)
+
+    def _wake_watchers(self, own: SessionId = 0) -> None:
+        """Answer every watch, but not those of session `own`, whose commit is the news."""
+        watchers, self._watchers = self._watchers, {}
+        for waiter, sid in watchers.items():
+            if own and sid == own:
+                self._watchers[waiter] = sid
+            else:
+                waiter.set(True)
+
+    def _wake_session(self, sid: SessionId) -> None:
+        """Answer the watches of one session."""
+        for waiter, watching in self._watchers.items():
+            if watching == sid:
+                waiter.set(True)
+
+    # ------------------------------------------------------------------------------- ownership
+
+    async def take_over(self, *, prepared: bool = False) -> None:
+        """Own the ballot and rebuild the core; callers at once share one attempt.
+
+        `prepared`: the owner is well, so read the journal first, while it goes on serving.
+
+        Raises `NoQuorum`, `NotHome` or `OwnershipLost`; and `Busy` when it takes longer, which
+        tells who forwarded a request here that this node is alive: the attempt goes on.
+        """
+        if self.is_leader():
+            return
+        if self._taking is None:
+            self._taking = _Attempt()
+            self._nursery.start_soon(self._take_over, self._taking, prepared)
+        attempt = self._taking
+        with trio.move_on_after(TAKE_OVER_WAIT):
+            await attempt.done.wait()
+        if self.is_leader():
+            return
+        if not attempt.done.is_set():
+            raise Busy(f"node {self.number} is becoming the leader of volume {self.volume.hex()}")
+        error = attempt.error
+        if error is None:
+            raise OwnershipLost(f"the ballot of volume {self.volume.hex()} was lost again")
+        raise type(error)(str(error), *error.details) from error
+
+    async def _take_over(self, attempt: "_Attempt", prepared: bool) -> None:
+        try:
+            begun = await self._read() if prepared else None
+            await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))
+            core = await self._rebuild(begun)
+            if self.journal.is_leader:
+                self.term = LeaderTerm(
+                    self.volume,
+                    core,
+                    self.journal,
+                    self._clock,
+                    self._nursery,
+                    self._wake_session,
+                    self._on_term_ended,
+                    self._seal,
+                    self._quorum,
+                )
+                self.take_overs += 1
+                self.checkpoint_at = self.control_entry_at = self._clock.monotonic()
+        except DfsError as e:
+            attempt.error = e
+            if isinstance(e, NoQuorum):  # the others may be slow: give the next attempt more time
+                self._quorum.note(ACQUIRE_TIMEOUT)
+        finally:
+            self._taking = None
+            attempt.done.set()
+
+    async def _rebuild(self, begun: tuple[LeaderCore, JournalTail] | None) -> LeaderCore:
+        """The core of a term that begins, and the tail."""
+        core, self.tail = await self._read(begun)
+        self._covered = max(self._covered, core.covered)
+        return core
+
+    async def _read(
+        self, begun: tuple[LeaderCore, JournalTail] | None = None
+    ) -> tuple[LeaderCore, JournalTail]:
+        """The core as the journal held here makes it; ends at the last chosen entry.
+
+        `begun`: what an earlier call gave, to go on from there.
+        """
+        journal = self.journal
+        core, tail = begun or (self.core_class(max(journal.base, self._covered)), JournalTail())
+        while core.seq < journal.chosen:
+            for seq, entry in journal.entries(core.seq, READ_BYTES):
+                core.apply_entry(seq, entry)
+                tail.append(seq, entry)
+            tail.cover(core.covered)
+            if core.seq < journal.chosen:
+                await trio.lowlevel.checkpoint()
+        # No await from here to the caller's assignment: the core would miss what is chosen then.
+        if not core.complete:
+            raise Corrupt(
+                f"the journal of volume {self.volume.hex()} holds neither its genesis nor a"
+                " checkpoint: restore this replica from another node"
+            )
+        return core, tail
+
+    async def is_deleted(self) -> bool:
+        """Whether, by what is chosen here, the volume has ended and none of its sessions is left.
+
+        Neither will change.  Raises `DfsError` if the journal held here does not tell.
+        """
+        core = self.term.core if self.term is not None else (await self._read())[0]
+        if core.deletion is None or client_sessions(core.sessions.values()):
+            return False
+        await self.journal.trim(core.covered + 1)  # nobody catches up by entries any more
+        return True
+
+    def leave(self) -> None:
+        """The journal is about to be forgotten here, as the volume has ended."""
+        if self.term is not None:
+            self.term.end(f"volume {self.volume.hex()} was deleted")
+        self._wake_watchers()
+
+    def _on_term_ended(self) -> None:
+        """The term is over."""
+        self.term = None
+        self.tail = JournalTail()
+        self._wake_watchers()
+
+    async def configure(self, members: tuple[int, ...]) -> None:
+        """Make `members` the journal's; returns when that is chosen.  Raises like `commit`.
+
+        The journal then prepares at the new members, and is lost here if this node is none.
+        """
+        term, journal = self.current_term(), self.journal
+        if self._configuring or set(journal.members) == set(members):
+            return
+        self._configuring = True
+        try:
+            await term.execute(Configure(journal.config_version + 1, members))
+        finally:
+            self._configuring = False

@@ -1,0 +1,777 @@
+"""The volume homes of a metadata node: the service behind `vol.*`.
+
+Any home of a volume answers for it.  The one that owns the journal's ballot serves; another
+forwards to the owner, once (a request carries how often it was forwarded), and takes the ballot
+over only when its own calls to the owner failed for `FAILOVER_TIMEOUT`, or a ping for `SUSPECT_TIMEOUT` when others
+found the owner silent, too; or at once when no owner is known and the homes before it in the map's
+order cannot be reached; or when somebody near has the volume to himself (`vol.lead`).  So a volume
+has one owner as long as nothing fails, and nobody needs a
+clock or an election: two homes that both want the ballot cost each other round trips, never a wrong
+answer.  These times grow while the owner answers pings slowly (`dfs.rpc.latency`): it is alive, and
+a take-over would only add to the load.
+
+`README.md` has the data, the invariants and the failure cases.  The module is longer than most
+because all requests for volumes come in here, and go the same way from there.
+"""
+
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.base.hashing import digest, partition_of
+from dfs.base.ids import NodeNumber
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.env import Deferred, Env, Handler, Priority, Reply, RequestContext
+from dfs.errors import (
+    Busy,
+    DeadlineExceeded,
+    DfsError,
+    DiskFull,
+    NoQuorum,
+    NotHome,
+    StaleEpoch,
+    StoreFailed,
+    UnknownMethod,
+    Unreachable,
+    VolumeNotFound,
+    to_wire,
+)
+from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
+from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.deletion import answer_for_deleted
+from dfs.metadata.leader.foreign import UnusedSessionIds
+from dfs.metadata.leader.replay import rpc_sealer
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.metadata.leader.requests import Open
+from dfs.metadata.leader.service import LONG_WATCH, MAX_WATCH, VolumeService
+from dfs.metadata.leader.sessionids import SessionIds
+from dfs.metadata.leader.sessions import EXCLUSIVE
+from dfs.metadata.leader.term import OwnershipLost
+from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
+from dfs.metadata.leader.users import DeleteOnlyVolume, check_user
+from dfs.metadata.store.engine import Store
+from dfs.rpc.blobs import BlobClient
+from dfs.rpc.latency import MARGIN, Latency, latencies_of
+from dfs.rpc.unresponsive import unresponsive_nodes_of
+
+log = logging.getLogger(__name__)
+
+FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the owner before its ballot is taken
+FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
+SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that gossip or another call found silent
+PROBE = 1.0  # seconds between pings to the other homes while requests are forwarded
+FORGET = 3.0  # seconds without another failure after which failed calls no longer count
+LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
+MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
+PERMIT = 3.0  # seconds that a witness waits for a permit: as long as the holder waits for it
+STAYS = 5.0  # seconds between take-overs that sessions ask for
+CLOSED = 30.0  # seconds after which users may ask for the delegation of a closed volume again
+TICK = 1.0  # seconds between rounds of housekeeping
+VOLUME_SIZE = 16
+
+# What a call to the owner may fail with when another home would perhaps do better.
+_UNDECIDED = (
+    Unreachable,
+    DeadlineExceeded,
+    NoQuorum,
+    NotHome,
+    VolumeNotFound,
+    StaleEpoch,
+    DiskFull,
+    StoreFailed,
+)
+
+__all__ = ["TreeBuilder", "VolumeDispatcher"]
+
+Local = Callable[[VolumeService], Awaitable[tuple[Any, ...]]]
+
+
+class _Route:
+    """What this node experienced with the owner of one volume."""
+
+    __slots__ = ("failed_at", "failing_since", "owner", "patience", "stays_until", "unreachable")
+
+    def __init__(self) -> None:
+        self.owner: NodeNumber | None = None  # whom the rest is about
+        self.failing_since: float | None = None
+        self.failed_at = 0.0  # the last time
+        self.patience = FAILOVER_TIMEOUT
+        self.unreachable: set[NodeNumber] = set()
+        self.stays_until = float("-inf")  # it was brought here; nobody does so again before
+
+    def reset(self) -> None:
+        """A call succeeded, or things changed."""
+        self.failing_since = None
+        self.unreachable.clear()
+
+
+class VolumeDispatcher:
+    """All the volumes this node is a home of; see the module's docstring.
+
+    `folder` computes checkpoints; by default inline, on this node's own blob client.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        number: NodeNumber,
+        get_map: Callable[[], ClusterMap],
+        journals: JournalHost,
+        blobs: BlobClient,
+        store: Store,
+        *,
+        folder: TreeBuilder | None = None,
+        is_up: Callable[[NodeNumber], bool] = lambda number: True,
+    ) -> None:
+        """Nothing is served before `run`.  `is_up`: whether gossip knows of nothing against it."""
+        self._env = env
+        self._number = number
+        self._get_map = get_map
+        self._journals = journals
+        self._folder = folder or inline_builder(blobs)
+        self._is_up = is_up
+        self._seal = rpc_sealer(env.rpc, get_map)
+        self._silence = unresponsive_nodes_of(env.rpc, env.clock)
+        self._latencies = latencies_of(env.rpc, env.clock)
+        self.quorum = Latency(env.clock.monotonic)  # of majorities, for any volume led here
+        self._sids = SessionIds(store, number)
+        self._free_ids = UnusedSessionIds(self._sids, blobs)
+        self._usage_reader = UsageReader(blobs)
+        self._services: dict[bytes, VolumeService] = {}
+        self._routes: dict[bytes, _Route] = {}
+        self._nursery: trio.Nursery | None = None
+        self._closed: dict[bytes, DeleteOnlyVolume] = {}  # volumes to which users add nothing
+        self.forwarded = 0
+        journals.on_end = self._drop
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Own the background work of all volumes until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            while True:
+                for volume in self._journals.volumes():
+                    service = self._find(volume)
+                    if service is not None:
+                        service.tick(self._env.clock.monotonic())
+                await trio.sleep(TICK)
+
+    def handlers(self) -> dict[str, Handler]:
+        """The methods `vol.*`."""
+        return {
+            "vol.open": self._open,
+            "vol.succeed": self._succeed,
+            "vol.commit": self._commit,
+            "vol.watch": self._watch,
+            "vol.follow": self._follow,
+            "vol.held": self._held,
+            "vol.sync": self._sync,
+            "vol.delegate": self._delegate,
+            "vol.return": self._return,
+            "vol.lead": self._lead,
+            "vol.permit": self._permit,
+            "vol.replay": self._replay,
+            "vol.lock": self._lock,
+            "vol.granted": self._granted,
+            "vol.close": self._close,
+            "vol.withdraw": self._withdraw,
+            "vol.usage": self._usage,
+            "vol.usages": self._usages,
+            "vol.delete": self._delete,
+            "vol.mark": self._mark,
+            "vol.wrote": self._wrote,
+            "vol.flush": self._flush,
+            "vol.flushed": self._flushed,
+            "vol.take": self._take,
+            "vol.rollback": self._rollback,
+            "vol.ended": self._ended,
+            "vol.closed": self._close_to_users,
+        }
+
+    def status(self) -> list[tuple[bytes, int, int]]:
+        """(volume, last chosen seq known here, number of the owner or -1) of each journal here."""
+        found = []
+        for volume in self._journals.volumes():
+            journal = self._journals.get(volume)
+            if journal is not None:
+                owner = self._number if journal.is_leader else journal.leader
+                found.append((volume, journal.chosen, -1 if owner is None else owner))
+        return found
+
+    def statistics(self) -> dict[str, int]:
+        """Counters since the start, for people."""
+        homes = [service.replica for service in self._services.values()]
+        return {
+            "volumes": len(homes),
+            "owned": sum(home.term is not None for home in homes),
+            "take_overs": sum(home.take_overs for home in homes),
+            "forwarded": self.forwarded,
+        }
+
+    # -------------------------------------------------------------------------------- handlers
+
+    async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 3)
+        mode, nonce, name = own
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            sid = await self._free_ids.mint(service.replica)
+            return await service.open(Open(sid, mode, nonce, name))
+
+        return await self._serve(ctx, "vol.open", volume, own, hops, local)
+
+    async def _succeed(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 4)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.recover_session(
+                Open(await self._free_ids.mint(service.replica), *own)
+            )
+
+        return await self._serve(ctx, "vol.succeed", volume, own, hops, local)
+
+    def _commit(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Deferred | Awaitable[Reply]:
+        """Without a task where nothing has to be waited for but the entry; see `commit_with_callback`."""
+        if len(args) == 7:  # without the epoch, which is optional unless a home forwards
+            args = (*args, 0)
+        volume, own, hops = _parse(args, 7)
+        if ctx.grants is not None:
+            self.check_user(volume, own[4])
+        service = self._services.get(volume)
+        if service is not None and service.replica.is_leader():
+            later = Deferred()
+
+            def decided(answer: tuple[Any, ...] | DfsError) -> None:
+                if isinstance(answer, tuple):
+                    later.answer((answer, b""))
+                elif isinstance(answer, _UNDECIDED) and self._nursery is not None:
+                    self._nursery.start_soon(self._commit_again, later, ctx, volume, own, hops)
+                else:
+                    later.answer(answer)
+
+            if service.commit_with_callback(own, decided):
+                return later
+        return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
+
+    async def _commit_again(
+        self, later: Deferred, ctx: RequestContext, volume: bytes, own: tuple[Any, ...], hops: int
+    ) -> None:
+        try:
+            later.answer(
+                await self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
+            )
+        except DfsError as e:
+            later.answer(e)
+
+    async def _watch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 3)
+        sid, have, wait = own
+        waits = self._watch_time(ctx, wait)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.watch(sid, have, waits)
+
+        return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
+
+    async def _follow(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 4)
+        sid, have, wait, held = own
+        waits = self._watch_time(ctx, wait)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.watch(sid, have, waits, held)
+
+        return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
+
+    def _watch_time(self, ctx: RequestContext, wait: float) -> float:
+        """Seconds to hold a watch.  An older home forwards long ones with a short deadline."""
+        left = ctx.deadline - self._env.clock.monotonic()
+        return min(wait, LONG_WATCH, max(MAX_WATCH, left - FORWARD_TIMEOUT))
+
+    async def _held(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(ctx, "vol.held", volume, own, hops, lambda s: s.open_orphans(*own))
+
+    async def _sync(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 0)
+        return await self._serve(ctx, "vol.sync", volume, own, hops, VolumeService.sync)
+
+    async def _delegate(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        if (
+            ctx.grants is not None and volume in self._closed
+        ):  # its holder sends values, not changes
+            return (0, 0, CLOSED, -1), b""
+        return await self._serve(
+            ctx, "vol.delegate", volume, own, hops, lambda s: s.grant_lease(own[0])
+        )
+
+    async def _return(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        sid, epoch = own
+        return await self._serve(
+            ctx, "vol.return", volume, own, hops, lambda s: s.return_lease(sid, epoch)
+        )
+
+    async def _lead(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Who has the volume to itself is near: own the ballot."""
+        (volume,) = args
+        service = self._find(volume)
+        if service is None or self._number not in service.replica.journal.members:
+            raise NotHome(f"node {self._number} is not a replica of volume {volume.hex()}")
+        if not service.replica.is_leader():
+            now, route = self._env.clock.monotonic(), self._routes[volume]
+            if now < route.stays_until:
+                raise Busy(
+                    f"the leader of volume {volume.hex()} moved to this node less than {STAYS:g} s"
+                    " ago"
+                )
+            route.stays_until = now + STAYS
+            await service.replica.take_over(prepared=True)
+            route.reset()
+        return (self._number,), b""
+
+    async def _permit(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.permit", volume, own, hops, lambda s: s.permit(*own))
+
+    async def _replay(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(ctx, "vol.replay", volume, own, hops, lambda s: s.replay(*own))
+
+    async def _lock(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 5)
+        return await self._serve(ctx, "vol.lock", volume, own, hops, lambda s: s.locks.lock(*own))
+
+    async def _granted(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, (sid, have, tickets, wait), hops = _parse(args, 4)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.locks.granted(sid, have, tickets, min(wait, MAX_WATCH))
+
+        own = (sid, have, tickets, wait)
+        return await self._serve(ctx, "vol.granted", volume, own, hops, local, waits=MAX_WATCH)
+
+    async def _close(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.close", volume, own, hops, lambda s: s.close(own))
+
+    async def _withdraw(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(ctx, "vol.withdraw", volume, own, hops, lambda s: s.withdraw(*own))
+
+    async def _usage(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 0)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await self._usage_reader.read(service.replica)
+
+        return await self._serve(ctx, "vol.usage", volume, own, hops, local, waits=WRITE_BACK)
+
+    async def _usages(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        """`vol.usage` of many volumes; one that fails or takes too long spoils no other."""
+        (volumes,) = args
+        now = self._env.clock.monotonic()
+        seconds = min(LEAVE * (ctx.deadline - now), MAX_HANDLING)
+        each = replace(ctx, deadline=now + LEAVE * seconds)
+        late = NoQuorum(f"no leader with a majority answered within {seconds:.1f} s")
+        found: dict[bytes, tuple[Any, Any]] = dict.fromkeys(volumes, (None, to_wire(late)))
+
+        async def ask(volume: bytes) -> None:
+            while True:
+                try:
+                    found[volume] = (await self._usage(each, (volume,), data))[0], None
+                except Busy:  # a take-over is under way
+                    await trio.sleep(0.1)
+                    continue
+                except DfsError as e:
+                    found[volume] = None, to_wire(e)
+                return
+
+        with trio.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                for volume in found:
+                    nursery.start_soon(ask, volume)
+        return (tuple(found[volume] for volume in volumes),), b""
+
+    async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        force, name = own
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.delete(await self._sids.mint(), name, force=force)
+
+        return await self._serve(ctx, "vol.delete", volume, own, hops, local)
+
+    async def _mark(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(
+            ctx, "vol.mark", volume, own, hops, lambda s: s.mark(own[0]), waits=MAX_WATCH
+        )
+
+    async def _wrote(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 0)
+        return await self._serve(ctx, "vol.wrote", volume, own, hops, lambda s: s.recent_writers())
+
+    async def _flush(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 1)
+        return await self._serve(
+            ctx, "vol.flush", volume, own, hops, lambda s: s.flush(own[0]), waits=MAX_WATCH
+        )
+
+    async def _flushed(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        return await self._serve(ctx, "vol.flushed", volume, own, hops, lambda s: s.flushed(*own))
+
+    async def _take(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 2)
+        nonce, name = own
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            sid = await self._free_ids.mint(service.replica)
+            return await service.open(Open(sid, EXCLUSIVE, nonce, name), force=True)
+
+        return await self._serve(ctx, "vol.take", volume, own, hops, local)
+
+    async def _rollback(
+        self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        volume, own, hops = _parse(args, 3)
+        sid, root, force = own
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.roll_back(sid, root, force=force)
+
+        return await self._serve(ctx, "vol.rollback", volume, own, hops, local)
+
+    async def _ended(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        (volumes,) = args
+        found = []
+        for volume in volumes:
+            try:
+                home = self.find(volume)
+                if volume in self._journals.deleted or (
+                    home is not None and await home.is_deleted()
+                ):
+                    found.append(volume)
+            except DfsError as e:
+                log.info(
+                    "volume %s: this node cannot determine whether it was deleted: %s",
+                    volume.hex(),
+                    e,
+                )
+        return (tuple(found),), b""
+
+    def _close_to_users(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        closed = dict(args[0])
+        for volume in closed.keys() - self._closed.keys():
+            log.warning("users can now only delete from this volume: %s", closed[volume])
+        self._closed = {volume: DeleteOnlyVolume(why) for volume, why in closed.items()}
+        return (), b""
+
+    # --------------------------------------------------------------------------------- routing
+
+    def leads(self, volume: bytes) -> bool:
+        """Whether this node owns the volume's ballot."""
+        home = self.find(volume)
+        return home is not None and home.is_leader()
+
+    async def ensure_leader(self, volume: bytes) -> None:
+        """Have somebody own the ballot of a volume that is at home here, by asking as clients do.
+
+        An owner is only missed by who asks it.  Raises `DfsError` if there is no quorum.
+        """
+        home = self.find(volume)
+        if home is not None and self._number in home.journal.members:
+            await self._sync(self._own_context(), (volume,), memoryview(b""))
+
+    async def permit(self, volume: bytes, epoch: int) -> tuple[int, tuple[int, ...], int]:
+        """`vol.permit`, asked by this node's witness."""
+        ctx = self._own_context(PERMIT)
+        answer: tuple[int, tuple[int, ...], int]
+        answer, _ = await self._permit(ctx, (volume, epoch), memoryview(b""))
+        return answer
+
+    async def replay(self, volume: bytes, epoch: int, upto: int) -> None:
+        """`vol.replay`, likewise."""
+        await self._replay(self._own_context(), (volume, epoch, upto), memoryview(b""))
+
+    def _own_context(self, patience: float = MAX_HANDLING) -> RequestContext:
+        deadline = self._env.clock.monotonic() + patience
+        return RequestContext(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
+
+    def check_user(self, volume: bytes, txns: tuple[Any, ...]) -> None:
+        """Raise `InvalidArgument` if transactions hold what is not for users of the volume."""
+        check_user(txns, self._closed.get(volume))
+
+    def find(self, volume: bytes) -> VolumeReplica | None:
+        """The volume here, if its journal has a replica here."""
+        service = self._find(volume)
+        return None if service is None else service.replica
+
+    def _drop(self, volume: bytes) -> None:
+        """The journal of a volume that has ended is about to be forgotten."""
+        self._routes.pop(volume, None)
+        service = self._services.pop(volume, None)
+        if service is not None:
+            service.replica.leave()
+
+    def _find(self, volume: bytes) -> VolumeService | None:
+        service = self._services.get(volume)
+        if service is None:
+            journal = self._journals.get(volume)
+            if journal is None:
+                return None
+            if self._nursery is None:
+                raise OwnershipLost(f"node {self._number} is still starting")
+            clock, nursery = self._env.clock, self._nursery
+            home = VolumeReplica(
+                volume, journal, self._number, clock, nursery, self._seal, self.quorum
+            )
+            checkpoints = Checkpointer(home, clock, nursery, self._folder)
+            service = VolumeService(home, checkpoints, clock, nursery)
+            self._services[volume] = service
+            self._routes[volume] = _Route()
+        return service
+
+    async def _serve(
+        self,
+        ctx: RequestContext,
+        method: str,
+        volume: bytes,
+        own: tuple[Any, ...],
+        hops: int,
+        local: Local,
+        *,
+        waits: float = 0.0,
+    ) -> Reply:
+        """Answer here or where the owner is; a request without a final outcome is tried again."""
+        clock, random = self._env.clock, self._env.random
+        deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
+        hint: NodeNumber | None = None
+        while True:
+            service = self._find(volume)
+            if service is None:
+                if volume in self._journals.deleted:
+                    return answer_for_deleted(method, volume, own), b""
+                return await self._serve_blank(method, volume, own, hops, deadline, waits)
+            home, route, started = service.replica, self._routes[volume], clock.monotonic()
+            owner = home.journal.leader
+            try:
+                if home.is_leader():
+                    return await local(service), b""
+                target = self._target(home, hops, hint, started)
+                if target is None:
+                    await home.take_over()
+                    route.reset()
+                    continue
+                if hops:
+                    name = self._get_map().name_of
+                    raise NotHome(
+                        f"{name(target)} is the leader of volume {volume.hex()}, not"
+                        f" {name(self._number)}",
+                        *self._homes_of(home, target),
+                    )
+                hint = None
+                self._probe(home.journal.members)
+                reply = await self._forward(target, method, volume, own, deadline, waits)
+            except OwnershipLost as e:
+                error: DfsError = e
+            except _UNDECIDED as e:
+                if hops:
+                    raise
+                error = e
+                # What its predecessor left unanswered says nothing against a new owner.
+                if not home.is_leader() and home.journal.leader in (owner, None, self._number):
+                    hint = self._failed(route, e, started)
+            except DfsError:
+                route.reset()  # an answer, if no good one: the owner is alive
+                raise
+            else:
+                route.reset()
+                return reply
+            pause = random.uniform(0.02, 0.1)
+            if clock.monotonic() + pause >= deadline:
+                if isinstance(error, Unreachable | DeadlineExceeded):  # not to be taken for ours
+                    raise NoQuorum(f"volume {volume.hex()} has no leader: {error}") from error
+                raise error
+            await trio.sleep(pause)
+
+    def _probe(self, members: tuple[NodeNumber, ...]) -> None:
+        """Measure the other homes now, so that their latency is known when a call times out."""
+        for member in members:
+            if member != self._number:
+                address = self._get_map().address(METADATA, member)
+                self._latencies.probe(self._env.rpc, address, every=PROBE)
+
+    def _homes_of(self, home: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
+        return (first, *(m for m in home.journal.members if m != first))
+
+    def _target(
+        self, home: VolumeReplica, hops: int, hint: NodeNumber | None, now: float
+    ) -> NodeNumber | None:
+        """Whom to ask; None: take the ballot.  Raises `NotHome` when this node is no member."""
+        me, journal, route = self._number, home.journal, self._routes[home.volume]
+        members = journal.members
+        if me not in members:
+            raise NotHome(
+                f"node {me} is not a replica of volume {home.volume.hex()}: nodes {members} are",
+                *members,
+            )
+        owner = None if journal.leader == me else journal.leader
+        if owner != route.owner or now > route.failed_at + FORGET:
+            route.owner = owner
+            route.reset()
+        failing = 0.0 if route.failing_since is None else now - route.failing_since
+        target = self._likely(home, owner, hops, hint)
+        if target is None or not failing:
+            return target
+        usual = MARGIN * self._usual_latency(target, members)
+        if failing >= route.patience + max(0.0, usual - FAILOVER_TIMEOUT):
+            return None
+        return None if failing >= max(SUSPECT_TIMEOUT, usual) and self._doubts(target) else target
+
+    def _usual_latency(self, owner: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
+        """Seconds that an owner's answer may take without that being a sign of a failure.
+
+        That is as long as its answers took lately, or as long as the majority takes that this node
+        would need without it.  If those are silent as well, the load is to blame, or this node.
+        """
+        address = partial(self._get_map().address, METADATA)
+        others = (m for m in members if m not in (owner, self._number))
+        quickest = sorted(self._latencies.at_least(address(m)) for m in others)[: len(members) // 2]
+        return max([self._latencies.of(address(owner)).seconds, *quickest])
+
+    def _likely(
+        self, home: VolumeReplica, owner: NodeNumber | None, hops: int, hint: NodeNumber | None
+    ) -> NodeNumber | None:
+        """Who owns the volume, or should; None: this node."""
+        me, members, route = self._number, home.journal.members, self._routes[home.volume]
+        if hint is not None and hint != me:
+            return hint
+        if owner is not None or hops:
+            return owner
+        order = [m for m in self._get_map().volume_replicas(home.volume) if m in members]
+        order += [m for m in members if m not in order]
+        first = next(m for m in order if m == me or m not in route.unreachable)
+        return None if first == me else first
+
+    def _doubts(self, node: NodeNumber) -> bool:
+        return self._silence.avoids(METADATA, node) or not self._is_up(node)
+
+    def _failed(self, route: _Route, error: DfsError, started: float) -> NodeNumber | None:
+        """Note a call that failed; whom it said to ask instead."""
+        route.failed_at = self._env.clock.monotonic()
+        if route.failing_since is None:
+            route.failing_since = started
+            # Homes that lost the same owner must not all prepare at the same time.
+            route.patience = FAILOVER_TIMEOUT + self._env.random.uniform(0.0, 0.5)
+        if isinstance(error, NotHome) and error.details:
+            told = error.details[0]
+            return told if isinstance(told, int) else None
+        return None
+
+    async def _forward(
+        self,
+        target: NodeNumber,
+        method: str,
+        volume: bytes,
+        own: tuple[Any, ...],
+        deadline: float,
+        waits: float,
+    ) -> Reply:
+        # A caller who gives up at the same moment takes this node for the silent one.
+        left = LEAVE * (deadline - self._env.clock.monotonic())
+        address = self._get_map().address(METADATA, target)
+        self.forwarded += 1
+        latency = self._latencies.of(address)
+        try:
+            if self._doubts(target):
+                with contextlib.suppress(UnknownMethod):
+                    await self._env.rpc.call(
+                        address,
+                        "ping",
+                        timeout=min(left, latency.stretch(SUSPECT_TIMEOUT)),
+                        priority=Priority.HIGH,
+                    )
+            reply = await self._env.rpc.call(
+                address,
+                method,
+                (volume, *own, 1),
+                timeout=max(0.0, min(left, latency.stretch(FORWARD_TIMEOUT) + waits)),
+            )
+        except (Unreachable, DeadlineExceeded) as e:
+            self._silence.failed(METADATA, target)
+            route = self._routes.get(volume)
+            if route is not None and isinstance(e, Unreachable):
+                route.unreachable.add(target)
+            raise
+        self._silence.answered(METADATA, target)
+        return reply
+
+    async def _serve_blank(
+        self,
+        method: str,
+        volume: bytes,
+        own: tuple[Any, ...],
+        hops: int,
+        deadline: float,
+        waits: float,
+    ) -> Reply:
+        """Answer for a volume without a journal here: it is new to this home, or there is none."""
+        new = self._get_map().volume_replicas(volume)
+        # While homes move, no volume is born: it exists if a majority of the old ones have it.
+        deciding = self._get_map().old_replicas(METADATA, partition_of(digest(volume))) or new
+        homes = tuple(dict.fromkeys((*deciding, *new)))
+        if self._number not in homes:
+            raise NotHome(
+                f"node {self._number} is not a replica of volume {volume.hex()}: nodes {homes} are",
+                *homes,
+            )
+        # COMPAT(0.2): its clients recognize the system volume by the id in this text.
+        absent = VolumeNotFound(f"no replica holds a journal of volume {volume.hex()}")
+        if hops:
+            raise absent
+        others = [number for number in homes if number != self._number]
+        missing, error, asked = {self._number}, None, set()
+        while others:
+            target = others.pop(0)
+            asked.add(target)
+            try:
+                return await self._forward(target, method, volume, own, deadline, waits)
+            except VolumeNotFound:
+                missing.add(target)
+            except _UNDECIDED as e:
+                error = e
+                told = e.details[0] if isinstance(e, NotHome) and e.details else None
+                if isinstance(told, int) and told in homes and told not in asked:
+                    others = [told, *(n for n in others if n != told)]
+        # A volume exists once a majority of its homes hold its genesis.
+        if len(missing.intersection(deciding)) > len(deciding) // 2 or error is None:
+            raise absent
+        raise error
+
+
+def _parse(args: tuple[Any, ...], count: int) -> tuple[bytes, tuple[Any, ...], int]:
+    """(volume, the method's own arguments, hops)."""
+    return args[0], args[1 : count + 1], args[count + 1] if len(args) == count + 2 else 0

@@ -1,0 +1,93 @@
+"""What a volume holds and may hold, read by its leader without a session.
+
+The leader keeps no view of a volume.  So it reads the three items from the last checkpoint's tree
+and applies the journal's entries since then, and remembers how far it has come.
+"""
+
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import trio
+
+from dfs.metadata.leader.deletion import deleted
+from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
+from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
+from dfs.rpc.blobs import BlobClient
+from dfs.volume import effects, entries, items, tree
+from dfs.volume.node import Missing
+from dfs.volume.nodecache import NodeCache
+
+KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY)
+CACHE_BYTES = 1 << 20
+TIMEOUT = 10.0  # seconds to fetch tree nodes
+# Seconds for the holder of the delegation to commit what it has acknowledged; it keeps a batch for
+# half a second.  Waiting is cheaper than a recall, which would slow the holder down for longer.
+WRITE_BACK = 0.6
+
+
+class _Items:
+    """The values of `KEYS` as of entry `seq`; a target for `effects.apply` that ignores others."""
+
+    def __init__(self, checkpoint: tuple[int, bytes], values: list[bytes | None]) -> None:
+        self.checkpoint = checkpoint  # (covered, root) that the values were first read from
+        self.seq = checkpoint[0]
+        self.values = dict(zip(KEYS, values, strict=True))
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.values.get(key)
+
+    def put(self, key: bytes, value: bytes | None) -> None:
+        if key in self.values:
+            self.values[key] = value
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        for key in KEYS:
+            if start <= key < end:
+                self.values[key] = None
+
+
+class UsageReader:
+    """Answers `vol.usage` for the volumes that this node leads."""
+
+    def __init__(self, blobs: BlobClient) -> None:
+        """Tree nodes come from `blobs`."""
+        self._blobs = blobs
+        self._nodes = NodeCache(CACHE_BYTES, pack=False)
+        self._known: WeakKeyDictionary[LeaderTerm, _Items] = WeakKeyDictionary()
+
+    async def read(self, home: VolumeReplica) -> tuple[Any, ...]:
+        """The answer, with all that was committed before the call.
+
+        Raises `OwnershipLost`, `NoQuorum`, `VolumeDeleted`, and `NotFound` for a lost tree node.
+        """
+        term = home.current_term()
+        core = term.core
+        if core.holder:
+            await trio.sleep(WRITE_BACK)
+        await term.confirm_leadership()
+        wanted = core.seq
+        while not term.ended:
+            if core.deletion is not None:
+                raise deleted(core.params, core.deletion)
+            known = self._known.get(term)
+            if known is None or known.checkpoint != (core.covered, core.root):
+                await self._begin(term)
+            elif known.seq < wanted:
+                for seq, entry in home.journal.entries(known.seq, READ_BYTES):
+                    effects.apply(known, effects.of_entry(entries.decode(entry)))
+                    known.seq = seq
+                await trio.lowlevel.checkpoint()
+            else:
+                first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
+                return *known.values.values(), *first
+        raise OwnershipLost(f"volume {home.volume.hex()} has another leader")
+
+    async def _begin(self, term: LeaderTerm) -> None:
+        """Read the items from the newest tree, or fetch the next nodes that this takes."""
+        core = term.core
+        try:
+            values = [tree.get(self._nodes.get, core.root, key) for key in KEYS]
+        except Missing as e:
+            self._nodes.add(await self._blobs.get_many(e.hashes[:1], timeout=TIMEOUT))
+        else:
+            self._known[term] = _Items((core.covered, core.root), values)

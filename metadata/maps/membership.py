@@ -1,0 +1,137 @@
+"""What a metadata node does about the cluster map: agree on it, follow it, move with it.
+
+Composed here so that `dfs.metadata.node` has one thing to start: the map journal (`agreement`),
+journal members (`journalmoves`), volumes that have ended (`endedmoves`), pushing to new homes
+(`rebalance`) and the driver of transitions (`driver`).  README.md tells how they work together.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+import trio
+
+from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
+from dfs.cluster.joint_quorum import MetadataProgress
+from dfs.cluster.map import METADATA
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.errors import Busy, InvalidArgument
+from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.metadata.maps.agreement import MapService
+from dfs.metadata.maps.deleted_moves import DeletedVolumeMoves
+from dfs.metadata.maps.driver import MapDriver
+from dfs.metadata.maps.journalmoves import JournalMoves
+from dfs.metadata.maps.rebalance import Push, Rebalance
+from dfs.metadata.store.engine import Store
+from dfs.rpc.mapkeeper import MapKeeper, await_reply
+
+
+class NodeMembership:
+    """The parts; see the module's docstring.  `run` follows `JournalHost.run` and `VolumeDispatcher.run`."""
+
+    maps_class: type[MapService] = MapService
+    moves_class: type[JournalMoves] = JournalMoves
+    endings_class: type[DeletedVolumeMoves] = DeletedVolumeMoves
+    rebalance_class: type[Rebalance] = Rebalance
+    driver_class: type[MapDriver] = MapDriver
+
+    def __init__(
+        self,
+        env: Env,
+        number: int,
+        keeper: MapKeeper,
+        store: Store,
+        journals: JournalHost,
+        homes: VolumeDispatcher,
+        push: Push,
+    ) -> None:
+        """Nothing happens before `run`."""
+        self._number = number
+        self._journals = journals
+        self.keeper = keeper
+        self.maps = self.maps_class(env, number, keeper, journals)
+        self.moves = self.moves_class(env, number, keeper, journals, homes)
+        self.endings = self.endings_class(env, number, keeper, journals)
+        self.rebalance = self.rebalance_class(env, number, keeper, store, push)
+        self.driver = self.driver_class(env, number, keeper, self.maps, self.progress)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Everything, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.maps.run)
+            nursery.start_soon(self.moves.run)
+            nursery.start_soon(self.endings.run)
+            nursery.start_soon(self.rebalance.run)
+            nursery.start_soon(self.driver.run)
+            task_status.started()
+
+    async def progress(self) -> MetadataProgress:
+        """How far this node is; the fence is looked up before what it must cover."""
+        fenced = self.keeper.fenced
+        pushed = self.rebalance.pushed
+        journals = await self.moves.progress()
+        return MetadataProgress(fenced, pushed, journals, self.endings.complete())
+
+    def handlers(self) -> dict[str, Handler]:
+        """`map.*`."""
+        return {**self.maps.handlers(), **self.driver.handlers()}
+
+    def guarded(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
+        """Handlers of blobs and journals, those that depend on the homes behind a guard."""
+        guard = self.keeper.guard
+        found = dict(handlers)
+        found["blob.put"] = guard(handlers["blob.put"], _of_blobs)
+        # A blob proves itself, but that it is absent here means nothing to a reader who asks
+        # the homes of an older map.
+        for name in ("blob.get", "blob.has"):
+            found[name] = guard(handlers[name], _of_names, writes=False)
+        found["jrnl.genesis"] = guard(self._birth(handlers["jrnl.genesis"]), _of_volume)
+        return found
+
+    def _birth(self, genesis: Handler) -> Handler:
+        """No journal is born while its homes move: nobody would have listed it."""
+
+        async def birth(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+            volume = args[0]
+            (partition,) = _of_volume(args)
+            current = self.keeper()
+            moving = current.old_replicas(METADATA, partition)
+            known = self._journals.get(volume) is not None or volume in self._journals.deleted
+            if moving and not known:
+                before, after = (
+                    ", ".join(map(current.name_of, row))
+                    for row in (moving, current.replicas(METADATA, partition))
+                )
+                raise Busy(
+                    f"the replicas of volume {volume.hex()} are moving from {before} to {after}:"
+                    " create it when `dfs cluster status` shows that the move is complete"
+                )
+            return await await_reply(genesis(ctx, args, data))
+
+        return birth
+
+    def status(self) -> dict[str, Any]:
+        """For `node.status`."""
+        return {
+            "maps": self.maps.status(),
+            "waiting": self.driver.waiting,
+            "volumes": self.moves.statistics(),
+            "rebalance": self.rebalance.statistics(),
+        }
+
+
+def _of_volume(args: tuple[Any, ...]) -> tuple[int]:
+    if not args or type(args[0]) is not bytes:
+        raise InvalidArgument("no volume id")
+    return (partition_of(digest(args[0])),)
+
+
+def _of_blobs(args: tuple[Any, ...]) -> Iterable[int]:
+    return _of_names((tuple(item[0] for item in args[0]),))
+
+
+def _of_names(args: tuple[Any, ...]) -> Iterable[int]:
+    names = args[0]
+    if any(type(name) is not bytes or len(name) != DIGEST_SIZE for name in names):
+        raise InvalidArgument("a blob's name has 32 bytes")
+    return map(partition_of, names)
