@@ -19,7 +19,7 @@ from dfs.cli.context import explain
 from dfs.client.history.restore_points import reference
 from dfs.client.history.timespec import utc_name
 from dfs.client.registry import create_volume
-from tests.unit.client.past.support import ONLY_OURS, keep
+from tests.unit.client.history.support import ONLY_OURS, keep
 
 pytestmark = pytest.mark.mount
 BIG = os.urandom(300_000)

@@ -23,7 +23,7 @@ FOUND_BY = {
     "nosync": ("crash", 7, "after a restart"),
     "unaware": ("slow", 0, "found fault with others"),
 }
-ONLY_DIRECTED = {"nobuddy"}  # tests/unit/cluster/test_swimcore.py
+ONLY_DIRECTED = {"nobuddy"}  # tests/unit/gossip/test_swim.py
 
 
 @pytest.mark.parametrize("act", sorted(ACTS))

@@ -234,7 +234,7 @@ OWN_TABLES = {
 # Random schedules expose these mutants too rarely, so a fixed sequence of steps does.
 DIRECTED = {
     "kv": set(SCHEDULES),  # test_kv_directed.py
-    "sweep": {"unaware"},  # tests/unit/metadata/collect/test_missed_rounds.py
+    "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
     "sync": {"oldhint", "nograce"},  # test_sync.py
 }
 

@@ -14,7 +14,7 @@ from dfs.client.kv import MAX_VALUE
 from dfs.client.paths import put_file, read_path
 from dfs.client.volume import Volume
 from dfs.errors import InvalidArgument
-from tests.unit.client.past.support import past
+from tests.unit.client.history.support import past
 from tests.unit.client.support import filesystem, new_home
 from tests.unit.client.test_kv import world
 

@@ -9,7 +9,7 @@ from dfs.client import opening
 from dfs.client.diagnosis import reason
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError, NoQuorum, VolumeNotFound, WrongCluster
-from tests.unit.client.past.support import past
+from tests.unit.client.history.support import past
 
 
 def reworded_silence(cluster, volume_id):

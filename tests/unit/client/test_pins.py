@@ -13,7 +13,7 @@ from dfs.client.states import until
 from dfs.errors import FsError, InUse
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from tests.unit.client.past.support import past
+from tests.unit.client.history.support import past
 
 
 def test_a_pin_says_until_when_it_is_needed():

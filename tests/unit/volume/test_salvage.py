@@ -1,4 +1,4 @@
-"""What can be read of a tree that lacks nodes; `tests/unit/client/past/test_salvage.py` has the rest."""
+"""What can be read of a tree that lacks nodes; `tests/unit/client/history/test_salvage.py` has the rest."""
 
 import pytest
 

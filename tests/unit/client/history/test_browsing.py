@@ -1,0 +1,245 @@
+"""`.snapshots`: past states as directories of the root, which a listing does not show."""
+
+import contextlib
+import errno
+import inspect
+import stat
+
+import pytest
+import trio
+
+from dfs.base.ids import HISTORY_INO, ROOT_INO
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.filesystem import FileSystem
+from dfs.client.history import inode_numbers as numbers_module
+from dfs.client.history import pool
+from dfs.client.history.browsing import TOP, BrowsingFileSystem
+from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
+from dfs.client.history.timespec import parse, utc_name
+from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.snapshots import list_snapshots
+from dfs.client.states import State, put_history
+from dfs.errors import FsError
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from tests.unit.client.history.support import past
+
+BIG = bytes(range(256)) * 1000
+
+
+async def test_states_are_found_by_name_and_by_time():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.mkdir("a")
+        await v.write_bytes("a/big", BIG)
+        await v.symlink("link", "a/big")
+        first = await p.keep()
+        await v.write_bytes("a/big", b"small now")
+        await p.keep("release")
+        await v.remove("a", recursive=True)
+        time = utc_name(first.time)
+        assert parse(time, first.time) // 10**9 == first.time // 10**9
+        assert await v.list() == ["link"]  # as before
+        assert await v.list(".snapshots") == sorted([time, "release"])
+        assert await v.read_bytes(f".snapshots/{time}/a/big") == BIG
+        assert await v.read_bytes(".snapshots/release/a/big") == b"small now"
+        assert await v.readlink(".snapshots/release/link") == "a/big"
+        assert not await v.exists(".snapshots/none")
+        assert not await v.exists(".snapshots/release/none")
+        numbers = [(await v.stat(f".snapshots/{s}/a/big")).ino for s in (time, "release", time)]
+        assert numbers[0] == numbers[2] != numbers[1]
+        assert min(numbers) > HISTORY_INO
+        found = [path async for path, attr in v.walk(".snapshots/release")]
+        assert found == [f".snapshots/release{path}" for path in ("", "/a", "/a/big", "/link")]
+        names = await v.fs.readdir_names(
+            await v.fs.opendir((await v.stat(".snapshots/release")).ino)
+        )
+        assert all(ino > HISTORY_INO for _, _, ino, _ in names)
+        fs = v.fs
+        for path, above in (
+            (".snapshots/release/a", ".snapshots/release"),
+            (".snapshots/release", ".snapshots"),
+        ):
+            ino = (await v.stat(path)).ino
+            assert (await fs.lookup(ino, b"..")).ino == (await v.stat(above)).ino
+        assert (await fs.lookup(TOP, b"..")).ino == ROOT_INO
+
+
+async def test_nothing_of_it_can_be_changed():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.write_bytes("f", b"1")
+        await v.mkdir("d")
+        await p.keep("s")
+        ino, above = (await v.stat(".snapshots/s/f")).ino, (await v.stat(".snapshots/s")).ino
+        for change in (
+            v.write_bytes(".snapshots/s/f", b"2"),
+            v.write_bytes(".snapshots/s/new", b"2"),
+            v.mkdir(".snapshots/new"),
+            v.rename("f", ".snapshots/s/g"),
+            v.rename(".snapshots/s/f", "g"),
+            v.remove(".snapshots/s/f"),
+            v.fs.rmdir(TOP, b"s"),
+            v.fs.rmdir(ROOT_INO, b".snapshots"),
+            v.rename("d", ".snapshots"),
+            v.rename(".snapshots", "d"),
+            v.fs.link(ino, ROOT_INO, b"g"),
+            v.fs.symlink(above, b"g", b"f"),
+            v.fs.mknod(above, b"g", stat.S_IFIFO),
+            v.fs.setattr(ino, mode=0),
+            v.fs.setxattr(ino, b"user.a", b"1"),
+            v.fs.removexattr(ino, b"user.a"),
+        ):
+            with pytest.raises(FsError) as refused:
+                await change
+            assert refused.value.errno == errno.EROFS
+        assert await v.list() == ["d", "f"]
+
+
+async def test_a_name_of_the_volume_itself_comes_first():
+    async with past() as p:
+        async with p.open() as v:
+            await v.write_bytes(".snapshots", b"mine")
+        async with p.open(make=BrowsingFileSystem) as v:
+            assert await v.read_bytes(".snapshots") == b"mine"
+            await v.rename(".snapshots", "mine")
+            assert ".snapshots" not in await v.list()
+
+
+@pytest.mark.full
+async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
+    monkeypatch.setattr(pool, "MAX_IDLE", 2)
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        for i in range(5):
+            await v.write_bytes("f", BIG + b"%d" % i)
+            await p.keep(f"s{i}")
+        handle = await v.fs.open((await v.stat(".snapshots/s0/f")).ino)
+        for i in range(5):
+            assert (await v.read_bytes(f".snapshots/s{i}/f"))[-1:] == b"%d" % i
+        opened = v.fs._shelf._opened
+        assert [state.name for state in opened] == ["s0", "s3", "s4"]
+        assert bytes(await v.fs.read(handle, len(BIG), 9)) == b"0"
+        await v.fs.release(handle)
+        assert len(opened) == 2
+        with pytest.raises(FsError) as closed:
+            await v.fs.read(handle, 0, 1)
+        assert closed.value.errno == errno.EBADF
+
+
+@pytest.mark.full
+async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.write_bytes("f", BIG)
+        state = await p.keep()
+        await v.remove("f")
+        place = f".snapshots/{utc_name(state.time)}/f"
+        ino = (await v.stat(place)).ino
+        info = await open_volume_by_name(p.cluster, "v")
+        async with open_registry(p.cluster) as volumes:  # as when the state before is given up
+            heir = state._replace(made_by=("somebody",))
+            await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, heir))
+        await trio.sleep(pool.LIST_TTL + 1)
+        assert (await v.stat(place)).ino == ino
+        counts = RefCounts(":memory:")
+        for _ in range(6):  # the policy asks for no history at all
+            await trio.sleep(11)
+            await GcCycle(p.cluster, counts, urgent=True).run()
+        assert await v.read_bytes(place) == BIG
+        await trio.sleep(2 * pool.IDLE)
+        async with open_registry(p.cluster) as volumes:
+            assert await list_snapshots(volumes, "v") == []
+
+
+async def listed(fs):
+    """Names, as the kernel asks for them; and how long that took."""
+    began = trio.current_time()
+    handle = await fs.opendir(TOP)
+    names = {name.decode() for name, *_ in await fs.readdir(handle)}
+    await fs.releasedir(handle)
+    return names, trio.current_time() - began
+
+
+@pytest.mark.full
+async def test_without_a_quorum_what_was_known_last_is_listed():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await p.keep("one")
+        assert (await listed(v.fs))[0] == {"one"}
+        await trio.sleep(pool.LIST_TTL + 1)
+        for machine in p.world.machines:
+            machine.crash()
+        names, took = await listed(v.fs)
+        assert names == {"one"}
+        assert took == pytest.approx(pool.LIST_TIMEOUT, abs=0.1)
+        assert (await listed(v.fs))[1] < 0.1  # the question is still open
+        assert (await v.fs.lookup(TOP, b"one")).is_dir
+        began = trio.current_time()
+        with pytest.raises(FsError) as unknown:  # it may have been made meanwhile
+            await v.fs.lookup(TOP, b"two")
+        assert unknown.value.errno == errno.EIO
+        assert trio.current_time() - began > 10
+        for machine in p.world.machines:
+            await machine.start()
+        await p.keep("two")
+        await trio.sleep(pool.LIST_TTL + 30)
+        assert (await listed(v.fs))[0] == {"one", "two"}
+
+
+async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkeypatch):
+    real = pool.open_session
+
+    @contextlib.asynccontextmanager
+    async def slow(*args, **options):
+        await trio.sleep(3 * pool.LIST_TIMEOUT)
+        async with real(*args, **options) as session:
+            yield session
+
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        monkeypatch.setattr(pool, "open_session", slow)
+        await p.keep("one")
+        assert (await listed(v.fs))[0] == {"one"}  # nothing was known
+        await trio.sleep(pool.LIST_TTL + 1)
+        await p.keep("two")
+        assert (await listed(v.fs))[0] == {"one"}
+        assert (await v.fs.lookup(TOP, b"two")).is_dir
+        assert (await listed(v.fs))[0] == {"one", "two"}
+
+
+def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
+    monkeypatch.setattr(numbers_module, "FEW", 10)
+    monkeypatch.setattr(numbers_module, "hash64", lambda _, data: data[-1] // 50)  # they collide
+    numbers = HistoryInodeNumbers(b"salt", errno.ESTALE)
+    numbers._look_at = 10
+    places = [HistoryInode(b"s", State(1, 1, b"r"), ino) for ino in range(200)]
+    given = [numbers.of(place) for place in places]
+    assert len({*given}) == 200
+    assert min(given) > HISTORY_INO
+    assert [numbers.resolve(number) for number in given] == places
+    numbers.held = {*given[::2]}.__contains__
+    numbers.prune()
+    assert len(numbers) == 100
+    assert [numbers.resolve(number) for number in given[::2]] == places[::2]
+    with pytest.raises(FsError):
+        numbers.resolve(given[1])
+
+
+def test_every_operation_on_a_handle_knows_of_the_past():
+    """A new fast path that is not overridden would answer EBADF in `.snapshots`."""
+    on_handles = {
+        name
+        for name, method in inspect.getmembers(FileSystem, inspect.isfunction)
+        if not name.startswith("_") and "handle" in inspect.signature(method).parameters
+    }
+    writing = {"write", "append", "allocate", "clear"}  # for these EBADF is right
+    assert on_handles - vars(BrowsingFileSystem).keys() == writing
+
+
+async def test_a_file_of_the_past_is_locked_and_unlocked():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        await v.write_bytes("file", b"x")
+        await p.keep("then")
+        fs, root = v.fs, (await v.stat(".snapshots/then")).ino
+        ((name, _, attr),) = await fs.list(root)
+        assert (name, attr.ino) == (b"file", (await v.stat(".snapshots/then/file")).ino)
+        first, second = await fs.open(attr.ino), await fs.open(attr.ino)
+        await fs.lock(first, LockClaim(1, flock=True))
+        assert await fs.find_lock(second, LockClaim(2, flock=True)) is not None
+        assert fs.unlock_nowait(first, LockClaim(1, flock=True))
+        await fs.lock(second, LockClaim(2, flock=True), wait=False)

@@ -1,0 +1,334 @@
+"""Files and trees that come back as they were."""
+
+import errno
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.quota import set_limits
+from dfs.client.fsck import fsck
+from dfs.client.history import restore as module
+from dfs.client.history.restore import Restore, RestoreProgress
+from dfs.client.history.restore_points import reference
+from dfs.errors import AlreadyExists, FsError, InvalidArgument, NoQuorum
+from dfs.volume import commitsize, items
+from dfs.volume.items import DIR
+from tests.unit.client.history.support import past
+
+BIG = bytes(range(256)) * 1000
+
+
+async def fill(v):
+    await v.mkdir("a/b/c", parents=True)
+    await v.write_bytes("a/small", b"one")
+    await v.write_bytes("a/b/big", BIG)
+    await v.symlink("a/b/link", "../small")
+    small, big = await v.stat("a/small"), await v.stat("a/b/big")
+    await v.fs.link(big.ino, (await v.stat("a")).ino, b"second name")
+    await v.fs.mknod((await v.stat("a/b/c")).ino, b"pipe", 0o010644)
+    await v.fs.setattr(small.ino, mode=0o4750, uid=7, gid=8)
+    await v.fs.setxattr(small.ino, b"user.colour", b"blue")
+    await v.fs.setattr((await v.stat("a/b")).ino, mode=0o1700, mtime=5)
+    async with v.open("a/sparse", "wb") as file:
+        await file.seek(1 << 30)
+        await file.write(b"end")
+
+
+async def described(v, path):
+    """All that can be seen of a tree, but for inode numbers and times of change."""
+    found = {}
+    async for place, attr in v.walk(path):
+        content = None
+        if attr.is_symlink:
+            content = await v.readlink(place)
+        elif attr.is_file and attr.size < 1 << 20:
+            content = await v.read_bytes(place)
+        xattrs = [
+            (name, await v.fs.getxattr(attr.ino, name)) for name in await v.fs.listxattr(attr.ino)
+        ]
+        found[place.removeprefix(path)] = (
+            *(attr.kind, attr.mode, attr.uid, attr.gid, attr.size, attr.nlink, attr.rdev),
+            *(attr.atime, attr.mtime, attr.btime, content, xattrs),
+        )
+    return found
+
+
+def refuse(path, error):
+    """Nothing is unreadable."""
+    raise AssertionError(path) from error
+
+
+async def restore(p, v, state, source, target=None, *, force=False, unreadable=refuse):
+    """As the command does."""
+    async with p.open(at=reference(state)) as then:
+        done = RestoreProgress()
+        job = Restore(then.fs, v.fs, v.chunks, done, unreadable=unreadable)
+        await job.run(await then.stat(source), (target or source).encode(), force=force)
+        return done
+
+
+async def sound(p, v):
+    """Whether the volume's links, names and usage are right, and all chunks are there."""
+    await v.fs.session.commit_pending()
+    report = await fsck(p.cluster, "v")
+    return report.problems + report.lost
+
+
+async def test_a_tree_comes_back_with_everything_it_had():
+    async with past() as p, p.open() as v:
+        await fill(v)
+        before = await described(v, "a")
+        state = await p.keep()
+        await v.remove("a", recursive=True)
+        puts = v.chunks.statistics()["puts"]
+        done = await restore(p, v, state, "a")
+        assert (done.files, done.directories) == (5, 3)
+        assert await described(v, "a") == before
+        assert v.chunks.statistics()["puts"] == puts  # no data was copied
+        big = await v.stat("a/b/big")
+        assert big.ino == (await v.stat("a/second name")).ino
+        assert big.ctime > state.time
+        await v.write_bytes("a/small", b"lives on")
+        assert await sound(p, v) == []
+
+
+@pytest.mark.full
+async def test_every_step_leaves_a_sound_volume(monkeypatch):
+    monkeypatch.setattr(module, "PAGE", 3)
+    monkeypatch.setattr(module, "BATCH", 2)
+    monkeypatch.setattr(module, "BATCH_BYTES", 300)
+    async with past() as p, p.open() as v:
+        await fill(v)
+        async with v.open("a/pieces", "wb") as file:
+            for i in range(20):
+                await file.seek(i * 5000)
+                await file.write(b"x" * 100)
+                await file.flush()
+        before = await described(v, "a")
+        state = await p.keep()
+        transact, steps = v.fs.session.transact, []
+
+        async def checked(*args, **options):
+            result = await transact(*args, **options)
+            steps.append(await sound(p, v))
+            return result
+
+        monkeypatch.setattr(v.fs.session, "transact", checked)
+        await restore(p, v, state, "a", "copy")
+        assert len(steps) > 10
+        assert not any(steps)
+        assert await described(v, "copy") == before
+
+
+async def test_what_exists_is_replaced_only_by_force():
+    async with past() as p, p.open() as v:
+        await fill(v)
+        state = await p.keep()
+        before = await described(v, "a")
+        await v.write_bytes("a/small", b"two")
+        for source in ("a", "a/small"):
+            with pytest.raises(AlreadyExists, match="exists already"):
+                await restore(p, v, state, source)
+        await restore(p, v, state, "a/small", force=True)
+        assert await v.read_bytes("a/small") == b"one"
+        await v.write_bytes("a/later", b"goes")
+        await restore(p, v, state, "a", force=True)
+        assert await described(v, "a") == before
+        await restore(p, v, state, "a/small", "a/b", force=True)  # a file for a directory
+        assert await v.read_bytes("a/b") == b"one"
+        assert sorted(await v.list()) == ["a"]
+        assert await sound(p, v) == []
+
+
+async def test_directories_above_are_made_as_they_were():
+    async with past() as p, p.open() as v:
+        await fill(v)
+        then = await v.stat("a/b")
+        state = await p.keep()
+        await v.remove("a", recursive=True)
+        async with p.open(at=reference(state)) as old:
+            job = Restore(old.fs, v.fs, v.chunks, RestoreProgress(), unreadable=refuse)
+            await job.restore_parents(b"a/b/big")
+            await job.run(await old.stat("a/b/big"), b"a/b/big")
+        now = await v.stat("a/b")
+        assert (now.mode, now.btime) == (then.mode, then.btime)
+        assert await v.read_bytes("a/b/big") == BIG
+        assert await v.list("a") == ["b"]
+        assert await sound(p, v) == []
+
+
+@pytest.mark.full
+async def test_chunks_are_renewed_or_put_again_before_they_are_named(monkeypatch):
+    async with past() as p, p.open() as v:
+        await fill(v)
+        state = await p.keep()
+        await v.remove("a", recursive=True)
+        steps = []
+        renew, put, transact = v.chunks.renew, v.chunks.put_prepared, v.fs.session.transact
+
+        async def renewed(ids, **options):
+            steps.append("renew")
+            return [-1 for _ in await renew(ids, **options)]
+
+        async def again(prepared, **options):
+            steps.append("put")
+            return await put(prepared, **options)
+
+        async def commit(op, *, oldest=0, **options):
+            steps.append(f"commit {'of chunks' if oldest else ''}")
+            return await transact(op, oldest=oldest, **options)
+
+        monkeypatch.setattr(v.chunks, "renew", renewed)
+        monkeypatch.setattr(v.chunks, "put_prepared", again)
+        monkeypatch.setattr(v.fs.session, "transact", commit)
+        await restore(p, v, state, "a/b/big", "big")
+        assert steps[:3] == ["renew", "put", "commit of chunks"]
+
+
+async def test_what_fails_leaves_nothing_behind(monkeypatch):
+    monkeypatch.setattr(module, "BATCH", 2)
+    async with past() as p, p.open() as v:
+        await fill(v)
+        state = await p.keep()
+
+        async def fail(*_, **__):
+            raise NoQuorum("nobody answers")
+
+        async def hang(*_, **__):
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(module, "renew_chunks", fail)
+        with pytest.raises(FsError, match="a part of the data: nobody answers"):
+            await restore(p, v, state, "a", "copy")
+        with trio.move_on_after(0.5) as limit:
+            monkeypatch.setattr(module, "renew_chunks", hang)
+            await restore(p, v, state, "a", "copy")
+        assert limit.cancelled_caught
+        assert await v.list() == ["a"]
+        assert await sound(p, v) == []
+
+
+async def lose(p, v, path, which=0):
+    """Have no server hold one of the chunks of a file."""
+    ino = (await v.stat(path)).ino
+    found = await v.fs.session.read(lambda txn: txn.scan(items.group(ino, items.EXTENT)))
+    chunk_id = [items.decode_extent(value)[2] for _, value in found][which]
+    for node in p.cluster.get_map().nodes:
+        await p.cluster.rpc.call(node.chunk_addr, "chunk.delete", ((chunk_id,), 0), timeout=10)
+
+
+async def test_a_file_whose_data_is_lost_is_told_and_the_rest_restored():
+    async with past() as p, p.open() as v:
+        await fill(v)
+        for i in range(3):
+            await v.write_bytes(f"a/b/other{i}", BIG[i + 1 :])
+        before = await described(v, "a")
+        state = await p.keep()
+        await lose(p, v, "a/b/big")
+        told = {}
+        done = await restore(p, v, state, "a", "copy", unreadable=told.__setitem__)
+        assert sorted(told) == [b"/b/big", b"/second name"]
+        assert all("its data cannot be read" in str(e) for e in told.values())
+        for path in ("/b/big", "/second name"):
+            del before[path]
+        after = await described(v, "copy")
+        assert after.keys() == before.keys()
+        assert after["/b/other2"] == before["/b/other2"]
+        assert done.files == sum(not path or x[0] != DIR for path, x in before.items()) - 1
+        assert await v.read_bytes("copy/b/other1") == BIG[2:]
+        assert [name for name in await v.list() if name.startswith(".")] == []
+        # What exists is worth more than what lacks a file, and a file alone has no rest.
+        with pytest.raises(FsError, match="unchanged, because 1 file cannot be restored"):
+            await restore(p, v, state, "a", force=True, unreadable=told.__setitem__)
+        with pytest.raises(FsError, match="its data cannot be read"):
+            await restore(p, v, state, "a/b/big", "alone")
+        assert sorted(await v.list()) == ["a", "copy"]
+        await v.remove("a", recursive=True)
+        assert await sound(p, v) == []
+
+
+async def test_a_file_that_was_begun_is_removed_when_the_rest_of_it_is_lost(monkeypatch):
+    monkeypatch.setattr(module, "PAGE", 3)
+    monkeypatch.setattr(module, "BATCH_BYTES", 300)
+    async with past() as p, p.open() as v:
+        await v.mkdir("a")
+        async with v.open("a/pieces", "wb") as file:
+            for i in range(12):
+                await file.seek(i * len(BIG))
+                await file.write(BIG[i + 1 :])
+                await file.flush()
+        await v.write_bytes("a/whole", BIG)
+        state = await p.keep()
+        await lose(p, v, "a/pieces", -1)
+        told = {}
+        done = await restore(p, v, state, "a", "copy", unreadable=told.__setitem__)
+        assert list(told) == [b"/pieces"]
+        assert (done.files, done.directories, done.bytes) == (1, 1, len(BIG))
+        assert await v.list("copy") == ["whole"]
+        await v.remove("a", recursive=True)
+        assert await sound(p, v) == []
+
+
+async def test_a_quota_is_kept():
+    async with past() as p, p.open() as v:
+        await v.write_bytes("f", BIG)
+        state = await p.keep()
+        async with p.open() as other:
+            await set_limits(other.fs.session, len(BIG) + 10)
+        with pytest.raises(FsError) as refused:
+            await restore(p, v, state, "f", "g")
+        assert refused.value.errno == errno.EDQUOT
+        assert await v.list() == ["f"]
+
+
+async def test_what_is_replaced_does_not_count_against_the_quota():
+    async def limit(size, inodes):
+        async with p.open() as other:
+            await set_limits(other.fs.session, size, inodes)
+        await v.fs.session.refresh()
+
+    async with past() as p, p.open() as v:
+        await v.mkdir("d")
+        await v.write_bytes("d/f", BIG)
+        state = await p.keep()
+        await v.write_bytes("d/f", BIG[::-1])
+        await limit(len(BIG) - 1, 3)  # it is over its quota already
+        for path in ("d", "d/f"):
+            await restore(p, v, state, path, force=True)
+            assert await v.read_bytes("d/f") == BIG
+        await limit(len(BIG) + 10, 0)
+        await v.fs.link((await v.stat("d/f")).ino, ROOT_INO, b"stays")  # so nothing is freed
+        with pytest.raises(FsError) as refused:
+            await restore(p, v, state, "d", force=True)
+        assert refused.value.errno == errno.EDQUOT
+        assert await sound(p, v) == []
+
+
+@pytest.mark.full
+async def test_volumes_that_share_no_data_are_refused():
+    async with past() as p:
+        state = await p.keep()
+        await p.world.create_volume("w")
+        async with p.open(at=reference(state)) as then, p.open(volume="w") as v:
+            with pytest.raises(InvalidArgument, match="share no data"):
+                Restore(then.fs, v.fs, v.chunks, RestoreProgress(), unreadable=refuse)
+            assert (await v.fs.getattr(ROOT_INO)).size == 0
+
+
+async def test_a_file_with_more_items_than_a_commit_holds_comes_back(monkeypatch):
+    monkeypatch.setattr(module, "BATCH_BYTES", 16 << 10)
+    async with past() as p, p.open() as v:
+        await v.mkdir("a")
+        async with v.open("a/pieces", "wb") as file:
+            for i in range(40):
+                await file.seek(i * 5000)
+                await file.write(BIG[i : i + 4000])
+                await file.flush()
+        ino = (await v.stat("a/pieces")).ino
+        for i in range(40):
+            await v.fs.setxattr(ino, b"user.%d" % i, BIG[i : i + 4000])
+        state = await p.keep()
+        monkeypatch.setattr(commitsize, "MAX_REQUEST", 100_000)
+        await restore(p, v, state, "a", "copy")
+        assert await described(v, "copy") == await described(v, "a")

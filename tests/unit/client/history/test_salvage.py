@@ -1,0 +1,386 @@
+"""Volumes whose tree has lost nodes on all homes, and what comes back of them."""
+
+import contextlib
+import errno
+from random import Random
+
+import pytest
+from tiers import tiered
+
+from dfs.base.formatting import local_time
+from dfs.client.fsck import fsck
+from dfs.client.history import salvage
+from dfs.client.history.restore_points import current_state, read_restore_points
+from dfs.client.history.versions import history_of
+from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.session.backlog import read_backlog
+from dfs.client.snapshots import list_snapshots
+from dfs.cluster.map import METADATA
+from dfs.errors import Corrupt, DfsError, FsError, InUse
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.volume import items, tree
+from dfs.volume.nodecache import NodeCache
+from tests.unit.client.history.support import past
+
+NAMES = [f"d/f{number:03}" for number in range(200)]
+
+
+async def newest(p):
+    """(root of the newest tree, all its nodes by id)."""
+    info = await open_volume_by_name(p.cluster, "v")
+    root = (await current_state(p.cluster, info.volume_id)).root
+    nodes = NodeCache(1 << 30)
+    while True:
+        try:
+            return root, dict(tree.reachable(nodes.get, root, set()))
+        except tree.Missing as e:
+            nodes.add(await p.cluster.blobs.get_many(e.hashes))
+
+
+def leaf(nodes, key):
+    """The leaf that holds a key."""
+    return next(
+        name
+        for name, node in nodes.items()
+        if node.level == 0 and node.keys[0] <= key <= node.keys[-1]
+    )
+
+
+async def forget(p):
+    """Have the homes know no more of the journal than they keep for certain."""
+    for machine in p.world.machines:
+        machine.crash()
+    for machine in p.world.machines:
+        await machine.start()
+
+
+async def lose(p, *nodes):
+    """Take tree nodes from every home that is up."""
+    for node in p.world.nodes(METADATA):
+        await node.blobs.discard(nodes, lambda: True)
+
+
+async def snapshots(p):
+    async with open_registry(p.cluster) as volumes:
+        return await list_snapshots(volumes, "v")
+
+
+async def contents(v):
+    """Everything that can be seen of a volume, by path."""
+    found = {}
+    async for path, attr in v.walk(""):
+        try:
+            data = await v.read_bytes(path) if attr.is_file else b""
+        except FsError as e:
+            data = e.errno
+        found[path] = (attr.ino, attr.mode, attr.nlink, attr.size, attr.mtime, data)
+    return found
+
+
+async def write(v, names, text):
+    for name in names:
+        await v.write_bytes(name, (text + name).encode() * 9)
+
+
+@pytest.mark.full
+async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
+    async with past() as p:
+        async with p.open() as v:
+            await v.mkdir("d")
+            await write(v, NAMES, "one ")
+            await p.keep()
+            await write(v, NAMES[50:90], "two ")
+        root, nodes = await newest(p)
+        async with p.open() as v:  # lies on top, in the journal
+            await write(v, NAMES[80:95], "three ")
+            before = await contents(v)
+        await lose(p, root, leaf(nodes, items.inode_key(before["d/f060"][0])))
+        found = await fsck(p.cluster, "v")
+        assert found.status == 4
+        assert "nothing is lost" in found.problems[0][1]
+        assert (found.older, found.lost, found.planned) == ([], [], [])
+        done = await fsck(p.cluster, "v", repair=True)
+        assert done.status == 1, done.lines()
+        assert "rebuilt the volume exactly" in done.repaired[0][1]
+        assert len(done.repaired) == 1
+        assert (await fsck(p.cluster, "v")).status == 0
+        async with p.open() as v:
+            assert await contents(v) == before
+            await write(v, ["d/new"], "goes on")
+        await newest(p)
+
+
+@pytest.mark.full
+async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
+    async with past() as p:
+        async with p.open() as v:
+            await v.mkdir("d")
+            await write(v, NAMES, "one ")
+            state = await p.keep()
+            then = await contents(v)
+            await write(v, NAMES[60:61], "two ")  # makes its leaf a new one
+            await v.remove(NAMES[62])  # and does not come back from the old one
+            await p.keep()
+            for number in range(3):  # the journal forgets what came before
+                await write(v, NAMES[-5:], f"{number} ")
+                await p.keep("snap" * (number == 1))
+            await v.remove(NAMES[3])
+            before = await contents(v)
+        _, nodes = await newest(p)
+        await forget(p)
+        gone = leaf(nodes, items.inode_key(before["d/f060"][0]))
+        inside = {items.split_key(key)[0] for key in nodes[gone].keys}
+        await lose(p, gone)
+        async with p.open() as v:
+            with pytest.raises(FsError):
+                await v.read_bytes("d/f060")
+        found = await fsck(p.cluster, "v")
+        assert found.status == 4
+        paths = {older.path.removeprefix("/") for older in found.older}
+        assert paths == {path for path in before if before[path][0] in inside}
+        assert {older.time for older in found.older} == {state.time}
+        async with p.open(mode="ro"):
+            with pytest.raises(InUse):
+                await fsck(p.cluster, "v", repair=True)
+        done = await fsck(p.cluster, "v", repair=True)
+        assert done.status == 1
+        assert done.older == found.older
+        assert [state.name for state in done.damaged] == ["", "", "snap", ""]
+        assert "4 restore points from" in done.lines()[-1]
+        assert "including the snapshots snap" in done.lines()[-1]
+        assert any(f"as of {local_time(state.time)}" in line for line in done.lines())
+        assert (await fsck(p.cluster, "v")).status == 0
+        async with p.open() as v:
+            after = await contents(v)
+            for path, seen in before.items():
+                assert after[path] == (then[path] if path == "d/f060" else seen)
+            assert after.keys() == before.keys()
+            await write(v, ["d/new"], "goes on")
+        await newest(p)
+        async with open_registry(p.cluster) as volumes:
+            info = await volumes.find("v")
+            states = (await volumes.read(lambda txn: read_restore_points(txn, info))).by_time()
+        history = await history_of(await p.session(), (b"d", b"f060"), states)
+        assert [(version.state, version.what) for version in history.versions] == [
+            (state, ("oldest",))
+        ]
+        assert history.unread == 4
+
+
+@pytest.mark.full
+async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
+    async with past() as p:
+        async with p.open() as v:
+            await v.mkdir("d")
+            async with v.open("large", "wb") as file:
+                for number in range(400):
+                    await file.seek(number * 200_000)
+                    await file.write(b"%d" % number * 100)
+                    await file.flush()
+            await write(v, NAMES, "one ")
+            await p.keep("first")
+            for number in range(3):
+                await write(v, NAMES[-5:], f"{number} ")
+                await p.keep()
+            before = await contents(v)
+        _, nodes = await newest(p)
+        await forget(p)
+        ino = before["large"][0]
+        await lose(
+            p,
+            leaf(nodes, items.extent_key(ino, 20_000_000)),
+            leaf(nodes, items.inode_key(before["d/f060"][0])),
+        )
+        found = await fsck(p.cluster, "v")
+        done = await fsck(p.cluster, "v", repair=True)
+        assert {str(x) for x in found.lost} == {str(x) for x in done.lost}
+        assert done.status == 4
+        async with p.open() as v:
+            after = await contents(v)
+            assert "more files may be lost" in str(done.lost[0])
+            lost = {loss.path.removeprefix("/") for loss in done.lost[1:]}
+            missing = before.keys() - after.keys()
+            assert "d/f060" in missing
+            assert {p for p, seen in after.items() if seen[-1] == errno.EIO} == lost - missing
+            assert "large" in lost
+            async with v.open("large", "rb") as file:
+                assert await file.read(100) == before["large"][-1][:100]
+                await file.seek(20_000_000)
+                with pytest.raises(FsError):
+                    await file.read(100)
+            told = "\n".join(text for _, text in done.repaired)
+            assert after.keys() <= before.keys()
+            for path in after.keys() - lost - {"d"}:
+                if f"(/{path}): recreated the inode of a file" in told:
+                    assert after[path][-1] == before[path][-1]
+                else:
+                    assert after[path] == before[path]
+
+
+@pytest.mark.full
+async def test_a_lost_root_gives_all_that_a_past_state_and_the_journal_have():
+    async with past() as p:
+        async with p.open() as v:
+            await v.mkdir("d")
+            await v.mkdir("e/deep", parents=True)
+            await write(v, [*NAMES, "e/1", "e/deep/2"], "one ")
+            state = await p.keep()
+            then = await contents(v)
+            await write(v, NAMES[60:61], "two ")
+            roots = [(await newest(p))[0]]
+            for name in ("a", "b", "c"):
+                await write(v, [name], "lost ")
+                roots.append((await newest(p))[0])
+        await forget(p)
+        async with p.open() as v:  # these are in the journal, and need the root
+            await v.rename("d/f007", "moved")
+            await write(v, ["d/f008", "new"], "three ")
+            now = await contents(v)
+        await lose(p, *roots)
+        with pytest.raises(FsError):  # the directory changed, and it is nowhere
+            async with p.open():
+                pass
+        found = await fsck(p.cluster, "v")
+        assert found.status == 4
+        done = await fsck(p.cluster, "v", repair=True)
+        assert done.older == found.older
+        assert {older.time for older in done.older} == {state.time}
+        assert [older.what for older in done.older if older.path.startswith("/e")] == ["all of it"]
+        assert (await fsck(p.cluster, "v")).status == 0
+        async with p.open() as v:
+            after = await contents(v)
+            assert after.keys() == now.keys() - {"a", "b"}
+            for path in after.keys() - {"d", ""}:
+                assert after[path] == (then[path] if path == "d/f060" else now[path])
+        assert await snapshots(p) == []
+        counts = RefCounts(":memory:")
+        for _ in range(5):  # nobody keeps what the volume was made of
+            assert not [x for x in (await GcCycle(p.cluster, counts).run()).held_up if "tree" in x]
+        assert (await fsck(p.cluster, "v")).status == 0
+
+
+async def test_a_silent_home_may_have_the_node_and_nothing_is_repaired():
+    async with past() as p:
+        async with p.open() as v:
+            await write(v, ["a"], "one ")
+        root, _ = await newest(p)
+        p.world.machines[0].crash()
+        await lose(p, root)
+        with pytest.raises(DfsError, match="n1"):
+            await fsck(p.cluster, "v", repair=True)
+        await p.world.machines[0].start()
+        assert (await fsck(p.cluster, "v", repair=True)).status == 0
+
+
+@pytest.mark.full
+async def test_a_volume_of_which_nothing_is_left_is_not_replaced_by_an_empty_one(monkeypatch):
+    monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    async with past() as p:
+        async with p.open() as v:
+            await write(v, ["a"], "one ")
+        root, _ = await newest(p)
+        await lose(p, root)
+        for repair in (False, True):
+            with pytest.raises(Corrupt, match="has no restore point"):
+                await fsck(p.cluster, "v", repair=repair)
+        monkeypatch.undo()
+        assert (await fsck(p.cluster, "v", repair=True)).status == 1  # the journal had it
+
+
+async def change(v, random, names):
+    """Do something at random."""
+    name = random.choice(names)
+    there = await v.exists(name)
+    match random.randrange(7):
+        case 0 | 1 | 2:
+            size = random.choice((30, 700, 9000))
+            await v.write_bytes(name, random.randbytes(size // 8) * 8)
+        case 3 if there:
+            async with v.open(name, "r+b") as file:
+                await file.seek(random.randrange(12_000))
+                await file.write(random.randbytes(300))
+        case 4 if there:
+            await v.remove(name)
+        case 5 if there:
+            await v.rename(name, random.choice(names))
+        case 6 if there:
+            target = random.choice(names)
+            if not await v.exists(target):
+                parent = await v.stat(target.rpartition("/")[0])
+                await v.fs.link(
+                    (await v.stat(name)).ino, parent.ino, target.split("/")[-1].encode()
+                )
+
+
+async def short_backlog(session):
+    """No more of the journal than every client needs."""
+    covered = session.view.root_seq
+    _, found = await read_backlog(session)
+    return covered, [(seq, entry) for seq, entry in found if seq > covered]
+
+
+@pytest.mark.parametrize("seed", tiered(range(6), default=0, full=2))
+async def test_whatever_is_lost_nothing_differs_in_silence(seed, monkeypatch):
+    random = Random(seed)
+    if seed % 3:
+        monkeypatch.setattr(salvage, "read_backlog", short_backlog)
+    names = [f"{d}/{number}" for d in ("a", "a/b", "c") for number in range(60)]
+    async with past(seed) as p:
+
+        def other():  # nobody has the delegation then, and entries hold patches
+            return p.open() if seed % 2 else contextlib.nullcontext()
+
+        async with p.open() as v, other():
+            await v.mkdir("a/b", parents=True)
+            await v.mkdir("c")
+            for _ in range(random.randrange(1, 6)):
+                for _ in range(random.choice((5, 50, 300))):
+                    await change(v, random, names)
+                await p.keep()
+        _, nodes = await newest(p)
+        async with p.open() as v, other():
+            for _ in range(random.choice((0, 5, 50))):
+                await change(v, random, names)
+            now = await contents(v)
+        count = random.randrange(1, 4)
+        await lose(p, *random.sample(sorted(nodes), min(count, len(nodes))))
+        try:
+            found = await fsck(p.cluster, "v")
+        except Corrupt:  # nothing is left, and nothing is changed
+            return
+        done = await fsck(p.cluster, "v", repair=True)
+        assert found.status == 4
+        assert done.status in (1, 4)
+        assert found.older == done.older
+        again = await fsck(p.cluster, "v")
+        # Of bytes that are stored twice none is chosen; that they are in doubt is told below.
+        left = {kind for kind, text in again.problems if "overlapping extents" not in text}
+        assert left <= {"C1"}
+        told = [x.path for x in (*done.older, *done.lost)] + [text for _, text in done.repaired]
+        whole = tuple(
+            older.path.rstrip("/") + "/" for older in done.older if older.what == "all of it"
+        )
+
+        def named(path):
+            name = path.rpartition("/")[2]
+            return f"/{path}".startswith(whole) or any(
+                f"/{path}" == text or f"/{path})" in text or f"{name.encode()}" in text
+                for text in told
+            )
+
+        async with p.open() as v:
+            after = await contents(v)
+        links = {seen[path][0] for seen in (now, after) for path in seen if named(path)}
+        some = "/" in [loss.path for loss in done.lost]  # nobody knows what else there was
+        silent = set()
+        for path in now.keys() | after.keys():
+            was, then = now.get(path), after.get(path)
+            if was == then or named(path) or (was and was[0] in links):
+                continue
+            above = path.split("/")[:-1]
+            if (was and then and was[0] == then[0]) or not (
+                some or any(named("/".join(above[: i + 1])) for i in range(len(above)))
+            ):
+                silent.add(path)
+        assert silent - {"", "a", "a/b", "c", "lost+found"} == set()

@@ -1,0 +1,79 @@
+"""Files without a name stay while the kernel refers to them, and no longer."""
+
+import contextlib
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.handlers.operations import Operations
+from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.fuse.handlers.test_operations import Told
+
+CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
+
+
+@contextlib.asynccontextmanager
+async def mounted(home, *, prunes=True):
+    """(file system, handlers, inode) where the kernel has looked up the file `f`."""
+    kernel = Told()
+    kernel.prunes = prunes
+    async with filesystem(home) as fs, trio.open_nursery() as nursery:
+        operations = Operations(fs, kernel)
+        nursery.start_soon(operations.lingering.run)
+        await write_file(fs, 1, b"f", b"x" * 1000)
+        yield fs, operations, (await operations.lookup(1, b"f", CALLER)).st_ino
+        nursery.cancel_scope.cancel()
+
+
+async def used(fs):
+    await fs.session.refresh()
+    return (await fs.statfs()).used
+
+
+async def test_a_request_that_overtakes_the_forget_finds_the_room_free():
+    async with mounted(new_home(quota_bytes=1000)) as (fs, operations, ino):
+        _, handle = await fs.create(1, b"g", 0o644)
+        await operations.unlink(1, b"f", CALLER)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(fs.allocate, handle, 1000)
+            await trio.sleep(0.01)
+            await operations.forget([(ino, 1)])
+
+
+@pytest.mark.parametrize("prunes", [True, False])
+async def test_what_another_client_removes_stays_only_if_the_kernel_can_be_asked_to_drop_it(prunes):
+    home = new_home()
+    async with (
+        mounted(home, prunes=prunes) as (fs, operations, ino),
+        filesystem(home, seed=1) as other,
+    ):
+        await other.unlink(1, b"f")
+        await trio.sleep(60)
+        assert await used(other) == (1000 if prunes else 0)
+        if prunes:
+            assert await read_file(fs, ino) == b"x" * 1000
+        await operations.forget([(ino, 1)])
+        await trio.sleep(5)
+        assert await used(other) == 0
+
+
+async def test_what_lingers_is_purged_when_the_mount_ends():
+    async with mounted(new_home()) as (fs, operations, _):
+        await operations.unlink(1, b"f", CALLER)
+        assert await used(fs) == 1000
+        await operations.lingering.release_all()
+        assert await used(fs) == 0
+
+
+async def test_an_open_by_an_outdated_name_does_not_truncate_the_file_that_had_it():
+    home = new_home()
+    async with mounted(home) as (fs, operations, ino), filesystem(home, seed=1) as other:
+        await other.rename(1, b"f", 1, b"rotated")
+        with pytest.raises(FUSEError) as caught:
+            await operations.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER)
+        assert caught.value.errno == errno.ESTALE
+        assert await read_file(fs, ino) == b"x" * 1000

@@ -1,0 +1,299 @@
+"""Opens of names that are replaced or removed meanwhile, as the kernel makes them.
+
+The tests remove names without the handlers, so that `dfs.fuse.cache.lingering` does not keep the files.
+"""
+
+import contextlib
+import errno
+import os
+
+import pyfuse3
+import pytest
+import trio
+
+from dfs.fuse.cache import pins, stale_sizes
+from dfs.fuse.handlers.operations import Operations
+from dfs.volume import items
+from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.fuse.handlers.test_operations import Told
+
+
+class Root:
+    uid = gid = 0
+    pid = 7
+
+
+@contextlib.asynccontextmanager
+async def mount(home, **options):
+    """Operations whose holds are let go in the background."""
+    async with filesystem(home, **options) as fs, trio.open_nursery() as nursery:
+        ops = Operations(fs, Told())
+        nursery.start_soon(ops.contention.run)
+        yield ops
+        nursery.cancel_scope.cancel()
+        await ops.contention.unpin_all()
+
+
+async def make(ops, name, data):
+    return await write_file(ops._fs, 1, name, data)
+
+
+async def look_up(ops, name):
+    return (await ops.lookup(1, name, Root)).st_ino
+
+
+async def opened(ops, ino, flags=os.O_RDONLY):
+    """The handle, or the errno."""
+    try:
+        return (await ops.open(ino, flags, Root)).fh
+    except pyfuse3.FUSEError as e:
+        return errno.errorcode[e.errno]
+
+
+async def replace(ops, data):
+    await make(ops, b"new", data)
+    await ops._fs.rename(1, b"new", 1, b"f")
+
+
+@pytest.mark.parametrize("delegate", [False, True])
+async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_again(delegate):
+    home = new_home()
+    home.delegates = delegate
+    async with mount(home, delegate=delegate) as ops:
+        await make(ops, b"f", b"first")
+        first = await look_up(ops, b"f")
+        await replace(ops, b"second")
+        assert await opened(ops, first) == "ESTALE"
+        second = await look_up(ops, b"f")
+        await replace(ops, b"third")
+        handle = await opened(ops, second)
+        assert bytes(await ops.read(handle, 0, 100)) == b"second"
+        await ops.release(handle)
+        third = await look_up(ops, b"f")
+        assert len({first, second, third}) == 3
+        await ops._fs.unlink(1, b"f")
+        handle = await opened(ops, third)
+        assert bytes(await ops.read(handle, 0, 100)) == b"third"
+        await trio.sleep(3 * pins.PIN_SECONDS)
+        # What was held is let go: the one that nobody opened is gone, and nothing is held any more.
+        assert await opened(ops, second) == "ESTALE"
+        assert not ops.contention._held
+        await ops.release(handle)
+
+
+async def test_nothing_is_held_while_no_open_fails():
+    home = new_home()
+    async with mount(home) as ops:
+        await make(ops, b"f", b"first")
+        await look_up(ops, b"f")
+        assert not ops._fs.files._files
+        ops.contention.open_failed()
+        ino = await look_up(ops, b"f")
+        assert ops._fs.files.is_open(ino)
+        await trio.sleep(2 * pins.PIN_SECONDS)
+        assert not ops._fs.files._files
+        await look_up(ops, b"f")
+        assert not ops._fs.files._files
+
+
+async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped():
+    home = new_home()
+    async with mount(home) as ops:
+        await make(ops, b"f", b"first")
+        ops.contention.open_failed()
+        ino = await look_up(ops, b"f")
+        await trio.sleep(pins.PIN_SECONDS / 2)
+        trio.lowlevel.current_clock().jump(5)
+        await trio.sleep(pins.PIN_SECONDS / 2)
+        await replace(ops, b"second")
+        handle = await opened(ops, ino)
+        assert bytes(await ops.read(handle, 0, 100)) == b"first"
+        await ops.release(handle)
+        await trio.sleep(2 * pins.PIN_SECONDS)
+        assert not ops._fs.files._files
+
+
+async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(monkeypatch):
+    monkeypatch.setattr(pins, "MAX_PINS", 3)
+    home = new_home()
+    async with mount(home) as ops:
+        ops.contention.open_failed()
+        for i in range(10):
+            name = b"f%d" % i
+            await make(ops, name, b"x")
+            ino = await look_up(ops, name)
+            await ops._fs.unlink(1, name)
+        await trio.sleep(pins.PIN_SECONDS / 2)
+        assert len(ops.contention._held) <= 3
+        assert isinstance(await opened(ops, ino), int)
+        await trio.sleep(2 * pins.PIN_SECONDS)
+        left = await ops._fs.session.read(
+            lambda txn: txn.scan(items.group(items.ADMIN_INO, items.ORPHAN), limit=10)
+        )
+        assert len(left) == 1  # which is open
+
+
+@pytest.mark.parametrize("held", [False, True])
+async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(held):
+    home = new_home()
+    async with mount(home) as ops:
+        fs = ops._fs
+        await make(ops, b"f", b"first")
+        ino = await look_up(ops, b"f")
+        if held:
+            ops.contention.open_failed()
+        done = {}
+
+        async def open_it():
+            await trio.sleep(0.1)  # the removal is worked out, and on its way
+            if held:
+                done["found"] = await look_up(ops, b"f")
+            done["opened"] = await opened(ops, ino)
+            done["at"] = trio.current_time()
+
+        fs.rpc.delay = 1.0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(open_it)
+            await ops._fs.unlink(1, b"f")
+            ended = trio.current_time()
+        assert done["opened"] == "ESTALE"
+        assert done["at"] >= ended
+        assert done.get("found", 0) == 0
+        assert not fs._leaving
+
+
+async def test_the_second_attempt_opens_what_it_found_though_another_mount_removes_it():
+    home = new_home()
+    async with mount(home) as ops, mount(home, seed=1) as other:
+        for last in (False, True):
+            await make(ops, b"f", b"first")
+            first = await look_up(ops, b"f")
+            await replace(other, b"second")
+            assert await opened(ops, first) == "ESTALE"
+            second = await look_up(ops, b"f")
+            if last:
+                await other.unlink(1, b"f", Root)
+            else:
+                await replace(other, b"third")
+            handle = await opened(ops, second)  # it is held, so it outlives its name
+            assert bytes(await ops.read(handle, 0, 100)) == b"second"
+            await ops.release(handle)
+            if not last:
+                await other.unlink(1, b"f", Root)
+            await trio.sleep(2 * pins.PIN_SECONDS)
+            assert await opened(ops, second) == "ESTALE"
+            await trio.sleep(stale_sizes.RETRY_WINDOW)
+
+
+async def test_who_is_sent_back_for_a_new_size_opens_what_he_finds_though_that_is_replaced():
+    home = new_home()
+    async with mount(home) as ops, mount(home, seed=1) as other:
+        await make(ops, b"f", b"first")
+        first = await look_up(ops, b"f")
+        await other._fs.setattr(first, size=0)
+        await ops._fs.session.refresh()
+        assert await opened(ops, first) == "ESTALE"
+        await replace(other, b"second")
+        await ops._fs.session.refresh()
+        second = await look_up(ops, b"f")
+        await replace(other, b"third")
+        await ops._fs.session.refresh()
+        handle = await opened(ops, second)
+        assert bytes(await ops.read(handle, 0, 100)) == b"second"
+        await ops.release(handle)
+
+
+class Alice(Root):
+    uid = gid = 4001
+    pid = 8
+
+
+@pytest.mark.parametrize("who", [Root, Alice])
+async def test_who_makes_a_file_that_others_make_and_remove_gets_one(who):
+    """The kernel looks a second time, and not a third."""
+    home = new_home()
+    flags = os.O_CREAT | os.O_RDWR
+
+    async def create(ops, more=0):
+        try:
+            return (await ops.create(1, b"f", 0o644, flags | more, who))[0].fh
+        except pyfuse3.FUSEError as e:
+            return errno.errorcode[e.errno]
+
+    async with mount(home) as ops, mount(home, seed=1) as other:
+        for last in (b"by others", b""):
+            await make(other, b"f", b"first")
+            assert await create(ops) == "ESTALE"
+            await other.unlink(1, b"f", Root)
+            assert not await look_up(ops, b"f")
+            await make(other, b"f", b"by others")
+            handle = await create(ops, 0 if last else os.O_TRUNC)
+            if who is Alice:  # who may not write to it: so the kernel tells her to try again
+                assert handle == "ESTALE"
+            else:
+                assert bytes(await ops.read(handle, 0, 100)) == last
+                await ops.release(handle)
+            await other.unlink(1, b"f", Root)
+            assert isinstance(await create(ops, os.O_EXCL), int)
+            await ops._fs.unlink(1, b"f")
+
+
+async def test_who_makes_a_file_that_others_have_written_is_sent_back_once():
+    home = new_home()
+    async with mount(home) as ops, mount(home, seed=1) as other:
+        assert not await look_up(ops, b"f")
+        await make(other, b"f", b"first")
+        with pytest.raises(pyfuse3.FUSEError):
+            await ops.create(1, b"f", 0o644, os.O_CREAT | os.O_RDWR, Root)
+        ino = await look_up(ops, b"f")
+        handle = await other._fs.open(ino, writable=True)
+        await other._fs.write(handle, 0, b"second")
+        await other._fs.release(handle)
+        assert isinstance(await opened(ops, ino, os.O_RDWR | os.O_APPEND), int)
+
+
+async def test_what_another_process_made_is_opened_at_once_for_who_has_looked():
+    """Else a program that makes a file exclusively would be told that it is there."""
+    home = new_home()
+    async with mount(home) as ops:
+        await make(ops, b"f", b"first")
+        ops.succeed()
+        ops.reopened(0, await look_up(ops, b"f"), os.O_RDONLY)
+        await make(ops, b"g", b"second")
+        ino = await look_up(ops, b"g")
+        assert await opened(ops, ino) == "ESTALE"  # others may have changed it meanwhile
+        ops.has_looked(Root)
+        assert isinstance(await opened(ops, ino), int)
+
+
+async def test_who_was_told_to_look_again_on_his_way_to_a_file_opens_it():
+    """The kernel looks a path up again once: a second ESTALE is what the program gets."""
+    home = new_home()
+    async with mount(home) as ops, filesystem(home, seed=1) as other:
+        await make(ops, b"f", b"first")
+        removed = (await other.mkdir(1, b"d", 0o755)).ino
+        assert await look_up(ops, b"d") == removed
+        await other.rmdir(1, b"d")
+        await other.mkdir(1, b"d", 0o755)
+        await ops._fs.session.refresh()
+        with pytest.raises(pyfuse3.FUSEError) as e:
+            await ops.getattr(removed, Root)
+        assert e.value.errno == errno.ESTALE
+        ino = await look_up(ops, b"f")
+        ops._sizes.changed(ino)  # by somebody else
+        handle = await opened(ops, ino)
+        assert bytes(await ops.read(handle, 0, 100)) == b"first"
+        await ops.release(handle)
+
+
+async def test_who_was_told_to_look_again_elsewhere_finds_a_file_as_others_left_it():
+    home = new_home()
+    async with mount(home) as ops, filesystem(home, seed=1) as other:
+        await make(ops, b"f", b"first")
+        ino = await look_up(ops, b"f")
+        await other.session.refresh()
+        handle = await other.open(ino, writable=True)
+        await other.write(handle, 0, b"other")
+        await other.release(handle)
+        ops._sizes.expect_retry(Root.pid)
+        assert bytes(await ops.read(await opened(ops, ino), 0, 99)) == b"other"

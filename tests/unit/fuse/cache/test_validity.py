@@ -1,0 +1,136 @@
+"""How long the kernel may rely on names, and that it hears in time when others may change them."""
+
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.lowlevel
+
+from dfs.base.ids import HISTORY_INO, ROOT_INO
+from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.fuse.cache import validity
+from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
+from dfs.fuse.handlers.operations import Operations
+from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.fuse.handlers.test_operations import Told
+
+pytestmark = pytest.mark.realtime
+
+
+def entries(*names):
+    """Of a directory: inodes 8, 9 ..."""
+    return [(name, n, SimpleNamespace(ino=8 + n)) for n, name in enumerate(names)]
+
+
+@contextlib.asynccontextmanager
+async def delegated(expire, expires=True):
+    """A volume that is delegated, its home, and a `CacheValidity` that runs."""
+    home = new_home()
+    home.delegates = True
+    async with filesystem(home, delegate=True) as fs, trio.open_nursery() as nursery:
+        for n in range(5):
+            await write_file(fs, ROOT_INO, b"f%d" % n, b"x")
+        with trio.fail_after(5):
+            while not fs.session.here:
+                await fs.session.refresh()
+        known = CacheValidity(fs.session, expire)
+        known.expires = lambda: expires
+        nursery.start_soon(known.run)
+        await trio.lowlevel.checkpoint()
+        yield home, fs, known
+        nursery.cancel_scope.cancel()
+
+
+async def test_nobody_changes_a_name_that_the_kernel_relies_on():
+    told, changed = [], []
+
+    def expire(names):
+        told.append((dict(names), list(changed)))
+
+    async with delegated(expire) as (home, fs, known):
+        assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_entry(7, b"", 7) <= LEASE_SECONDS
+        assert LEASE_SECONDS - 2 < known.for_listing(5, entries(b"a", b"b")) <= LEASE_SECONDS
+        known.renamed((5, b"b"), (6, b"new name"), 9)
+        known.renamed((8, b"not told"), (6, b"neither"), 9)
+        assert not told
+        async with filesystem(home, seed=1) as other:
+            changed.append("opened")
+            await other.unlink(ROOT_INO, b"f1")
+            changed.append("removed")
+            names = {(ROOT_INO, b"f1"): 7, (ROOT_INO, b"none"): 0, (7, b""): 7}
+            assert (
+                told[0] == (names | {(5, b"a"): 8, (5, b"b"): 9, (6, b"new name"): 9}, ["opened"])
+                or told[0][1] == []
+            )
+            assert known.for_entry(ROOT_INO, b"f2", 7) == SHORT
+            await trio.sleep(validity.LATE + 0.1)
+            assert len(told) == 2  # once more, for who was late
+        assert fs.session.statistics()["delegation"] == 0
+
+
+async def test_a_page_that_is_being_filled_is_waited_for():
+    told = []
+    async with delegated(told.append) as (home, _, known):
+        with known.filling():
+            known.for_listing(ROOT_INO, entries(b"f1"))
+            home.recall(b"v" * 16)
+            await trio.sleep(0.7)
+            assert not told
+        for _ in range(500):
+            if not told:  # a thread does that
+                await trio.sleep(0.01)
+        assert told
+
+
+async def test_what_is_valid_for_a_second_only(monkeypatch):
+    monkeypatch.setattr(validity, "MAX_NAMES", 3)
+    async with delegated(lambda names: None) as (_, _, known):
+        assert known.for_entry(HISTORY_INO + 1, b"new state", 0) == SHORT
+        assert known.for_entry(ROOT_INO, b".snapshots", HISTORY_INO) == SHORT
+        assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3", b"4")) == SHORT
+        for n in range(3):
+            assert known.for_entry(ROOT_INO, b"%d" % n, 7) > SHORT
+        assert known.for_entry(ROOT_INO, b"too many", 7) == SHORT
+    async with delegated(lambda names: None) as (_, _, known):
+        for _ in range(5):  # the same again
+            assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3")) > SHORT
+    async with delegated(lambda names: None, expires=False) as (_, _, known):
+        assert known.for_entry(ROOT_INO, b"f1", 7) == SHORT
+    async with filesystem(new_home()) as fs:
+        assert CacheValidity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == SHORT
+
+
+async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
+    async with delegated(lambda names: None) as (home, _, known):
+        assert known.keeps(5) == ListingCache.NEXT
+        known.listing(5, known.for_listing(5, entries(b"a")))
+        assert (known.keeps(5), known.keeps(6)) == (ListingCache.OLD, ListingCache.NEXT)
+        known.listing(5, 1.001)
+        await trio.sleep(0.01)
+        assert known.keeps(5) == ListingCache.NEXT
+        known.listing(5, 10.0)
+        home.recall(b"v" * 16)
+        await trio.sleep(0.7)
+        assert known.keeps(5) == ListingCache.NOTHING
+
+
+async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed():
+    async with delegated(lambda names: None) as (_, fs, known):
+        operations = Operations(fs, Told())
+        operations.validity.expires = known.expires
+        attr, handle = await fs.create(ROOT_INO, b"sparse", 0o644)
+        await fs.write(handle, 1 << 20, b"x" * 50_000)
+        assert (await operations.getattr(attr.ino, None)).attr_timeout == SHORT
+        await fs.flush(handle)
+        assert (await operations.getattr(attr.ino, None)).attr_timeout > SHORT
+        await fs.release(handle)
+
+
+async def test_an_exclusive_mount_is_told_nothing():
+    async with filesystem(new_home(), mode="rwx") as fs:
+        known = CacheValidity(fs.session, None)
+        assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE_SECONDS - 2
+        assert CacheValidity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT

@@ -1,0 +1,140 @@
+"""Users who put more than they name, beside others, on disks that are soon full."""
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from dfs.auth.grants import PREFIX, Grants
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.chunkserver import accounts
+from dfs.client.kv import KV
+from dfs.cluster.map import CHUNK
+from dfs.errors import DiskFull, UnknownMethod, Unreachable
+from dfs.metadata.gc.accounts import settle
+from dfs.metadata.gc.refcounts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
+from dfs.metadata.gc.refcounts import CHUNK as CHUNK_TABLE
+from dfs.testing.clusters.chunk_cluster import inline
+from tests.unit.metadata.gc.test_cycle import standing
+
+MIB = 1 << 20
+DISK = 24 * MIB
+
+
+@contextlib.asynccontextmanager
+async def small_disks(monkeypatch):
+    """A stand whose disks have 24 MiB, of which a user may always have one."""
+    monkeypatch.setattr(accounts, "MIN_LIMIT", MIB)
+    async with standing() as stand:
+        for machine in stand.world.machines:
+            machine.disks[CHUNK].capacity = DISK
+        grants = Grants(b"somebody", volumes={b"v" * 16: ("v", True)})
+        await KV(stand.cluster, space=CLUSTER_SPACE).put(PREFIX + b"somebody", grants.encode())
+        await stand.round()
+        yield stand
+
+
+def chunks_of(stand, name):
+    """A client of her own making, who may write to some volume."""
+    cluster = stand.world.connect(name)
+    cluster.rpc.grants = Grants(name.encode(), volumes={b"v" * 16: ("v", True)}, user=name)
+    return stand.world.chunk_client(
+        *(cluster.rpc, stand.world.get_map, stand.world.clock),
+        salt=name.encode().ljust(16),
+        random=Random(name),
+        offload=inline,
+    )
+
+
+async def fill(stand, chunks, most=1000):
+    """Put what nobody will name until that is refused; the chunks."""
+    put = []
+    with contextlib.suppress(DiskFull):
+        while len(put) < most:
+            put.append(await chunks.put(stand.world.random.randbytes(MIB // 4), durable=True))
+    return put
+
+
+def room(stand):
+    return min(node.store.disk_watch.room() for node in stand.world.nodes("chunk"))
+
+
+@pytest.mark.full
+async def test_chunks_that_nothing_names_leave_room_for_others(monkeypatch):
+    async with small_disks(monkeypatch) as stand:
+        before = room(stand)
+        eve, mallory = chunks_of(stand, "eve"), chunks_of(stand, "mallory")
+        assert len(await fill(stand, eve)) * MIB // 4 < before * 0.6
+        await fill(stand, mallory)
+        assert room(stand) > before / 5
+        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+            await stand.write(fs, b"name", 2 * MIB)
+            assert await stand.read(fs, b"name") == stand.data[b"name"]
+        await stand.round(4)  # which were asked to hurry: no day is waited for
+        assert max(stand.chunks()) <= 2
+        assert await fill(stand, eve, 5)
+
+
+@pytest.mark.full
+async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
+    async with small_disks(monkeypatch) as stand:
+        eve = chunks_of(stand, "eve")
+        mine = await fill(stand, eve, 12)
+        for node in stand.world.nodes("chunk"):  # as after something named them for a while
+            node.accounts.release(mine)
+        for _ in range(6):
+            await eve.touch(mine)
+            await stand.round(1, urgent=True)
+        assert max(stand.chunks()) == 12
+        assert len(await fill(stand, eve)) * MIB // 4 < DISK * 0.5 - 12 * MIB // 4
+
+
+@pytest.mark.full
+async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
+    async with small_disks(monkeypatch) as stand:
+        alice = stand.world.connect("alice")
+        async with stand.world.filesystem(alice, "v") as fs, trio.open_nursery() as nursery:
+            granted = {fs.session.volume: ("v", True)}
+            alice.rpc.grants = Grants(b"alice", volumes=granted, user="alice")
+
+            async def collect():
+                while True:
+                    await stand.round()
+
+            nursery.start_soon(collect)
+            for n in range(40):  # several times the disk
+                await stand.write(fs, b"%d" % n, 2 * MIB)
+                if n >= 3:
+                    await fs.unlink(ROOT_INO, b"%d" % (n - 3))
+                await trio.sleep(1)
+            for n in range(37, 40):
+                assert await stand.read(fs, b"%d" % n) == stand.data[b"%d" % n]
+            nursery.cancel_scope.cancel()
+
+
+async def test_what_is_on_accounts_and_whether_it_is_named():
+    """Pages are asked for until there is none; the last ones named are told with the last."""
+    owed, told = [b"%d" % n * 32 for n in range(3)], []
+    counts = RefCounts(":memory:")
+    counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")
+    counts.add_garbage(
+        Garbage(kind, i, AT_REPLICAS, b"", 7, 1) for kind in (CHUNK_TABLE, NODE) for i in owed
+    )
+
+    async def ask(number, args):
+        await trio.lowlevel.checkpoint()
+        if number > 1:
+            raise UnknownMethod if number == 2 else Unreachable("it is down")
+        at, _, named = args
+        told.extend(named)
+        return min(at + 2, 3), tuple((i, i == owed[1]) for i in owed[at : at + 2])
+
+    assert [*await settle(counts, (1, 2, 3), ask, believe=False)] == [3]
+    assert told == owed[:1]
+    since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", AT_REPLICAS), 9)}
+    assert since == {owed[0]: 7, owed[1]: 0, owed[2]: 7}
+    assert all(row.since for row in counts.garbage(NODE, (b"", AT_REPLICAS), 9))
+    told.clear()
+    await settle(counts, (1,), ask, believe=True)
+    assert told == owed

@@ -1,0 +1,33 @@
+"""A server that missed rounds stamps new chunks with an old one, so it must delete nothing yet."""
+
+import pytest
+
+from dfs.metadata.gc.cycle import GcCycle
+from tests.unit.metadata.gc.test_cycle import standing
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("known", "survives"), [(GcCycle.KNOWN, True), (1 << 30, False)])
+@pytest.mark.parametrize("overtaken", [False, True])
+async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
+    monkeypatch, overtaken, known, survives
+):
+    """`overtaken`: another collector told the server of a later round first."""
+    monkeypatch.setattr(GcCycle, "KNOWN", known)
+    async with standing() as stand:
+        await stand.round(2)
+        server = stand.world.nodes("chunk")[0]
+        hear = server.rounds.hear
+
+        async def deaf(_number):
+            return await hear(0)
+
+        server.rounds.hear = deaf
+        number = (await stand.round(4)).round
+        server.rounds.hear = hear
+        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+            chunk_id = await fs.files._chunks.put(b"uploaded, not yet committed", durable=True)
+            if overtaken:
+                await hear(number + 2)
+            await stand.round(urgent=True)
+            assert bool(server.store.has(chunk_id)) == survives

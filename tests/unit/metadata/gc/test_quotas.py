@@ -1,0 +1,197 @@
+"""Users who write past the quota of a volume, with a client that counts nothing or lies."""
+
+import contextlib
+import errno
+
+import pytest
+import trio
+
+from dfs.auth.grants import PREFIX, Grants
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO, with_copies
+from dfs.client.data.quota import Quota, read_usage, set_limits
+from dfs.client.fsck import fsck
+from dfs.client.kv import KV
+from dfs.client.registry import open_volume_by_name
+from dfs.errors import FsError
+from dfs.metadata.gc import quotas
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.gc.sizes import Size, measure
+from dfs.volume import items
+from dfs.volume.effects import SET
+from tests.unit.metadata.gc.test_cycle import standing
+
+KIB = 1 << 10
+QUOTA = 1000 * KIB
+
+
+class Careless(Quota):
+    """Refuses nothing."""
+
+    __slots__ = ()
+
+    def admit(self, *_):
+        """Whatever it is."""
+
+
+@contextlib.asynccontextmanager
+async def mounted(stand, name, *, honest=True):
+    """The volume `v` as a user has it, who may write to it."""
+    cluster = stand.world.connect(name)
+    volume = (await open_volume_by_name(cluster, "v")).volume_id
+    grants = Grants(name.encode(), volumes={volume: ("v", True)}, user=name)
+    async with stand.world.filesystem(cluster, "v") as fs:
+        keys = KV(stand.cluster, space=CLUSTER_SPACE)
+        await keys.put(PREFIX + name.encode(), grants.encode())
+        cluster.rpc.grants = grants
+        if not honest:
+            fs.namespace.charge = lambda *_, **__: None
+            fs.quota.__class__ = Careless
+        yield fs
+
+
+@contextlib.asynccontextmanager
+async def limited(monkeypatch, **limits):
+    """A stand whose volume has a quota, and homes that notice soon that it is exceeded."""
+    monkeypatch.setattr(quotas, "BYTES", 200 * KIB)
+    monkeypatch.setattr(quotas, "INODES", 5)
+    async with standing() as stand:
+        async with stand.world.filesystem(stand.world.connect("operator"), "v") as fs:
+            await set_limits(fs.session, **limits or {"size": QUOTA})
+        yield stand
+
+
+async def add(stand, fs, names, size=100 * KIB):
+    for name in names:
+        await stand.write(fs, b"%d" % name, size)
+
+
+@pytest.mark.full
+async def test_who_counts_nothing_is_found_out_and_can_only_delete(monkeypatch):
+    async with limited(monkeypatch) as stand, mounted(stand, "eve", honest=False) as eve:
+        await add(stand, eve, range(11))
+        assert await read_usage(eve.session) == (0, 1)
+        await stand.round()
+        assert await read_usage(eve.session) == (1100 * KIB, 12)
+        await add(stand, eve, range(11, 14))
+        report = await stand.round()
+        assert "volume v is over its quota" in report.closed[0]
+        for _ in range(2):  # the first error ends a session that has the delegation
+            with pytest.raises(FsError) as caught:
+                await add(stand, eve, (14,))
+            await trio.sleep(1)
+        assert caught.value.errno == errno.EDQUOT
+        await stand.remove(eve, *(b"%d" % n for n in range(8)))
+        assert (await stand.round()).closed == []
+        await add(stand, eve, (15,))
+        await stand.round()
+        assert await read_usage(eve.session) == (700 * KIB, 8)
+        assert (await fsck(stand.cluster, "v")).ok
+
+
+@pytest.mark.full
+async def test_others_stop_at_the_quota_once_a_lie_is_replaced(monkeypatch):
+    async with limited(monkeypatch) as stand:
+        async with mounted(stand, "eve", honest=False) as eve:
+            await add(stand, eve, range(9))
+            await eve.session.transact(
+                lambda txn: txn.patch(items.USAGE_KEY, ((1, SET, -(1 << 63)), (2, SET, 1 << 62)))
+            )
+        await stand.round(2)
+        async with mounted(stand, "alice") as alice:
+            await add(stand, alice, (9,))
+            with pytest.raises(FsError, match="quota is") as caught:
+                await add(stand, alice, (10,))
+            assert caught.value.errno == errno.EDQUOT
+
+
+@pytest.mark.full
+async def test_an_honest_user_never_meets_it(monkeypatch):
+    async with limited(monkeypatch) as stand, mounted(stand, "alice") as alice:
+        for n in range(30):
+            await add(stand, alice, (n,))
+            if n >= 8:
+                await stand.remove(alice, b"%d" % (n - 8))
+            if n % 5 == 0:
+                assert (await stand.round()).closed == []
+        assert alice.session.statistics()["batches"] > 30  # nobody took the delegation
+        async with stand.world.filesystem(stand.world.connect("operator"), "v") as fs:
+            await set_limits(fs.session, 100 * KIB)  # less than what is there
+        attr = await alice.lookup(ROOT_INO, b"29")
+        for n in range(6):
+            fh = await alice.open(attr.ino, writable=True)
+            await alice.write(fh, n * KIB, b"other words" * 1000)
+            await alice.fsync(fh)
+            await alice.release(fh)
+            report = await stand.round()
+            assert (report.closed, report.held_up) == ([], [])
+
+
+@pytest.mark.full
+async def test_inodes_count_too(monkeypatch):
+    async with limited(monkeypatch, inodes=10) as stand, mounted(stand, "eve", honest=False) as eve:
+        await add(stand, eve, range(12), 10)
+        await stand.round()
+        await add(stand, eve, range(12, 20), 10)
+        assert (await stand.round()).closed
+        for _ in range(2):
+            with pytest.raises(FsError):
+                await add(stand, eve, (20,), 0)
+            await trio.sleep(1)
+        async with stand.world.filesystem(stand.world.connect("operator"), "v") as fs:
+            await set_limits(fs.session, 0, 0)
+        assert not (await stand.round()).closed
+        await add(stand, eve, (20,), 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("length", "size", "copies"), [(500, 500, 0), (1 / KIB, 500, 0), (60, 60, 15)]
+)
+async def test_data_that_no_size_tells_of_is_found(monkeypatch, length, size, copies):
+    """Beyond the end of a file, a byte of each chunk, or more copies than there are to be."""
+    length, size = round(length * KIB), size * KIB
+    async with limited(monkeypatch) as stand, mounted(stand, "eve") as eve:
+        await add(stand, eve, (0,), 10_000)
+        ino = (await eve.lookup(ROOT_INO, b"0")).ino
+        for n in range(24):
+            chunk = with_copies(stand.world.random.randbytes(32), copies)
+            key = items.extent_key(ino, 10_000 + n * size)
+            value = items.encode_chunk(length, chunk, 0, size)
+            await eve.session.transact(lambda txn, key=key, value=value: txn.put(key, value))
+            if n % 3 == 2 and (await stand.round()).closed:
+                break
+        assert 3 < n < 23
+        assert await read_usage(eve.session) == (10_000, 2)
+
+
+@pytest.mark.full
+async def test_what_a_tree_holds_is_found_by_reading_what_is_new():
+    async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+        await add(stand, fs, range(300), 10)
+        await add(stand, fs, range(300, 310))
+        await stand.round()
+        first = stand.counts.heads()[fs.session.volume][0]
+        read = []
+
+        async def fetch(names):
+            read.extend(names)
+            return await stand.cluster.blobs.get_many(names, timeout=9)
+
+        size = await measure(stand.counts, fetch, first, 3)
+        assert size[:3] == (3000 + 1000 * KIB, 311, 9000 + 3000 * KIB)
+        everything = len(read)
+        assert await measure(stand.counts, fetch, first, 3) == size
+        assert len(read) == everything > 5
+        await stand.remove(fs, b"7")
+        await stand.round()
+        second = stand.counts.heads()[fs.session.volume][0]
+        read.clear()
+        assert (await measure(stand.counts, fetch, second, 3))[:2] == (2990 + 1000 * KIB, 310)
+        assert len(read) < everything
+        await stand.round(3)
+        assert stand.counts.sizes_of([first]) == {}
+        assert [*stand.counts.sizes_of([second])] == [second]
+
+
+async def test_an_empty_tree_holds_nothing():
+    assert await measure(RefCounts(":memory:"), None, b"", 3) == Size()

@@ -1,0 +1,131 @@
+"""The end of a volume: in `LeaderCore`, and on three real metadata nodes."""
+
+import pytest
+import trio
+
+from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
+from dfs.metadata.leader import service, write_lease
+from dfs.metadata.leader.exclusion import Excluded
+from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open
+from tests.unit.metadata.leader.test_recall import Client, cluster, homes, txn
+from tests.unit.metadata.leader.test_write_lease import Journal
+
+# ------------------------------------------------------------------------------------- the core
+
+
+def together(j, *requests):
+    """Outcomes of requests that arrive at the same moment."""
+    for request in requests:
+        j.core.submit(request)
+    answers = {}
+    while len(answers) < len(requests):
+        formed = j.core.form_batch(1000)
+        answers |= dict(formed.answers)
+        if formed.payload is not None:
+            answers |= j.learn(formed.payload)
+    return [answers[request] for request in requests]
+
+
+@pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
+def test_of_an_open_and_a_deletion_at_once_one_is_refused(mode):
+    j = Journal(0)
+    opened, refused = together(j, Open(1, mode, b"1", "web"), Delete(2, "me"))
+    assert opened == 1
+    assert [s.name for s in refused.rivals] == ["web"]
+    j = Journal(0)
+    deleted, refused = together(j, Delete(2, "me"), Open(1, mode, b"1", "web"))
+    assert deleted == 2
+    assert isinstance(refused, VolumeDeleted)
+    assert list(j.core.sessions) == [2]
+
+
+def test_a_deletion_is_for_ever():
+    j = Journal(0)
+    assert j.ask(Delete(1, "me")) == 1
+    assert j.ask(Delete(2, "she")) == 1
+    assert j.ask(Close((1,))) == ()
+    covered = j.core.seq
+    j.ask(Checkpoint(covered, b"r", 0))
+    for start in (0, covered):
+        j.core = j.again(start)
+        assert isinstance(j.ask(Open(3, "ro", b"3", "")), VolumeDeleted)
+
+
+def test_a_forced_deletion_asks_for_no_delegation():
+    j = Journal(1)
+    j.ask(GrantLease(1))
+    assert isinstance(j.ask(Delete(2, "me")), Excluded)
+    assert j.ask(Delete(2, "me", force=True)) == 2
+    assert isinstance(j.ask(Open(3, "ro", b"3", "")), VolumeDeleted)
+
+
+# ------------------------------------------------------------------------------ the metadata nodes
+
+
+async def delete(c, *, force=False, at=0):
+    return await Client(c, "deleter").ask("delete", force, "an operator", at=homes(c)[at])
+
+
+async def test_a_volume_in_use_is_kept_and_its_users_are_named():
+    async with cluster() as c:
+        a, b = await Client(c, "mount /a on web1").open(), await Client(c, "reader").open("ro")
+        for at in (0, 1):  # whichever home is asked
+            with pytest.raises(
+                InUse, match=r"in use by mount /a on web1, last seen .*; reader"
+            ) as e:
+                await delete(c, at=at)
+            assert e.value.details[0] == a.sid
+        assert (await a.commit(txn(5)))[2] == (True,)
+        await a.ask("close", a.sid)
+        await b.ask("close", b.sid)
+        assert await delete(c, at=1) == ()
+
+
+async def test_a_deleted_volume_says_so_at_once_and_everywhere():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        await a.hold()
+        assert await delete(c, force=True) == ()
+        began = trio.current_time()
+        for ask in (a.watch, lambda: a.commit(txn(5), epoch=1)):
+            with pytest.raises(Fenced, match="deleted by an operator"):
+                await ask()
+        for home in homes(c):
+            with pytest.raises(VolumeDeleted, match="deleted by an operator"):
+                await a.raw.call(home, "vol.open", b"v" * 16, "rw", b"n" * 16, "", timeout=6.0)
+        assert trio.current_time() - began < 1
+        assert await delete(c) == ()
+        c.nodes[homes(c)[0]].crash()
+        with pytest.raises(VolumeDeleted):
+            await Client(c, "b").open()
+
+
+async def test_a_crashed_client_keeps_a_volume_for_a_moment_only():
+    async with cluster() as c:
+        await Client(c, "crashed").open()
+        began = trio.current_time()
+        while True:
+            try:
+                await delete(c)
+                break
+            except InUse:
+                await trio.sleep(0.2)
+        assert trio.current_time() - began < write_lease.SESSION_TIMEOUT + 2
+
+
+async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):
+    monkeypatch.setattr(service, "EXPIRY_LOOK", 1.0)
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        home = c.nodes[homes(c)[0]].node.homes.find(b"v" * 16)
+        await home.current_term().run(Delete(99, "who died then", force=True))
+        await trio.sleep(3)
+        with pytest.raises(Fenced, match="deleted by who died then"):
+            await a.watch()
+
+
+@pytest.mark.parametrize("args", [(1, "me"), (True, b"me"), (True, "x" * 300)])
+async def test_what_no_deletion_is(args):
+    async with cluster() as c:
+        with pytest.raises(InvalidArgument, match=r"vol\.delete\(volume, force, name, hops\): "):
+            await Client(c, "a").ask("delete", *args)

@@ -1,0 +1,114 @@
+"""What homes answer about a volume that ended, before and after they forget its journal."""
+
+import gc
+import weakref
+
+import pytest
+import trio
+
+from dfs.errors import Fenced, VolumeDeleted
+from dfs.metadata.leader.requests import Delete
+from tests.unit.metadata.leader.test_recall import VOLUME, Client, cluster, homes, txn
+
+
+async def ended(c, at):
+    (found,) = await c_call(c, at, "vol.ended", (VOLUME, b"w" * 16))
+    return VOLUME in found
+
+
+async def c_call(c, at, method, *args):
+    answer, _ = await c.network.endpoint("collector").call(
+        c.map().address("metadata", at), method, args, timeout=5
+    )
+    return answer
+
+
+async def test_each_home_finds_out_by_its_own_journal():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        home = c.nodes[homes(c)[0]].node.homes.find(VOLUME)
+        assert not any([await ended(c, at) for at in homes(c)])
+        await home.current_term().run(Delete(99, "who died then", force=True))
+        assert not any([await ended(c, at) for at in homes(c)]), "somebody has it open"
+        await a.ask("delete", True, "an operator")
+        await trio.sleep(1)
+        assert all([await ended(c, at) for at in homes(c)])
+        c.nodes[homes(c)[1]].crash()
+        await c.nodes[homes(c)[1]].start()
+        await trio.sleep(1)
+        assert all([await ended(c, at) for at in homes(c)])
+
+
+async def test_the_answers_are_those_of_before():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        await a.ask("delete", True, "an operator")
+
+        async def answers(at):
+            """By method: the answer, or the class of the error."""
+            found = {}
+            for method, *args in (
+                ("open", "rw", b"n" * 16, "late"),
+                ("take", b"n" * 16, "late"),
+                ("commit", a.sid, 1, a.seq, a.seq, (txn(5),), 0, 0),
+                ("watch", a.sid, a.seq, 0.5),
+                ("delegate", a.sid),
+                ("close", a.sid),
+                ("delete", False, "late"),
+                ("flushed", a.sid, 1),
+            ):
+                try:
+                    found[method] = await a.ask(method, *args, at=at)
+                except (Fenced, VolumeDeleted) as e:
+                    found[method] = type(e)
+            return found
+
+        before = await answers(homes(c)[0])
+        assert before["open"] is before["take"] is VolumeDeleted
+        assert before["watch"] is before["commit"] is Fenced
+        for forgetting in homes(c):
+            await c_call(c, forgetting, "jrnl.forget", (VOLUME,))
+            for at in homes(c):
+                assert await answers(at) == before
+        for method, *args in ("sync",), ("mark", 0), ("flush", 0):
+            with pytest.raises(VolumeDeleted):
+                await a.ask(method, *args)
+
+
+async def test_requests_under_way_are_answered_when_the_journal_goes():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        answers = []
+
+        async def watch():
+            with pytest.raises(Fenced) as e:
+                await a.watch()
+            answers.append(e.value)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await trio.sleep(0.1)
+            for at in reversed(homes(c)):
+                await c_call(c, at, "jrnl.forget", (VOLUME,))
+        assert len(answers) == 1
+
+
+@pytest.mark.full
+async def test_nothing_of_the_volume_stays_in_memory():
+    async with cluster() as c:
+        a = await Client(c, "a").open()
+        await a.commit(txn(5))
+        await a.ask("delete", True, "an operator")
+        held = []
+        for node in c.nodes.values():
+            home = node.node.homes.find(VOLUME)
+            held.append(weakref.ref(home))
+        del home
+        for at in homes(c):
+            await c_call(c, at, "jrnl.forget", (VOLUME,))
+        await trio.sleep(30)
+        gc.collect()
+        assert [ref() for ref in held] == [None] * 3
+        for node in c.nodes.values():
+            assert node.node.homes.statistics()["volumes"] == 0
+            assert node.node.journals.statistics()["journals"] == 0

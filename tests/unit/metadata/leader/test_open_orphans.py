@@ -1,0 +1,60 @@
+"""What the home knows of files without a name, and when somebody is alone."""
+
+import pytest
+
+from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT, SPARE, OpenOrphanReports, OrphanUsage
+from dfs.metadata.leader.requests import Open
+from dfs.metadata.leader.sessions import SessionRecord
+from dfs.volume import entries, items
+from tests.unit.metadata.leader.test_core import Journal, commit, put, txn
+
+NEW, OLD = entries.REPORTS_ORPHANS, entries.REPORTS_GC_CYCLE
+
+
+def sessions(*kinds):
+    return [
+        SessionRecord(n, mode, start + b"%d" % n, "") for n, (mode, start) in enumerate(kinds, 1)
+    ]
+
+
+def judge(holdings, seq, found, silent=()):
+    return holdings.usage(seq, found, lambda sid: REPORT_TIMEOUT + 1 if sid in silent else 1.0)
+
+
+def test_everybody_has_to_have_read_of_it():
+    found, holdings = sessions(("rw", NEW), ("ro", NEW)), OpenOrphanReports()
+    assert not judge(holdings, 5, found).read
+    holdings.report(1, 5, (7,), {1, 2})
+    assert not judge(holdings, 5, found).read
+    assert judge(holdings, 5, found, silent={2}) == OrphanUsage(read=True, told=True, inos=(7,))
+    holdings.report(2, 6, (7, 8), {1, 2})
+    assert judge(holdings, 5, found).inos == (7, 8)
+    assert not judge(holdings, 6, found).read
+    holdings.report(1, 6, (), {1, 2})
+    holdings.report(1, 5, (9,), {1, 2})  # it was overtaken
+    assert judge(holdings, 6, found).inos == (7, 8)
+
+
+@pytest.mark.parametrize(("mode", "told"), [("rw", False), ("ro", True)])
+def test_older_programs_are_not_waited_for(mode, told):
+    holdings = OpenOrphanReports()
+    holdings.report(1, 5, (), {1, 2})
+    assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, told, ())
+
+
+def test_it_remembers_no_more_than_there_are():
+    holdings = OpenOrphanReports()
+    for sid in range(1000):
+        holdings.report(sid, 5, (sid,), {sid})
+        assert len(holdings._told) <= SPARE + 2
+
+
+def test_whoever_relies_on_being_alone_conflicts_with_who_comes():
+    j = Journal(1)
+    base = j.core.seq
+    alone = txn(put(5), groups=(items.COMPANY_KEY,))
+    assert j.run(commit(1, 1, base, alone))[1] == (True,)
+    j.run(Open(2, "ro", b"2", ""))
+    assert j.run(commit(1, 2, base, alone))[1] == (False,)
+    assert j.run(commit(1, 2, j.core.seq, alone))[1] == (True,)
+    assert j.again()._changed(base, (), (items.COMPANY_KEY,))  # so every other home says

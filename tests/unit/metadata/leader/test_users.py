@@ -1,0 +1,160 @@
+"""What homes refuse to users, whose clients may be of their own making."""
+
+import errno
+from random import Random
+
+import pytest
+import trio
+
+from dfs.auth.grants import Grants
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.quota import read_limits, set_limits
+from dfs.client.session.session import open_session
+from dfs.errors import FsError, InvalidArgument
+from dfs.metadata.leader import users
+from dfs.metadata.leader.users import check_user
+from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.volume import items
+from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, SET
+from dfs.volume.items import REG
+from tests.unit.metadata.leader.test_routing import VOLUME, cluster, put, txn
+
+ALICE = Grants(b"k1", volumes={VOLUME: ("v", True)})
+QUOTA = PUT, items.QUOTA_KEY, items.encode_quota(0, 0)
+
+
+def alice_at(made, name="alice"):
+    client = RawVolumeClient(made, name)
+    client.endpoint.grants = ALICE
+    return client
+
+
+@pytest.mark.parametrize(
+    "effect",
+    [
+        QUOTA,
+        (DELETE, items.QUOTA_KEY),
+        (PUT, items.COPIES_KEY, items.encode_copies(15)),
+        (DELETE, items.COPIES_KEY),
+        (DELETE, items.SECRET_KEY),
+        (DELETE, items.USAGE_KEY),
+        (PUT, items.group(items.ADMIN_INO, 99), b""),
+    ],
+)
+def test_settings_are_for_operators(effect):
+    with pytest.raises(InvalidArgument):
+        check_user((txn([put(5)]), txn([put(6), effect])))
+
+
+def test_what_users_need_of_such_items_they_may():
+    orphan = items.orphan_key(7)
+    check_user(
+        (
+            txn([(PATCH, items.USAGE_KEY, ((1, ADD, -5), (2, ADD, 1)))]),
+            txn([(PUT, items.USAGE_KEY, items.encode_usage(0, 1))]),
+            txn([(PUT, orphan, items.ORPHAN_VALUE), (DELETE, orphan)]),
+            txn([(PUT, items.SECRET_KEY, items.encode_secret(b"s", 15, b"k"))]),
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    "txns", [(5,), ((),), (((), (), 5),), (((), (), (5,)),), (((), (), ((),)),)]
+)
+def test_what_makes_no_sense_is_refused_in_words(txns):
+    with pytest.raises(InvalidArgument, match="malformed"):
+        check_user(txns)
+
+
+def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
+    monkeypatch.setattr(users, "REMOVALS", 2)
+    key, closed = items.inode_key(5), users.DeleteOnlyVolume("it is full")
+    extents = items.group(5, items.EXTENT)
+    removed = PUT, items.orphan_key(5), items.ORPHAN_VALUE
+    used = PATCH, items.USAGE_KEY, ((2, ADD, -1),)
+    check_user(
+        (
+            txn([(DELETE, key), (DELETE_RANGE, extents, items.group_end(extents)), used]),
+            txn([(PATCH, key, ((items.F_MODE, SET, 0),)), removed, removed]),
+        ),
+        closed,
+    )
+    for effect in (
+        put(5),
+        (PUT, items.entry_key(1, 99), items.encode_entries(((b"new", 5, REG),))),
+        (PUT, items.extent_key(5, 0), items.encode_inline(b"x")),
+        (PUT, items.xattr_key(5, b"user.x"), items.encode_xattr(b"x")),
+        (PUT, items.symlink_key(5), items.encode_symlink(b"x")),
+        removed,
+    ):
+        with pytest.raises(InvalidArgument, match="it is full") as caught:
+            check_user((txn([(DELETE, key), effect]),), closed)
+        assert caught.value.details == (errno.EDQUOT,)
+
+
+async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
+    async with cluster() as c:
+        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
+        for home in c.map().volume_replicas(VOLUME):  # one serves, the others forward
+            name = f"s{home}"
+            sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
+            args = VOLUME, sid, 1, seq, seq, (txn([put(home), QUOTA]),), 0
+            with pytest.raises(InvalidArgument, match="only operators can set the quota"):
+                await alice.call(home, "vol.commit", *args)
+            assert (await operator.call(home, "vol.commit", *args))[2] == (True,)
+
+
+async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
+    async with cluster() as c:
+        alice, operator = alice_at(c), RawVolumeClient(c, "operator")
+        homes = c.map().volume_replicas(VOLUME)
+        sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce("a"), "a")
+
+        async def close(*volumes):
+            for home in homes:
+                await operator.call(home, "vol.closed", volumes)
+
+        await close((VOLUME, "over its quota"), (b"w" * 16, "this too"))
+        for home in homes:
+            args = VOLUME, sid, 1, seq, seq, (txn([put(5)]),), 0
+            with pytest.raises(InvalidArgument, match="over its quota"):
+                await alice.call(home, "vol.commit", *args)
+        gone = VOLUME, sid, 1, seq, seq, (txn([(DELETE, items.inode_key(5))]),), 0
+        assert (await alice.ask("vol.commit", *gone))[2] == (True,)
+        await close((b"w" * 16, "this too"))
+        args = VOLUME, sid, 2, seq, seq, (txn([put(5)]),), 0
+        assert (await alice.ask("vol.commit", *args))[2] == (True,)
+
+
+async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
+    async with make_whole_cluster(Random(1)) as world:
+        await world.create_volume("v")
+        alice = world.connect("alice")
+        async with world.filesystem(alice, "v") as fs:
+            alice.rpc.grants = Grants(b"k1", volumes={fs.session.volume: ("v", True)})
+            for n in range(5):  # under the delegation values are put, not changed
+                _, handle = await fs.create(ROOT_INO, b"%d" % n, 0o644)
+                await fs.write(handle, 0, b"words")
+                await fs.fsync(handle)
+                await fs.release(handle)
+                await trio.sleep(1)
+            assert fs.session.statistics()["batches"]
+            await fs.unlink(ROOT_INO, b"1")
+            await fs.session.commit_pending()
+
+
+async def test_dfs_volume_set_tells_a_user_why_not():
+    async with make_whole_cluster(Random(1)) as world:
+        await world.create_volume("v")
+        operator, alice = world.connect("operator"), world.connect("alice")
+        async with world.filesystem(operator, "v") as fs:
+            volume = fs.session.volume
+            await set_limits(fs.session, 1 << 30)
+        alice.rpc.grants = Grants(b"k1", volumes={volume: ("v", True)})
+        async with open_session(alice, volume, name="alice") as session:
+            with pytest.raises(FsError, match="only operators can set") as caught:
+                await set_limits(session, 0)
+            assert caught.value.errno == errno.EACCES
+        async with open_session(operator, volume, mode="ro") as session:
+            assert await read_limits(session) == (1 << 30, 0)
