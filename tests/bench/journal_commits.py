@@ -38,7 +38,7 @@ class Map:
             for i, p in enumerate(ports)
         ]
 
-    def volume_homes(self, volume):
+    def volume_replicas(self, volume):
         return HOMES
 
 

@@ -67,11 +67,11 @@ class FakeMap:
     epoch = 1
     nodes: tuple[Any, ...] = ()
 
-    def volume_homes(self, volume: bytes) -> tuple[int, ...]:
+    def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
         """The same three nodes for every volume."""
         return HOMES
 
-    def old_homes(self, role: str, partition: int) -> tuple[int, ...]:
+    def old_replicas(self, role: str, partition: int) -> tuple[int, ...]:
         """Nothing moves."""
         return ()
 

@@ -65,7 +65,7 @@ class _Map:
         self.nodes = tuple(_Here(i) for i in range(NODES))
         self.homes: dict[bytes, tuple[int, ...]] = {VOLUMES[0]: (0, 1, 2), VOLUMES[1]: (2, 3, 4)}
 
-    def volume_homes(self, volume: bytes) -> tuple[int, ...]:
+    def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
         return self.homes[volume]
 
     def name_of(self, number: int) -> str:

@@ -207,7 +207,7 @@ class _OneHome:
         self._cluster = cluster
         self._me = me
 
-    def homes(self, _role: str, _partition: int) -> tuple[int, ...]:
+    def replicas(self, _role: str, _partition: int) -> tuple[int, ...]:
         return (self._me,)
 
     def __getattr__(self, name: str) -> Any:

@@ -148,7 +148,7 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
             node.catch_up.peer_status = lambda number: (
                 "alive" if number in cluster.nodes else "dead"
             )
-        moved = [i for i in only if set(cluster.map.homes(CHUNK, partition_of(i))) >= {3}]
+        moved = [i for i in only if set(cluster.map.replicas(CHUNK, partition_of(i))) >= {3}]
         moved = [i for i in moved if 3 not in cluster.map.old_replicas(CHUNK, partition_of(i))]
         assert moved
         cluster.crash(3)

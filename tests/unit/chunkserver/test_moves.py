@@ -119,7 +119,7 @@ async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
         assert before > 0
         await trio.sleep(60)  # woken by the map, not by the clock
         assert not cluster.lacking()
-        moved = [i for i in ids if 5 in cluster.map.homes(CHUNK, partition_of(i))]
+        moved = [i for i in ids if 5 in cluster.map.replicas(CHUNK, partition_of(i))]
         assert len(moved) > 10
         assert all(cluster.nodes[5].store.has(i) for i in moved)
         assert cluster.nodes[1].hand_over.foreign() == before  # readers may come with old maps
@@ -255,8 +255,8 @@ async def test_a_copy_that_somebody_counts_meanwhile_stays():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client, 30)
         node = cluster.nodes[1]
-        chunk_id = next(i for i in ids if 1 not in cluster.map.homes(CHUNK, partition_of(i)))
-        homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
+        chunk_id = next(i for i in ids if 1 not in cluster.map.replicas(CHUNK, partition_of(i)))
+        homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
         _, raw = await cluster.nodes[homes[0]].peers.call(homes[1], "chunk.get", (chunk_id, 0, -1))
         stamp = cluster.nodes[homes[0]].store.index.get(chunk_id).stamp
         address = cluster.map.address(CHUNK, 1)
@@ -308,7 +308,7 @@ async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
         cluster.publish(cluster.weights(n5=1.0, n1=0.0))
         await trio.sleep(60)
         assert not cluster.lacking()
-        theirs = {i for i in ids if 3 in cluster.map.homes(CHUNK, partition_of(i))}
+        theirs = {i for i in ids if 3 in cluster.map.replicas(CHUNK, partition_of(i))}
         refused = cluster.nodes[3].store.disk_watch
         if why == "silent":
             cluster.network.isolate("n3")
@@ -340,7 +340,7 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
         cluster.publish(cluster.map.finish_chunks())
         await trio.sleep(100)
         for chunk_id in ids:
-            homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
+            homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
             assert 2 not in homes
             assert all(cluster.nodes[home].store.has(chunk_id) for home in homes)
         assert len(node.store.index) == held
@@ -367,7 +367,7 @@ async def test_what_has_the_fewest_live_copies_is_pulled_first():
         assert first == {
             p
             for p in cluster.map.changed(CHUNK)
-            if 4 in cluster.map.homes(CHUNK, p)
+            if 4 in cluster.map.replicas(CHUNK, p)
             and 4 not in cluster.map.old_replicas(CHUNK, p)
             and {1, 2} <= set(cluster.map.old_replicas(CHUNK, p))
         }
@@ -379,7 +379,7 @@ async def test_what_has_the_fewest_live_copies_is_pulled_first():
 async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again():
     async with kept_cluster(9) as (cluster, client):
         ids = await put_some(cluster, client, 150)
-        single = [i for i in ids if {1, 2} <= set(cluster.map.homes(CHUNK, partition_of(i)))]
+        single = [i for i in ids if {1, 2} <= set(cluster.map.replicas(CHUNK, partition_of(i)))]
         assert single  # of which one copy is left
         cluster.crash(1)
         cluster.crash(2)
@@ -482,7 +482,7 @@ async def spoil(cluster, chunk_id, numbers):
 def moving(cluster, ids, new):
     """A chunk that gets new homes, and its old ones."""
     chunk_id = next(i for i in ids if new.old_replicas(CHUNK, partition_of(i)))
-    return chunk_id, cluster.map.homes(CHUNK, partition_of(chunk_id))
+    return chunk_id, cluster.map.replicas(CHUNK, partition_of(chunk_id))
 
 
 @pytest.mark.full
@@ -505,9 +505,9 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         there = cluster.map
-        chunk_id = ids and next(i for i in ids if 2 in there.homes(CHUNK, partition_of(i)))
+        chunk_id = ids and next(i for i in ids if 2 in there.replicas(CHUNK, partition_of(i)))
         cluster.crash(2)
-        others = [n for n in there.homes(CHUNK, partition_of(chunk_id)) if n != 2]
+        others = [n for n in there.replicas(CHUNK, partition_of(chunk_id)) if n != 2]
         await spoil(cluster, chunk_id, others)
         staying = (replace(n, chunk_weight=1.0) for n in there.nodes if n.number != 2)
         cluster.publish(there.begin(staying, leaving=[2]))
@@ -527,10 +527,10 @@ async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         there = cluster.map
-        chunk_id = next(i for i in ids if 2 in there.homes(CHUNK, partition_of(i)))
+        chunk_id = next(i for i in ids if 2 in there.replicas(CHUNK, partition_of(i)))
         cluster.crash(2)
         await spoil(
-            cluster, chunk_id, [n for n in there.homes(CHUNK, partition_of(chunk_id)) if n != 2]
+            cluster, chunk_id, [n for n in there.replicas(CHUNK, partition_of(chunk_id)) if n != 2]
         )
         staying = (replace(n, chunk_weight=1.0) for n in there.nodes if n.number != 2)
         cluster.publish(there.begin(staying, leaving=[2]))
@@ -546,11 +546,11 @@ async def test_a_server_that_is_down_and_stays_brings_its_copy_along_later():
         chunk_id = next(
             i
             for i in ids
-            if 1 in cluster.map.homes(CHUNK, partition_of(i))
+            if 1 in cluster.map.replicas(CHUNK, partition_of(i))
             and 5 in new.replicas(CHUNK, partition_of(i))
         )
         cluster.crash(1)
-        others = [n for n in cluster.map.homes(CHUNK, partition_of(chunk_id)) if n != 1]
+        others = [n for n in cluster.map.replicas(CHUNK, partition_of(chunk_id)) if n != 1]
         await spoil(cluster, chunk_id, others)
         cluster.publish(new)
         await trio.sleep(200)
@@ -570,7 +570,7 @@ async def test_a_bad_copy_keeps_no_other_chunk_from_being_handed_over():
         await trio.sleep(60)
         node = cluster.nodes[1]
         bad = next(iter(node.store.index))
-        homes = cluster.map.homes(CHUNK, partition_of(bad))
+        homes = cluster.map.replicas(CHUNK, partition_of(bad))
         await cluster.nodes[homes[0]].store.drop([bad])  # so that it is pushed
         cluster.disks[1].flip("segments/00000001.seg", node.store.index.get(bad).offset + 70)
         cluster.publish(cluster.map.finish_chunks())

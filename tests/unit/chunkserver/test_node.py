@@ -57,7 +57,7 @@ def data_for(cluster, home, *, size=3000):
     while True:
         data = cluster.random.randbytes(size)
         chunk_id, _ = encoded(data)
-        if home in cluster.map.homes(CHUNK, partition_of(chunk_id)):
+        if home in cluster.map.replicas(CHUNK, partition_of(chunk_id)):
             return chunk_id, data
 
 
@@ -307,7 +307,7 @@ async def test_a_home_that_was_down_catches_up_and_the_fallback_hands_over():
         node = await cluster.start(1)
         await trio.sleep(400)
         for chunk_id in ids:
-            homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
+            homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
             holders = {i for i, n in cluster.nodes.items() if n.store.has(chunk_id)}
             assert holders == set(homes)
         moved = node.catch_up.pulled + sum(n.hand_over.pushed for n in cluster.nodes.values())
@@ -397,7 +397,7 @@ async def test_sync_puts_again_what_a_server_had_that_left():
         client = await connected(cluster)
         chunk_id = await client.put(b"data" * 1000)
         await trio.sleep(1)
-        gone = cluster.map.homes(CHUNK, partition_of(chunk_id))[0]
+        gone = cluster.map.replicas(CHUNK, partition_of(chunk_id))[0]
         cluster.map = cluster.map.successor(n for n in cluster.map.nodes if n.number != gone)
         await client.sync()
         held = [i for i, node in cluster.nodes.items() if i != gone and node.store.has(chunk_id)]
@@ -541,7 +541,7 @@ async def test_the_own_host_is_read_first_and_a_slow_home_last():
         await client.put(data, durable=True)
         assert {client._reader.order(chunk_id)[0] for _ in range(20)} == {3}
         client._reader._host = ""
-        homes = cluster.map.homes(CHUNK, partition_of(chunk_id))
+        homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
         client._reader._latency = {homes[0]: 1.0, homes[1]: 0.001, homes[2]: 0.5}
         order = client._reader.order(chunk_id)
         assert order[0] == homes[1]
@@ -600,7 +600,7 @@ async def spoilt(cluster, client):
     chunk_id = await client.put(data, durable=True)
     await trio.sleep(1)
     node = cluster.nodes[1]
-    others = [n for n in cluster.map.homes(CHUNK, partition_of(chunk_id)) if n != 1]
+    others = [n for n in cluster.map.replicas(CHUNK, partition_of(chunk_id)) if n != 1]
     cluster.disks[1].flip("segments/00000001.seg", node.store.index.get(chunk_id).offset + 70)
     for number in others:
         cluster.network.isolate(f"n{number}")  # nobody mends it yet

@@ -44,7 +44,7 @@ class Map:
     def node(self, number):
         return self.nodes[number - 1]
 
-    def volume_homes(self, volume):
+    def volume_replicas(self, volume):
         return (1, 2, 3)
 
     def address(self, role, number):

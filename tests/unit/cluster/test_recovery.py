@@ -95,7 +95,7 @@ def test_a_survivor_that_was_being_replaced_carries_on():
 
 
 def test_survivors_that_cannot_carry_on_are_refused():
-    stranger = min({1, 2, 3, 4, 5} - set(cluster(5).volume_homes(SYSTEM_VOLUME)))
+    stranger = min({1, 2, 3, 4, 5} - set(cluster(5).volume_replicas(SYSTEM_VOLUME)))
     with pytest.raises(ConfigError, match="list of volumes"):
         recovered(cluster(5), stranger)
     with pytest.raises(ConfigError, match="from one metadata node"):

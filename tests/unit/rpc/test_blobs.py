@@ -70,7 +70,7 @@ class World:
         self.network, self.nodes, self.client, self.map = network, nodes, client, cluster
 
     def homes(self, name):
-        return self.map.homes(METADATA, partition_of(name))
+        return self.map.replicas(METADATA, partition_of(name))
 
     def holders(self, name):
         return {number for number, node in self.nodes.items() if name in node.blobs}

@@ -309,7 +309,7 @@ async def test_a_bad_header_is_reported_too(tmp_path):
         await w.opened(await w.put(b"warm" + data[4:]))
         chunk_id = await w.put(data)
         for number in (1, 2):  # whichever is asked
-            if number not in w.map.homes(CHUNK, partition_of(chunk_id))[:1]:
+            if number not in w.map.replicas(CHUNK, partition_of(chunk_id))[:1]:
                 continue
             path, entry = w.segment_of(number, chunk_id)
             fd = os.open(path, os.O_WRONLY)

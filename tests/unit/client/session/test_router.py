@@ -34,10 +34,10 @@ class Cluster:
 
     epoch = 1
 
-    def volume_homes(self, _volume):
+    def volume_replicas(self, _volume):
         return NODES
 
-    def old_homes(self, _role, _partition):
+    def old_replicas(self, _role, _partition):
         return ()
 
     def address(self, _role, node):

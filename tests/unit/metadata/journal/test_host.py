@@ -39,7 +39,7 @@ class Map:
         ]
         self.homes = HOMES
 
-    def volume_homes(self, volume):
+    def volume_replicas(self, volume):
         return self.homes
 
 

@@ -521,7 +521,7 @@ def moved(b, start):
     nodes = list(start.nodes)
     for number in range(10, 60):
         nodes.append(member(number))
-        if (new := start.begin(nodes)).old_homes(METADATA, b.partition):
+        if (new := start.begin(nodes)).old_replicas(METADATA, b.partition):
             return new
     raise AssertionError("the row never moves")
 
