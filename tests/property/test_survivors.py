@@ -141,15 +141,15 @@ def forgetful(self, ino, upto):
 
 
 MUTANTS = {
-    "a commit covers what was written meanwhile": (LoggedChanges, "committed", forgetful),
+    "a commit covers what was written meanwhile": (LoggedChanges, "data_committed", forgetful),
     "a commit covers what is not restored yet": (
         LoggedChanges,
-        "mark",
+        "position",
         lambda self, _=0: self._last,
     ),
-    "operations are not kept": (LoggedChanges, "changed", lambda *_: None),
-    "writes are not kept": (LoggedChanges, "wrote", lambda *_: None),
-    "what was cut comes back": (LoggedChanges, "cut", lambda *_: 0),
+    "operations are not kept": (LoggedChanges, "operation_applied", lambda *_: None),
+    "writes are not kept": (LoggedChanges, "data_written", lambda *_: None),
+    "what was cut comes back": (LoggedChanges, "data_truncated", lambda *_: 0),
 }
 
 

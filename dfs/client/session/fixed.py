@@ -56,12 +56,12 @@ class FixedSession(Session):
         """What is committed now is no matter."""
 
     @property
-    def alone(self) -> bool:
+    def view_is_current(self) -> bool:
         """Nobody changes what is past."""
         return True
 
     @property
-    def sole_for(self) -> float:
+    def lease_remaining(self) -> float:
         """For ever."""
         return inf
 

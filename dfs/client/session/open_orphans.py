@@ -20,7 +20,7 @@ class OpenOrphans(NamedTuple):
 
 
 async def query_open_orphans(standing: SessionState, seq: int) -> OpenOrphans | None:
-    """See `Session.ask_held`."""
+    """See `Session.query_open_orphans`."""
     homes, give_up = standing.router, standing.clock.monotonic() + standing.deadline
     attempt = 0
     while True:

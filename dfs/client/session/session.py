@@ -36,6 +36,7 @@ from dfs.client.session.committer import BeforeCommit, Committer
 from dfs.client.session.flushing import FlushResponder
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
+from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.stall import STALLED, no_space_error
@@ -56,7 +57,7 @@ FASTER = 3  # conflicts after which a transaction wants its turn
 DEADLINE = 30.0  # seconds until an operation gives up with EIO
 
 
-class Session:
+class Session(OldSessionNames):
     """One client's session at one volume.
 
     `view` is the volume as this session knows it, `params` the volume's genesis parameters, `sid`
@@ -167,7 +168,7 @@ class Session:
         """Call `fn(sids)` when the journal says that sessions ended."""
         self._standing.on_closed.append(fn)
 
-    def on_parting(self, fn: Callable[[Callable[[], None]], None] | None) -> None:
+    def on_lease_recall(self, fn: Callable[[Callable[[], None]], None] | None) -> None:
         """Call `fn(part)` when others want the volume that is delegated to us; None: nobody.
 
         They can change nothing before `part()` is called, which must be soon.
@@ -182,7 +183,7 @@ class Session:
         steps = self._flusher.steps
         steps.insert(0 if first else len(steps), fn)
 
-    def renews(self, fn: Renew) -> None:
+    def set_chunk_renewer(self, fn: Renew) -> None:
         """Call `fn({chunk id: length})` to renew chunks, and get their stamp.
 
         Operations done here name them, and have waited long for their commit.
@@ -193,7 +194,7 @@ class Session:
         """Await `fn(keys)` for a moment before items that witnesses hold go to the journal."""
         self._committer.before_commit = fn
 
-    def keep(self, unsaved: ChangeRecorder) -> None:
+    def set_change_recorder(self, unsaved: ChangeRecorder) -> None:
         """Tell what is done here and not committed yet."""
         self._delegation.unsaved = unsaved
 
@@ -219,7 +220,7 @@ class Session:
             await self.transact(partial(again, ranges, changes), oldest=oldest)
         await self.commit_pending()
 
-    def forfeit(self, inos: set[int], *, dirty: bool) -> None:
+    def report_inherited_loss(self, inos: set[int], *, dirty: bool) -> None:
         """The session that this one succeeds was lost before: all hear of it, as of any.
 
         `inos`: inodes with acknowledged changes that are lost; `dirty`: and so is all that waits.
@@ -228,7 +229,7 @@ class Session:
             fn(dirty, inos)
 
     @property
-    def least_stamp(self) -> int:
+    def min_gc_epoch(self) -> int:
         """The oldest stamp of chunks that a commit may name, as far as is known here; 0: any."""
         return self._standing.min_gc_epoch
 
@@ -298,7 +299,7 @@ class Session:
         )
 
     @property
-    def alone(self) -> bool:
+    def view_is_current(self) -> bool:
         """Whether no other session can have committed anything that the view lacks.
 
         That takes a lease: the delegation, or an exclusive session.  Being the `last` writer is not
@@ -309,7 +310,7 @@ class Session:
         return leased and self._freshness.now
 
     @property
-    def sole_for(self) -> float:
+    def lease_remaining(self) -> float:
         """Seconds for which nobody else changes the volume, even if this process is stopped.
 
         Less if others want it: see `on_parting`.
@@ -320,24 +321,24 @@ class Session:
         return LEASE_SECONDS - self._freshness.age
 
     @property
-    def last(self) -> bool:
+    def is_only_writer(self) -> bool:
         """Whether no other session is open for writing in the view, not even a silent one."""
         standing = self._standing
         return not standing.over and standing.writers.only(standing.sid)
 
     @property
-    def company(self) -> bool:
+    def has_peers(self) -> bool:
         """Whether another session is open, for reading perhaps, that may have files open."""
         return self._standing.writers.company(self._standing.sid)
 
-    def holds(self, fn: Callable[[], tuple[int, ...]]) -> None:
+    def set_open_orphans_source(self, fn: Callable[[], tuple[int, ...]]) -> None:
         """Have `fn()` say which files without a name are open here: inodes, 0 for any.
 
         It has to know of all that the view knows of.
         """
         self._standing.holding = fn
 
-    async def ask_held(self, seq: int) -> OpenOrphans | None:
+    async def query_open_orphans(self, seq: int) -> OpenOrphans | None:
         """What others have open of files that lost their names up to entry `seq`.
 
         None if nobody can tell: the volume's home is of an older version.  Raises `FsError` EIO.
@@ -345,13 +346,13 @@ class Session:
         return await query_open_orphans(self._standing, seq)
 
     @property
-    def here(self) -> bool:
+    def commits_locally(self) -> bool:
         """Whether operations are committed here now, and sent later."""
         held = self._delegation
         return held.epoch > 0 and not held.recalled and self._freshness.now
 
     @property
-    def full(self) -> str:
+    def disk_full_reason(self) -> str:
         """Why nothing can be committed: too few homes have room on their disks; "" if they do."""
         return self._committer.stall.full
 
@@ -487,7 +488,7 @@ class Session:
 
         Raises what `op` raises.  `settling`: the caller waits for it (`sync`) in the same step.
         """
-        if not self.here or self._delegation.crowded:
+        if not self.commits_locally or self._delegation.crowded:
             return None
         try:
             return (self._run_here(op, oldest, wake=not settling),)
@@ -516,8 +517,8 @@ class Session:
                 return sent.result_from(standing.fates.get(sent.nonce, ()))
             if self._clock.monotonic() >= give_up:
                 raise standing.router.no_quorum(self.deadline)
-            if self.full:
-                raise no_space_error(self.full)
+            if self.disk_full_reason:
+                raise no_space_error(self.disk_full_reason)
             with trio.move_on_after(STALLED):
                 await self._freshness.wait_news()
         return sent.committed
@@ -546,7 +547,7 @@ class Session:
         self._committer.start_sync()
 
     @property
-    def calm(self) -> float:
+    def seconds_since_sync(self) -> float:
         """Seconds since somebody last waited for stable storage."""
         return self._clock.monotonic() - self._committer.settled_at
 
@@ -559,8 +560,8 @@ class Session:
         held = self._delegation
         with trio.move_on_at(give_up):
             while held.recalled or held.crowded:
-                if self.full:
-                    raise no_space_error(self.full)
+                if self.disk_full_reason:
+                    raise no_space_error(self.disk_full_reason)
                 await held.wait_change()
             return
         raise self._standing.router.no_quorum(self.deadline)

@@ -68,8 +68,10 @@ class SessionState:
         self.writers = OpenSessions()
         self.feed = JournalFeed(cluster.blobs, volume, self._known, self._note, deadline)
         self.view: View  # since the first open
-        self.holding: Callable[[], tuple[int, ...]] = tuple  # see `Session.holds`
-        self.parting: Callable[[Callable[[], None]], None] | None = None  # see `Session.on_parting`
+        self.holding: Callable[[], tuple[int, ...]] = tuple  # see `Session.set_open_orphans_source`
+        self.parting: Callable[[Callable[[], None]], None] | None = (
+            None  # see `Session.on_lease_recall`
+        )
         self.on_opened: list[Callable[[], None]] = []
         self.on_change: list[OnChange] = []
         self.on_fenced: list[OnFenced] = []
@@ -79,7 +81,7 @@ class SessionState:
 
     @property
     def company(self) -> bool:
-        """See `Session.company`."""
+        """See `Session.has_peers`."""
         return self.writers.company(self.sid)
 
     # ------------------------------------------------------------------ sessions
@@ -108,7 +110,7 @@ class SessionState:
 
     @property
     def min_gc_epoch(self) -> int:
-        """See `Session.least_stamp`."""
+        """See `Session.min_gc_epoch`."""
         return gc_epoch_of(self._round - 1) if self._round > 1 else 0
 
     def lose(self, why: str, generation: int = 0) -> None:

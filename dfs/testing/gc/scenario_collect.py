@@ -378,7 +378,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "late_commit": [
             (core, "gc_cycle_of", lambda _stamp: 1 << 60),
-            (SessionState, "least_stamp", 0),
+            (SessionState, "min_gc_epoch", 0),
         ],
         "this_round": [(GcCycle, "SPARED", -1)],
         "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],

@@ -27,46 +27,46 @@ def die(process):
 def test_the_next_mount_names_those_that_died(start, tmp_path):
     one, two, other = start(), start(), start("v-w")
     for process, nonce in ((one, A), (two, B), (other, C)):
-        assert process.before == ()
-        process.asking(nonce)
+        assert process.predecessors == ()
+        process.before_open(nonce)
     die(one)
     die(other)
     third = start()
-    assert third.before == (A,)
-    assert start().before == ()  # somebody sees to them
+    assert third.predecessors == (A,)
+    assert start().predecessors == ()  # somebody sees to them
     die(third)  # before it had a session
     fourth = start()
-    fourth.asking(C)
-    assert fourth.before == (A,)
-    fourth.opened([()])
-    assert fourth.before == ()
-    assert start().before == ()
+    fourth.before_open(C)
+    assert fourth.predecessors == (A,)
+    fourth.after_open([()])
+    assert fourth.predecessors == ()
+    assert start().predecessors == ()
     die(two)
     die(fourth)
-    assert set(start().before) == {B, C}
+    assert set(start().predecessors) == {B, C}
 
 
 def test_an_orderly_end_leaves_nothing(start, tmp_path):
     with start() as one:
-        one.asking(A)
+        one.before_open(A)
     assert not any((tmp_path / "run").iterdir())
     one = start()
-    one.asking(A)
+    one.before_open(A)
     one.__exit__(RuntimeError, RuntimeError(), None)
-    assert start().before == (A,)
+    assert start().predecessors == (A,)
 
 
 def test_a_process_may_have_died_between_two_sessions(start):
     one = start()
     for i in range(40):
-        one.asking(bytes([i]) * 16)
+        one.before_open(bytes([i]) * 16)
     die(one)
-    assert start().before == tuple(bytes([i]) * 16 for i in range(36, 40))
+    assert start().predecessors == tuple(bytes([i]) * 16 for i in range(36, 40))
 
 
 def test_files_of_another_boot_are_left_alone_until_they_are_old(start, monkeypatch, tmp_path):
     one = start()
-    one.asking(A)
+    one.before_open(A)
     die(one)
     other = tmp_path / "boot"
     other.write_text("another\n")
@@ -74,10 +74,10 @@ def test_files_of_another_boot_are_left_alone_until_they_are_old(start, monkeypa
     (file,) = (tmp_path / "run").iterdir()
     os.utime(file, ns=(NOW, NOW))
     with start(now=NOW + RETENTION_NS) as two:
-        assert two.before == ()
+        assert two.predecessors == ()
         assert file.exists()
     with start(now=NOW + RETENTION_NS + 1) as two:
-        assert two.before == ()
+        assert two.predecessors == ()
         assert not file.exists()
 
 
@@ -85,7 +85,7 @@ def test_files_of_another_boot_are_left_alone_until_they_are_old(start, monkeypa
 def test_what_cannot_be_read_is_passed_over(start, tmp_path, content):
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "v@0.session").write_bytes(content)
-    assert start().before == ()
+    assert start().predecessors == ()
 
 
 def test_a_mount_without_a_place_for_it_goes_on(tmp_path, caplog):

@@ -57,7 +57,7 @@ class Past:
 
     async def names(self, root):
         """Names of all entries in a tree."""
-        found = await (await self.session()).look(root, lambda txn: list(txn.view.scan()))
+        found = await (await self.session()).read_tree(root, lambda txn: list(txn.view.scan()))
         return {
             name
             for key, value in found

@@ -17,7 +17,7 @@ async def hold(fs, name=b"warm%d"):
     """Work until the file system has the delegation."""
     with trio.fail_after(30):
         i = 0
-        while not fs.session.here:
+        while not fs.session.commits_locally:
             await write_file(fs, ROOT_INO, name % i, b"")
             i += 1
             await trio.sleep(0.1)
@@ -274,7 +274,7 @@ async def test_what_a_silent_session_may_have_open_is_not_purged():
         await fs.session.refresh()
         orphans = OrphanPurger(fs.session, fs.namespace, fs.files)
         fs.session._delegation.epoch = 1  # granted, because the other one is silent
-        assert fs.session.alone
+        assert fs.session.view_is_current
         assert await orphans.purge() == 0
         fs.session._delegation.epoch = 0
         assert bytes(await silent.read(handle, 0, 100)) == b"content"
@@ -331,7 +331,7 @@ async def served(home):
         await trio.sleep(10)
         cut = True
         for _ in range(1200):
-            if not fs.session.here:
+            if not fs.session.commits_locally:
                 break
             await trio.sleep(0.05)
         return trio.current_time() - asked[-1]

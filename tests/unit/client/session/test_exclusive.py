@@ -29,10 +29,10 @@ async def test_an_exclusive_session_writes_and_holds_the_delegation():
         with trio.fail_after(30):
             for i in range(1000):
                 await fs.mkdir(ROOT_INO, b"d%d" % i, 0o755)
-                if fs.session.here:
+                if fs.session.commits_locally:
                     break
                 await trio.sleep(0.1)
-        assert fs.session.here
+        assert fs.session.commits_locally
         assert not fs.read_only
         assert fs.session.statistics()["delegation"]
 

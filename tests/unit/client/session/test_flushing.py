@@ -56,14 +56,14 @@ async def test_what_was_written_before_is_in_the_snapshot_if_it_is_asked_for(ask
 
 async def test_the_holder_of_the_delegation_commits_what_it_acknowledged():
     async with volume(2) as (world, volumes), world.filesystem(world.connect("a"), "v") as fs:
-        while not fs.session.here:
+        while not fs.session.commits_locally:
             await fs.mkdir(ROOT_INO, b"%f" % trio.current_time(), 0o755)
             await trio.sleep(0.1)
         await fs.mkdir(ROOT_INO, b"last", 0o755)
         assert fs.session.statistics()["pending"]
         assert await flush_volume(volumes, "v") == ()
         assert not fs.session.statistics()["pending"]
-        assert fs.session.here
+        assert fs.session.commits_locally
 
 
 @pytest.mark.full

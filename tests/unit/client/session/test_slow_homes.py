@@ -68,7 +68,7 @@ async def test_a_slow_holder_goes_on_after_it_has_returned_the_delegation():
     home.delegates = True
     async with filesystem(home, delegate=True) as fs:
         session = fs.session
-        while not session.here:
+        while not session.commits_locally:
             await session.transact(increment(7))
         session.cluster.rpc.delay = 2.0
         async with trio.open_nursery() as nursery:

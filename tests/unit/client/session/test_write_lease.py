@@ -33,7 +33,7 @@ async def holder(home, *, seed=1, **options):
 async def hold(fs):
     with trio.fail_after(30):
         i = 0
-        while not fs.session.here:
+        while not fs.session.commits_locally:
             with contextlib.suppress(FsError):
                 await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o755)
             i += 1
@@ -100,7 +100,7 @@ async def test_another_session_sees_all_and_ends_the_delegation():
         async with filesystem(home, seed=2) as other:
             assert b"early" in await names(other, ROOT_INO)
             assert await read_file(other, ino) == b"from the holder"
-            assert not fs.session.here
+            assert not fs.session.commits_locally
             await write_file(other, ROOT_INO, b"theirs", b"x")
             await write_file(fs, ROOT_INO, b"ours", b"y")  # judged by the home again
             await other.session.refresh()
@@ -242,14 +242,14 @@ async def test_the_lease_ends_without_answers():
         await trio.sleep(LEASE_SECONDS - 2)
         await fs.mkdir(ROOT_INO, b"within", 0o755)
         await trio.sleep(3)
-        assert not fs.session.here
+        assert not fs.session.commits_locally
         for call in (fs.getattr(ROOT_INO), fs.mkdir(ROOT_INO, b"beyond", 0o755)):
             with pytest.raises(FsError) as e:
                 await call
             assert e.value.errno == errno.EIO
         fs.rpc.down = set()
         await trio.sleep(1)
-        assert fs.session.here  # nobody wanted it meanwhile
+        assert fs.session.commits_locally  # nobody wanted it meanwhile
         assert b"within" in await names(fs, ROOT_INO)
         await fs.session.commit_pending()
         assert b"within" in prefix_states(home)[-1]
@@ -313,7 +313,7 @@ async def test_readers_and_those_who_did_not_ask_hold_nothing():
         session = Session(home.client(seed=4), VOLUME, mode="ro", delegate=True)
         await nursery.start(session.run)
         await trio.sleep(3)
-        assert not session.here
+        assert not session.commits_locally
         nursery.cancel_scope.cancel()
     assert "vol.delegate" not in home.calls
 
@@ -327,7 +327,7 @@ async def test_who_only_looks_asks_too():
         for _ in range(10):
             assert await read_file(fs, ino) == b"x"
             await trio.sleep(0.3)
-        assert fs.session.here
+        assert fs.session.commits_locally
         watches = home.calls["vol.watch"]
         for _ in range(20):
             assert await read_file(fs, ino) == b"x"
