@@ -3,11 +3,11 @@
 Concurrency contract.  Everything runs on one trio loop, so code between two awaits is atomic.  Six
 tasks serve a session: *commit* (`Committer`: the only one that changes the volume, one request in
 flight), *watch* (`Watcher`: long poll; also the session's beat, and the only one that opens and
-reopens), *sync* (`Watcher`: confirmed reads on demand), *stall* (`StallMonitor`: why commits wait, when
-they do), *flush* (`FlushResponder`: commits what is held back when all sessions are asked to) and *lock*
-(`LockClient`, which has another one for who waits his turn).  All but *stall* and *flush* hand journal
-entries to the `JournalFeed`, which applies them in order.  An operation is a pure function on a `Txn` of
-the view and may be run any number of times.
+reopens), *sync* (`Watcher`: confirmed reads on demand), *stall* (`StallMonitor`: why commits wait,
+when they do), *flush* (`FlushResponder`: commits what is held back when all sessions are asked to)
+and *lock* (`LockClient`, which has another one for who waits his turn).  All but *stall* and
+*flush* hand journal entries to the `JournalFeed`, which applies them in order.  An operation is a
+pure function on a `Txn` of the view and may be run any number of times.
 
 The view is *fresh* while the last confirmed answer was asked for less than 1.5 s ago, or 12 s while
 the session holds the volume's delegation (`dfs.client.session.write_lease`): then nobody else can
@@ -538,7 +538,7 @@ class Session(OldSessionNames):
         await self._committer.sync()
 
     def sync_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`sync` without a task that waits, see `Committer.commit_pending_with_callback`; raises `FsError`."""
+        """The non-blocking twin of `sync`; see `Committer.sync_with_callback`."""
         self._standing.check()
         return self._committer.sync_with_callback(then)
 

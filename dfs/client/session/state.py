@@ -1,8 +1,9 @@
 """Standing: which session a client has at its volume now, and what it knows of the volume by it.
 
 The parts of a `Session` share this state: who follows the volume (`Watcher`), who holds its
-delegation (`LeaseHolder`) and who commits (`Committer`).  It calls none of them; whoever must know when
-a session begins or is lost, or what others changed, adds a function to one of the `on_*` lists.
+delegation (`LeaseHolder`) and who commits (`Committer`).  It calls none of them; whoever must know
+when a session begins or is lost, or what others changed, adds a function to one of the `on_*`
+lists.
 """
 
 import errno

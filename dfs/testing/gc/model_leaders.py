@@ -1,6 +1,6 @@
 """Volumes for `dfs.testing.gc.scenario_sweep`: their homes, and sessions of clients there.
 
-A volume is the product's `LeaderCore` with a journal that is chosen at once, and its `Checkpointer`.
+A volume is the product's `LeaderCore` and `Checkpointer`, with a journal that commits at once.
 Homes take over from one another; what they know then comes from the journal.
 """
 
@@ -64,7 +64,7 @@ class SweepVolume:
         self.state = ModelState(homes.holds(self.core.root))
         self.checkpoints = Checkpointer(cast("Any", self), self.clock, cast("Any", self), self.fold)
 
-    # What a `Checkpointer` needs of a `VolumeReplica`, its journal, its tail, its term and a nursery.
+    # What a `Checkpointer` needs of a `VolumeReplica`: journal, tail, term and a nursery.
 
     @property
     def term(self) -> "SweepVolume":
@@ -385,9 +385,11 @@ class SweepSession:
         await self.refresh()
 
     @property
-    def least_stamp(self) -> int:
+    def min_gc_epoch(self) -> int:
         """See `SessionState.min_gc_epoch`."""
         return int(cast("Any", SessionState.min_gc_epoch).fget(self))
+
+    least_stamp = min_gc_epoch
 
     async def _way(self) -> None:
         cluster = self.homes.cluster
