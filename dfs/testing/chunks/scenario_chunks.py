@@ -1,16 +1,12 @@
-"""Chunkservers and writers under faults: power loss, torn writes, full disks, rotten bits.
+"""Chunkservers and writers under power loss, torn writes, full disks and bit rot.
 
-Checked invariants:
-
-- C1a  after a power loss of every server at once, each chunk whose `sync` was acknowledged has W
-       verified copies (copies that the scenario damaged itself are forgiven);
-- C1b  after everything healed and calmed down, each of them is verified at all its homes, of which
-       there are as many as it asks for (unless it asks for one, and that copy was damaged);
-- C3   a read returns the right bytes or an error, never anything else;
-- C4   a server that acknowledged a deletion does not hold the chunk afterwards; where compaction
-       forgets verdicts, it may come back once, and goes for good with the next one.
-
-`run(seed)` returns what was violated; with a mutant's name it must not be empty for some seed.
+    C1a  After all servers lose power at once, each chunk whose `sync` was acknowledged has W
+         verified replicas, not counting those that the scenario damaged itself.
+    C1b  After the faults end, each such chunk is verified on as many servers as its replication
+         factor demands, unless its only replica was damaged.
+    C3   A read returns the correct bytes or an error.
+    C4   A server that acknowledged a deletion no longer has the chunk.  If compaction has dropped
+         the deletion record, the chunk may return once, and the next deletion removes it for good.
 """
 
 from contextlib import suppress
@@ -65,7 +61,7 @@ class _NoSync(SegmentStore):
 
 
 class _Resurrect(SegmentStore):
-    """Forgets every verdict."""
+    """A mutant that forgets every deletion record."""
 
     @classmethod
     async def open(cls, env: Env, options: ChunkStoreOptions | None = None) -> SegmentStore:
@@ -126,7 +122,7 @@ _CLIENTS: dict[str | None, type[ChunkClient]] = {
 
 
 class _BadCable:
-    """An `Rpc` that now and then flips a bit of a chunk on its way."""
+    """An `Rpc` that occasionally flips a bit of a chunk in transit."""
 
     def __init__(self, rpc: Rpc, random: Random) -> None:
         self._rpc = rpc

@@ -1,4 +1,4 @@
-"""The chunkservers of the in-memory cluster: a dict, and a client of it for each session."""
+"""The chunk storage of the fake cluster: one dict, and a client of it for each session."""
 
 from collections.abc import Iterable, Sequence
 from weakref import WeakValueDictionary
@@ -13,7 +13,7 @@ from dfs.errors import DfsError, DiskFull, NotFound, Unreachable
 
 
 class FakeChunkStore:
-    """All chunks of the fake cluster, with knobs to make it fail."""
+    """All chunks of the fake cluster, with switches that inject failures."""
 
     def __init__(self) -> None:
         """No chunks."""
@@ -29,7 +29,7 @@ class FakeChunkStore:
 
 
 class FakeChunks:
-    """Stands for `dfs.client.chunks.client.ChunkClient`: same methods, on a dict."""
+    """A replacement for `dfs.client.chunks.client.ChunkClient` that stores chunks in a dict."""
 
     def __init__(self, store: FakeChunkStore) -> None:
         """One client of the store."""

@@ -1,13 +1,8 @@
-"""An in-memory cluster for tests of the client: one sequential home, dict blobs, dict chunks.
+"""An in-memory cluster for tests of the client: one sequential leader, and dicts for the data.
 
-`FakeLeader` implements the `vol.*` and `jrnl.genesis` methods with a plain list as the journal and
-optimistic concurrency judged one request at a time.  It delegates volumes when it is told to
-(`FakeLeader.delegates`), recalls the delegation when another session asks for anything, and revokes
-it when it is told to (`revoke`) or `revoke_after` seconds after the recall.  Every client gets its
-own `FakeRpc`, whose knobs make calls slow, unreachable, or executed without an answer; arguments
-and results go through `dfs.base.codec`, so that only what fits on the wire passes.
-
-It is longer than most modules because it stands for a whole cluster, whose parts know each other.
+`FakeLeader` implements `vol.*` and `jrnl.genesis`.  Its journal is a list, and it validates one
+request at a time.  Each client has its own `FakeRpc`, which can delay calls, drop them, or drop
+only their replies.  Arguments and results pass through `dfs.base.codec`, so only wire types work.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -51,7 +46,7 @@ RECALL_WAIT = 0.5  # seconds that a request waits for the return of a delegation
 
 
 class FakeNode(NamedTuple):
-    """What a client asks of a `Node`."""
+    """The fields of a cluster node that a client reads."""
 
     number: int
 
@@ -62,7 +57,7 @@ class FakeNode(NamedTuple):
 
 
 class FakeMap:
-    """The few questions that a client asks of a `ClusterMap`."""
+    """The part of `ClusterMap` that a client uses."""
 
     epoch = 1
     nodes: tuple[Any, ...] = ()
@@ -89,7 +84,7 @@ class FakeMap:
 
 
 class FakeBlobs:
-    """A `BlobClient` on a dict."""
+    """A `BlobClient` that stores blobs in a dict."""
 
     def __init__(self) -> None:
         """No blobs."""
@@ -114,12 +109,12 @@ class FakeBlobs:
 
 
 class FakeLeader:
-    """The homes of all volumes, agreeing by being one object.
+    """The replicas of all volumes as one object, so that they always agree.
 
-    `delegates`: whether `vol.delegate` grants at once to a session that is the volume's only one;
-    otherwise the answer is to ask again in `delegate_wait` seconds.  `revoke_after`: seconds after
-    which a request that waits for the return of a delegation makes the home revoke it.  `full`: the
-    homes on whose disks not a byte is left; no entry is written while they are a majority.
+    With `delegates`, `vol.delegate` grants the write lease at once to a volume's only session.
+    Without it, the reply tells the client to retry after `delegate_wait` seconds.  A request of
+    another session recalls the lease, and revokes it after `revoke_after` seconds.  `full` holds
+    the replicas whose disks are full; no entry is written while they are a majority.
     """
 
     delegates = False
@@ -396,7 +391,7 @@ class FakeLeader:
 
 
 class _Folding:
-    """Target of effects for a checkpoint: edits on top of a tree."""
+    """Collects the effects for a checkpoint as edits on top of a tree."""
 
     def __init__(self, blobs: dict[bytes, bytes], root: bytes) -> None:
         self.blobs = blobs
@@ -422,10 +417,11 @@ class _Folding:
 
 
 class FakeRpc:
-    """A client's way to the fake homes; one per client.
+    """One client's connection to the `FakeLeader`.
 
-    `delay` seconds are added to every call.  `down` holds the numbers of homes that do not answer.
-    `lose_request`, `lose_answer`: probabilities; a lost answer means that the request was executed.
+    Every call takes `delay` seconds.  `down` holds the numbers of unresponsive replicas.
+    `lose_request` and `lose_answer` are probabilities; a request whose reply is lost has been
+    executed.
     """
 
     def __init__(self, home: FakeLeader, name: str, random: Random | None = None) -> None:

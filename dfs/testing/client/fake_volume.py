@@ -1,4 +1,4 @@
-"""A volume of the fake home of `dfs.testing.client.fake_cluster`, as a plain object."""
+"""The state of one volume in `dfs.testing.client.fake_cluster`."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -22,7 +22,7 @@ def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
 
 
 class FakeVolume:
-    """One volume: a list as the journal, sessions, and who has the delegation."""
+    """One volume: its journal as a list, its sessions and its lease holder."""
 
     def __init__(self, params: dict[str, Any], genesis: bytes, *, system: bool) -> None:
         """A volume that was just created."""

@@ -1,4 +1,4 @@
-"""Clients that break one rule of holding a delegation each, for tests that must find them."""
+"""Mutants of the client that each break one rule of the write lease."""
 
 import contextlib
 import math

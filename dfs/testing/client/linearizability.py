@@ -1,20 +1,18 @@
-"""A linearizability checker for what several clients did with names.
+"""A linearizability checker for concurrent operations on names.
 
-Given operations with their results and the times of call and return, `check` searches an order of
-them that keeps to real time (who returned before another was called comes first) and in which a
-sequential name space gives each its result: the search of Wing and Gong ("Testing and Verifying
-Concurrent Objects", 1993) with the memory of states of Lowe ("Testing for Linearizability", 2017),
-a history at a time for names that no rename connects (locality: Herlihy and Wing, 1990; the
-partitions of Horn and Kroening, 2015, and of Porcupine).
+`check` takes operations with their results, call times and return times.  It searches for an order
+that respects real time and in which a sequential namespace gives every operation its result.  The
+search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with Lowe's
+cache of states ("Testing for Linearizability", 2017).  Names that no rename connects are checked
+separately (locality: Herlihy and Wing, 1990; partitioning: Horn and Kroening, 2015, and Porcupine).
 
-Two things go beyond the classic question.  The outcome of an operation may be *unknown*: it takes
-effect once after its call, or never.  And operations of a *session* may be *volatile*:
-acknowledged, but lost with the session if it was not followed by an fsync.  What a session loses is
-a suffix of what it did, looks included, so the search may give up all that is left of a session
-once, provided all of it is volatile.  Even then the session saw a state of its own that nobody
-else changed meanwhile: what is lost must have had its results one after the other, from the state
-where it is given up, and nobody else's later operation may have returned before the last of it was
-called.  Whether the suffixes of one session in several partitions fit together is not asked here.
+The checker has two extensions.  First, the outcome of an operation may be *unknown*: it takes
+effect once after its call, or never.  Second, an operation may be *volatile*: it was acknowledged,
+but no fsync followed, so it can be lost with its session.  A session loses a suffix of its
+operations, including lookups.  The search may therefore drop the rest of a session once, if all of
+it is volatile.  The dropped operations must still give their results in sequence from the state in
+which they are dropped, and no later operation of another session may have returned before the last
+of them was called.  The checker does not compare a session's suffixes across partitions.
 """
 
 import errno
@@ -35,12 +33,12 @@ What = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class RecordedCall:
-    """One call: who, what, what it returned, and when.
+    """One call with its caller, its result and its times.
 
-    `what` is one of ("create" | "mkdir", name, token), ("unlink" | "rmdir" | "lookup", name) and
-    ("rename", name, new name, flags).  A token is a number that its caller gives to what it makes,
-    used once.  `result`: "ok", the name of an errno, for a lookup the token, or `UNKNOWN`.
-    `session` and `volatile` as the module says; without a session nothing is ever lost.
+    `what` is ("create" | "mkdir", name, token), ("unlink" | "rmdir" | "lookup", name) or ("rename",
+    name, new name, flags).  A token is a unique number by which the caller identifies what it
+    creates. `result` is "ok", the name of an errno, the token that a lookup found, or `UNKNOWN`.  A
+    call without a `session` is never lost.
     """
 
     client: str
@@ -73,7 +71,7 @@ class RecordedCall:
 
 @dataclass(frozen=True, slots=True)
 class LinearizabilityResult:
-    """Outcome: what cannot have happened, in words; and how much was looked at."""
+    """The violations in words, and how much the search examined."""
 
     violations: tuple[str, ...]
     undecided: int  # partitions whose search was given up
@@ -171,7 +169,7 @@ def partitions(history: Iterable[RecordedCall]) -> list[list[RecordedCall]]:
 
 
 class _Search:
-    """The search of one partition.  A set of operations is a number with a bit for each."""
+    """The search in one partition.  A set of operations is an integer with one bit for each."""
 
     def __init__(self, part: Sequence[RecordedCall], limit: int) -> None:
         self.part = part

@@ -1,8 +1,8 @@
-"""A POSIX file system as a plain data structure: what `FileSystem` must behave like.
+"""A POSIX file system as a plain data structure: the oracle for `FileSystem`.
 
-Small and obvious on purpose: nodes in a dict tree, no times, no permissions.  Every method has the
-name of the one of `dfs.client.filesystem.FileSystem` that it judges and raises `OSError` with the
-errno that Linux gives.  Nodes stand for inodes; a test keeps the pairs.
+The model is deliberately small: a tree of dicts, without times or permissions.  Each method is
+named after the `FileSystem` method that it checks, and raises `OSError` with the errno that Linux
+returns. A test keeps the mapping between model inodes and real ones.
 """
 
 import errno
@@ -48,7 +48,7 @@ class ModelInode:
 
 
 class PosixModel:
-    """The tree, and the rules."""
+    """The directory tree and the operations on it."""
 
     def __init__(self) -> None:
         """An empty root directory."""

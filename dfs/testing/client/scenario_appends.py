@@ -1,13 +1,10 @@
-"""Whole cluster: three clients append lines to one file, through crashes, cuts and lost sessions.
+"""Three clients append lines to one file through crashes, network partitions and lost sessions.
 
-Meanwhile nodes lose power, so that other homes take the volume over, and clients are cut off, some
-until they give up.  Afterwards:
+    A1  A line that was synced appears exactly once.
+    A2  A line whose append or sync failed appears at most once.
+    A3  The lines of one client appear in the order in which it wrote them.
 
-    A1  a line that was synced is there once
-    A2  a line whose append, or sync, failed is there once or not at all
-    A3  the lines of one client are in the order in which it wrote them
-
-Sessions give up early here, so that many commits are left without an answer.
+Sessions have short deadlines here, so that many commits get no reply.
 """
 
 from collections import Counter
@@ -42,7 +39,7 @@ MUTANTS = {
 
 
 class _Log:
-    """What the clients wrote, in their order, and what they know of it."""
+    """The lines that each client wrote, in order, and their known outcomes."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []

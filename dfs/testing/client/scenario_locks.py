@@ -1,15 +1,15 @@
-"""Whole cluster: programs on several clients that lock what they change, under faults.
+"""Programs on three clients lock the records that they change, while a whole cluster has faults.
 
-Three clients open the same files, and two programs on each take turns by locks: `flock` of a file,
-and ranges of another one, shared and exclusive, waiting or not.  Whoever has a record for himself
-reads it, writes something that nobody wrote before, and unlocks.  Meanwhile machines lose power, so
-that other homes take over, clients are cut off for less and for more than a lease, and die.  Now
-and then a client is alone, so that it has the delegation and answers its own programs.
+Two programs on each client use `flock` on one file and range locks on another: shared and
+exclusive, blocking and non-blocking.  The exclusive owner of a record reads it, writes a unique
+value and unlocks it.  Meanwhile, machines lose power, clients die, and clients are partitioned for
+less and for more than a lease.  At times only one client runs, so that it holds the write lease and
+grants locks locally.
 
-A record can hold what its last owner wrote, or, if he was told an error or died, what was there
-before; whoever reads it settles that.  The last of what a holder of the delegation wrote goes with
-him, or with his session.  So a program that reads anything else has met two owners at once, bytes
-of an old owner that came late, or a lock without the news that belongs to it.
+A record must contain the value of its last owner.  If that owner got an error or died, it may also
+contain the previous value, and the next read decides between them.  The last writes of a lease
+holder can be lost with its session.  Any other value shows two simultaneous owners, a late write of
+a former owner, or a lock that was granted on a stale view.
 """
 
 import contextlib
@@ -55,7 +55,7 @@ MUTANTS = {
 
 @dataclass
 class LockedRecord:
-    """What a record may hold, and who believes that he has it."""
+    """The values that a record may contain, and the programs that believe they own it."""
 
     values: set[bytes] = field(default_factory=lambda: {b"0" * SIZE})
     owners: list[tuple[str, FileSystem, bool]] = field(default_factory=list)
@@ -74,7 +74,7 @@ class LockedRecord:
 
 @dataclass
 class LockTrace:
-    """What was done, and what was wrong about it."""
+    """The operations of one run and its violations."""
 
     records: dict[tuple[bytes, bool, int], LockedRecord] = field(
         default_factory=lambda: {place: LockedRecord() for place in RECORDS}
@@ -95,7 +95,7 @@ class LockTrace:
 
 
 class LockingProgram:
-    """One program of a client: it locks, looks, writes, unlocks."""
+    """One program of a client, which locks, reads, writes and unlocks."""
 
     def __init__(
         self, fs: FileSystem, name: str, owner: int, random: Random, history: LockTrace

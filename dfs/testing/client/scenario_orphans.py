@@ -1,14 +1,13 @@
-"""Whole cluster: files are removed and replaced while clients on other machines have them open.
+"""Clients remove and replace files that clients on other machines have open.
 
-Three clients share one directory, one of them read-only.  They make files, replace and remove them,
-and keep some open for a while.  Meanwhile nodes lose power, so that other homes take the volume
-over, the network is cut, and clients die with files open.  What a program sees:
+Three clients share one directory, and one of them is read-only.  Meanwhile, nodes lose power, the
+network is partitioned, and clients die with open files.
 
-    O1  an open file reads as it did when it was opened, whatever became of its name; never ESTALE,
-        and EIO only where its session was lost
-    O2  when all are closed or dead, nothing of them is left
+    O1  An open file keeps its content, whatever happens to its name.  A read never returns ESTALE,
+        and returns EIO only after the session was lost.
+    O2  When all files are closed or their clients are dead, nothing of the removed files remains.
 
-Clients that die are not waited for as long as in reality, so that a run is short.
+The timeout for dead clients is shortened, to keep a run short.
 """
 
 import errno
@@ -45,7 +44,7 @@ MUTANTS = {
 
 
 class _Found:
-    """What was wrong, and how much was tried."""
+    """The violations of one run, and counts of what it tried."""
 
     def __init__(self) -> None:
         self.violations: list[str] = []

@@ -1,14 +1,14 @@
-"""Whole cluster: the daemons run short of CPU time while clients write and many volumes are open.
+"""The daemons run short of CPU time while clients write and many volumes are open.
 
-Every message that a daemon receives takes time on a simulated processor.  For a while that time is
-many times longer, so that the idle sessions alone would need more than there is.  No node fails.
+Every message that a daemon receives takes time on a simulated CPU.  For a while that time is many
+times longer, so that the idle sessions alone would need more than is available.  No node fails.
 
-    O1  no operation fails and no session is lost
-    O2  every writer finishes files during the overload
-    O3  a client finds every file that another client has finished, with its content
-    O4  after the overload, the writers finish at least half as many files a second as before
+    O1  No operation fails and no session is lost.
+    O2  Every writer finishes files during the overload.
+    O3  A client finds every file that another client has finished, with its content.
+    O4  After the overload, the writers finish at least half as many files a second as before.
 
-Some writers share a volume; the others have a volume each, and so hold its delegation.
+Some writers share a volume.  The others have a volume each, and so hold its write lease.
 """
 
 from collections.abc import Iterator
@@ -42,7 +42,7 @@ MUTANTS = {
 
 @dataclass(frozen=True)
 class OverloadShape:
-    """Who uses the cluster, and how slow it gets."""
+    """The clients of a run, and the severity of the overload."""
 
     shared: int = 10  # writers on one volume
     alone: int = 10  # writers with a volume each

@@ -1,22 +1,18 @@
-"""Whole cluster: file systems on three machines through crashes, cuts and losses, then judged.
+"""Three clients share one volume through crashes, network partitions and message loss.
 
-Three clients share one volume.  Each writes files of its own (so that what a file may hold is
-known), and all fight for the same names with exclusive creates.  Meanwhile machines lose power and
-restart, the network drops, duplicates, reorders and cuts, and clients die.  With odd seeds all are
-there all the time; with even seeds they take turns, so that whoever is alone has the delegation,
-and clients are cut off for longer than a lease, too.  After the faults:
+Each client writes its own files, so their possible contents are known, and all compete for the same
+names with exclusive creates.  With odd seeds, all clients run all the time.  With even seeds they
+take turns, so that one holds the write lease, and partitions can outlast a lease.  After the
+faults:
 
-    V1, V2   `fsck` of the volume by a fresh client finds nothing
-    V3       the checkpointed tree is the canonical tree of its content (also `fsck`)
-    V4       what was fsynced is there: a file holds its last synced version or a later attempt;
-             of each session's operations a prefix took place, and none of them was lost that
-             somebody saw or that was fsynced (`dfs.testing.client.volume_history`)
-    C1, C3   every chunk has its copies, and no read ever returned bytes that were never written
-    J2       of all clients that tried, at most one created a name exclusively
-    J3       operations on names and their results are linearizable (`dfs.testing.client.linearizability`)
-    J5       after `refresh`, a client sees all that another one's committed operations made
-
-The schedule, its faults and its checks are read as one, which makes the module longer than most.
+    V1, V2   `fsck` by a new client finds nothing.
+    V3       The checkpointed tree is the canonical tree of its content (also `fsck`).
+    V4       A file has its last synced version or a later attempt.  A prefix of each session's
+             operations took effect, including all that were synced or seen (`volume_history`).
+    C1, C3   Every chunk has its replicas, and no read returned bytes that were never written.
+    J2       At most one client created a given name exclusively.
+    J3       Operations on names are linearizable (`linearizability`).
+    J5       After `refresh`, a client sees everything that another client has committed.
 """
 
 import math
@@ -68,7 +64,7 @@ MUTANTS = {
 
 @dataclass
 class _File:
-    """What one file may hold, as its only writer knows."""
+    """The contents that one file may have, as recorded by its only writer."""
 
     synced: bytes | None = None  # the last version whose fsync returned
     later: list[bytes] = field(default_factory=list)  # attempted since, newest last
@@ -81,7 +77,7 @@ class _File:
 
 @dataclass
 class _History:
-    """What the clients did, and what was wrong about it."""
+    """The operations of the clients, and the violations."""
 
     files: dict[bytes, _File] = field(default_factory=dict)
     winners: dict[bytes, list[str]] = field(default_factory=dict)
@@ -110,7 +106,7 @@ def trace(seed: int, *, mutant: str | None = None) -> _History:
 
 
 class _small_checkpoints:  # noqa: N801 - reads as a verb where it is used
-    """Homes fold and holders send after a few kilobytes, so that a short run has many of both."""
+    """Lowers the thresholds of checkpoints and lease batches, so that a short run has many."""
 
     _small: ClassVar[tuple[tuple[Any, str, float], ...]] = (
         (checkpointer, "CHECKPOINT_BYTES", 16 << 10),
@@ -274,7 +270,7 @@ def _fenced(history: _History, _held: bool, lost: set[int]) -> None:
 
 
 class _Worker:
-    """One client's operations and what they prove."""
+    """One client's operations and their checks."""
 
     def __init__(
         self, fs: FileSystem, name: str, life: int, random: Random, history: _History

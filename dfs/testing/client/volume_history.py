@@ -1,13 +1,13 @@
-"""What clients of one volume did, so that it can be judged: diaries and the arena.
+"""Records what the clients of one volume did, in diaries and an arena, and checks it.
 
-A *diary* is a directory that one session writes: a sequence of operations, so that the state after
-each is known.  Whatever anybody finds there must be one of these states: not older than what was
-made durable, nor than what was acknowledged before the look began, unless that was lost; and what
-is found later is not older (V4, J5).
+A *diary* is a directory that one session changes in sequence, so the state after each operation is
+known.  Every observation must match one of these states.  It must not be older than the durable
+state, than an earlier observation, or than what was acknowledged before it began, unless that was
+lost (V4, J5).
 
-The *arena* is a directory where all fight for a few names; its history is judged by
-`dfs.testing.client.linearizability`.  Both follow what a session lost: a *lineage* is what was acknowledged by one
-session of one client, and how much of it can be lost.
+The *arena* is a directory in which all clients compete for a few names.  Its history is checked for
+linearizability.  Both track lost operations by *lineage*: the operations that one session of one
+client acknowledged, and how many of them can be lost.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -32,7 +32,7 @@ def settled(fs: FileSystem) -> bool:
 
 @dataclass
 class DiaryObservation:
-    """What somebody found in a diary."""
+    """The state that a client found in a diary."""
 
     who: str
     acknowledged: int  # operations, before the look began
@@ -42,7 +42,7 @@ class DiaryObservation:
 
 @dataclass
 class Diary:
-    """One session's directory: what was tried there, acknowledged and made durable."""
+    """One session's directory, with the operations attempted, acknowledged and made durable."""
 
     name: bytes
     session: tuple[str, int]  # (client and life, generation)
@@ -142,7 +142,7 @@ class _Lineage:
 
 
 class Arena:
-    """The history of the names that all fight for."""
+    """The history of the names for which all clients compete."""
 
     def __init__(self) -> None:
         """Empty."""

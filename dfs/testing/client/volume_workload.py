@@ -1,4 +1,4 @@
-"""What a client of the volume scenario does in its own diaries, in others', and in the arena."""
+"""The operations of one client of `scenario_volume` on the diaries and the arena."""
 
 import errno
 from random import Random
@@ -23,7 +23,7 @@ FULL = 100  # operations after which another diary is begun
 
 
 class VolumeWorkload:
-    """One client's part in the diaries and the arena; `client` names it and its life."""
+    """One client's workload.  `client` identifies the client and its incarnation."""
 
     def __init__(
         self, fs: FileSystem, client: str, random: Random, arena: Arena, diaries: list[Diary]

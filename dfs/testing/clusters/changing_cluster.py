@@ -1,7 +1,7 @@
-"""Metadata nodes whose cluster map changes while they run, on simulated network and disks.
+"""Simulated metadata nodes whose cluster map changes while they run.
 
-Chunks have nodes of their own numbers in the map that never change and are never started, so that
-their side of a transition has nothing to do.
+The map's chunkservers have separate numbers, never change and never start, so a transition has no
+chunks to move.
 """
 
 from functools import cache
@@ -66,7 +66,7 @@ async def _collects_nothing(_urgent: bool, _dry: bool) -> dict[str, Any]:
 
 
 class _Watched(JournalHandle):
-    """Reports each entry at the moment it is chosen here."""
+    """Reports each entry at the moment when this node learns that it is chosen."""
 
     def __init__(self, host: "JournalHost", volume: bytes, state: RecoveredState) -> None:
         super().__init__(host, volume, state)
@@ -82,7 +82,7 @@ class _WatchedHost(JournalHost):
 
 
 class MapClusterHost(SimHost):
-    """One metadata node of a `MapCluster`, and the map it keeps."""
+    """One metadata node of a `MapCluster`, with its stored map."""
 
     node_class: type[MetadataNode] = MetadataNode
     keeper_class: type[MapKeeper] = MapKeeper
@@ -155,7 +155,7 @@ class MapClusterHost(SimHost):
 
 
 class MapCluster:
-    """The machines by number, and what was observed: one chain of maps, one of each journal."""
+    """The hosts by number, with the observed chain of maps and the chain of each journal."""
 
     machine_class: type[MapClusterHost] = MapClusterHost
 

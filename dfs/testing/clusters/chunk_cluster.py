@@ -1,4 +1,4 @@
-"""A few chunkservers in one process: on simulated disks and a simulated network, with crashes."""
+"""A few chunkservers in one process, on simulated disks and a simulated network."""
 
 from collections.abc import Callable
 from random import Random
@@ -64,7 +64,7 @@ def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> Clu
 
 
 class ChunkCluster:
-    """Chunkservers that can be started, crashed and restarted; use `nursery` for all of it."""
+    """Chunkservers that a test can start, crash and restart, all in one `nursery`."""
 
     def __init__(
         self,

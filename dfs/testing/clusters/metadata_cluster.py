@@ -1,4 +1,4 @@
-"""Metadata nodes on a simulated network and simulated disks, for tests of volume homes."""
+"""Metadata nodes on simulated disks and a simulated network, for tests of volume leaders."""
 
 from collections.abc import Callable
 from functools import cache
@@ -93,7 +93,7 @@ class SimMetadataNode(SimHost):
 
 
 class MetadataCluster:
-    """Some metadata nodes, all of them homes of everything when there are three."""
+    """A few metadata nodes.  With three, each is a replica of every partition."""
 
     def __init__(
         self,
@@ -147,7 +147,7 @@ class MetadataCluster:
 
 
 class RawVolumeClient:
-    """A raw client of `vol.*`: one endpoint and the homes in some order."""
+    """A minimal client of `vol.*`: one endpoint, and the replicas in a given order."""
 
     def __init__(self, cluster: MetadataCluster, name: str) -> None:
         """No session yet."""

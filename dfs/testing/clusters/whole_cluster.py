@@ -1,8 +1,7 @@
-"""A whole cluster in one process: metadata nodes, chunkservers and file-system clients.
+"""A whole cluster in one process: metadata nodes, chunkservers and file system clients.
 
-Everything is the production code on simulated disks, network and clock; only sockets, files,
-processes and threads are replaced.  A *machine* is a metadata node and a chunkserver that lose
-power together, each on a disk of its own.
+The production code runs on simulated disks, network and clock.  A *machine* is a metadata node and
+a chunkserver that have separate disks and lose power together.
 """
 
 import contextlib
@@ -45,7 +44,7 @@ whole_map = cache(cluster_map)
 
 
 class WholeClusterMachine:
-    """A metadata node and a chunkserver: their disks, and their present run."""
+    """A metadata node and a chunkserver, with their disks and their running processes."""
 
     def __init__(self, world: "WholeCluster", number: int) -> None:
         """Not started."""
@@ -111,7 +110,7 @@ async def _run(
 
 
 class WholeCluster:
-    """Machines, clients and the network between them; build by `make_whole_cluster`."""
+    """The machines, the clients and the network.  `make_whole_cluster` creates it."""
 
     def __init__(
         self, random: Random, network: SimNetwork, nursery: trio.Nursery, machines: int = 3

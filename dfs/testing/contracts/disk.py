@@ -1,4 +1,4 @@
-"""What every `dfs.env.Disk` does, as tests: subclass it and give a `disk` fixture."""
+"""The tests that every `dfs.env.Disk` passes.  A subclass supplies the fixture `disk`."""
 
 import pytest
 import trio
@@ -228,7 +228,7 @@ class DiskContract:
 
 
 class FullDiskContract:
-    """What every disk does when it is full; give a `small_disk` fixture of at most 1 MiB."""
+    """Tests of a full disk.  A subclass supplies the fixture `small_disk`, of at most 1 MiB."""
 
     def test_full_append_is_cut_back(self, small_disk: Disk) -> None:
         """`DiskFull` names the path and leaves the file as it was; what is free can be used."""

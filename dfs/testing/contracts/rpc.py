@@ -1,6 +1,6 @@
-"""What every `dfs.env.Endpoint` does: one test class that the real one and the simulator pass.
+"""The tests that every `dfs.env.Endpoint` passes, whether real or simulated.
 
-Subclass it in a test module and give it a `world`; a class for real sockets is marked `realtime`.
+A subclass supplies the fixture `world`.  A subclass for real sockets is marked `realtime`.
 """
 
 from contextlib import AbstractAsyncContextManager
@@ -82,7 +82,7 @@ HANDLERS: dict[str, Handler] = {
 
 
 class RpcContract:
-    """The tests."""
+    """The tests of an endpoint."""
 
     def world(self) -> AbstractAsyncContextManager[EndpointPair]:
         """Two fresh endpoints, started."""

@@ -1,12 +1,12 @@
-"""The part of trio that protocols use, for simulations that need thousands of runs.
+"""A fast substitute for the part of trio that the protocols use, for thousands of simulated runs.
 
-Time is a number, what happens next is the first item of a heap, and nothing is ever waited for.  A
-task step costs a microsecond or two where trio takes tens, as there is no kernel to ask and nobody
-else to be fair to.  `replacing(modules)` has the coroutines of these modules run here: they find
-this module where they look for trio.
+Time is a number, and the next event is the first item of a heap.  A task step costs a microsecond
+or two, where trio needs tens.  `replacing(modules)` makes those modules use this one in place of
+trio.
 
-Only what they need is here.  A scope that times out ends what its own task waits for, not what runs
-in a nursery inside it; and the first error of a nursery is raised as it is.
+The semantics differ from trio's in two ways.  A scope that times out cancels the wait of its own
+task, but not the tasks of a nursery inside it.  A nursery raises its first error without an
+exception group.
 """
 
 import heapq
@@ -27,11 +27,11 @@ class Cancelled(BaseException):
 
 
 class WouldBlock(Exception):
-    """Somebody has the lock."""
+    """Another task holds the lock."""
 
 
 class Task:
-    """A coroutine that runs in a loop; `ended` is called when it has."""
+    """A coroutine in a `Loop`, which calls `ended` when the coroutine has finished."""
 
     __slots__ = ("_coroutine", "error", "over", "turn", "waiting")
 
@@ -79,7 +79,7 @@ class Task:
 
 
 class Loop:
-    """What is going to happen, in the order of a virtual time in seconds."""
+    """The pending events, ordered by virtual time in seconds."""
 
     def __init__(self) -> None:
         """Nothing is; this loop is the one that runs from now on."""
@@ -239,7 +239,7 @@ class Lock(Semaphore):
 
 
 class CancelScope:
-    """See `trio.CancelScope`: ends one wait of the task that entered it."""
+    """See `trio.CancelScope`.  It cancels one wait of the task that entered it."""
 
     def __init__(self, seconds: float | None = None, *, shield: bool = False) -> None:
         """Without a time it never does."""
@@ -278,7 +278,7 @@ move_on_after = CancelScope
 
 
 class NurseryScope:
-    """See `trio.Nursery.cancel_scope`: ends the tasks, but not the block."""
+    """See `trio.Nursery.cancel_scope`.  It cancels the tasks, but not the block."""
 
     def __init__(self, tasks: list[Task]) -> None:
         """Without a time it never does."""

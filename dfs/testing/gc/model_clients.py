@@ -1,4 +1,4 @@
-"""How programs get at tree nodes and chunks in `dfs.testing.gc.model_cluster`, without haste."""
+"""Simple readers of tree nodes and chunks for the programs of `scenario_sweep`."""
 
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -13,7 +13,7 @@ from dfs.testing.gc.model_cluster import NODES, WAY, Answer, SweepCluster, Sweep
 
 
 class SweepBlobs:
-    """Tree nodes for one program; see `dfs.client.connect.BlobSource`."""
+    """One program's access to tree nodes; see `dfs.client.connect.BlobSource`."""
 
     def __init__(self, cluster: SweepCluster) -> None:
         """Over a network of its own."""
@@ -88,7 +88,7 @@ class SweepBlobs:
 
 
 class SweepReader(ChunkReader):
-    """Reads chunks from whoever has one, without haste."""
+    """Reads a chunk from any server that has it, without hedging."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """See `ChunkReader.read`."""

@@ -1,8 +1,8 @@
-"""A cluster without machines, for `dfs.testing.gc.scenario_sweep`: its servers and its network.
+"""The lightweight servers and network of `scenario_sweep`.
 
-Chunkservers are the product's `ChunkNode` with its store, metadata nodes its `BlobService`, both on disks
-in memory.  The network is slow, loses messages, and delivers some of them an hour late.  There is
-no gossip: everybody knows the newest map at once.
+The servers are the product's `ChunkNode` and `BlobService` on in-memory disks.  The network is
+slow, loses messages, and delivers some an hour late.  There is no gossip: every process knows the
+newest map at once.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -57,7 +57,7 @@ def _members(empty: int) -> list[ClusterNode]:
 
 
 class SweepServer:
-    """A daemon of either kind: what it answers while it is up."""
+    """A chunkserver or metadata node, with the methods that it serves while it is up."""
 
     def __init__(self, cluster: "SweepCluster", role: str, number: int) -> None:
         """On an empty disk."""
@@ -129,7 +129,7 @@ class SweepServer:
 
 
 class SweepNetwork:
-    """Requests to servers, for anybody; see `dfs.env.Rpc`."""
+    """Carries requests to the servers; see `dfs.env.Rpc`."""
 
     def __init__(self, cluster: "SweepCluster") -> None:
         """Of one program."""
@@ -235,7 +235,7 @@ def _nobody(_answer: Answer) -> None:
 
 
 class SweepCluster:
-    """All servers, what there is between them, and the newest map."""
+    """All servers, their network and the newest map."""
 
     def __init__(self, random: Random, loop: Loop) -> None:
         """Everything is up and empty."""

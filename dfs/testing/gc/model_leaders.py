@@ -1,7 +1,7 @@
-"""Volumes for `dfs.testing.gc.scenario_sweep`: their homes, and sessions of clients there.
+"""The volume leaders and client sessions of `scenario_sweep`.
 
 A volume is the product's `LeaderCore` and `Checkpointer`, with a journal that commits at once.
-Homes take over from one another; what they know then comes from the journal.
+After a failover, the new leader recovers its state from that journal.
 """
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -46,7 +46,7 @@ ASK = 3.0  # seconds that a home is given to answer
 
 
 class SweepVolume:
-    """One volume: its journal, who judges its commits now, and what it holds."""
+    """One volume: its journal, its current leader and its contents."""
 
     def __init__(self, homes: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
         """It was just created."""
@@ -64,7 +64,7 @@ class SweepVolume:
         self.state = ModelState(homes.holds(self.core.root))
         self.checkpoints = Checkpointer(cast("Any", self), self.clock, cast("Any", self), self.fold)
 
-    # What a `Checkpointer` needs of a `VolumeReplica`: journal, tail, term and a nursery.
+    # The parts of a `VolumeReplica` that a `Checkpointer` uses: journal, tail, term and nursery.
 
     @property
     def term(self) -> "SweepVolume":
@@ -207,7 +207,7 @@ class SweepVolume:
 
 
 class SweepLeaders:
-    """All volumes, and the methods by which metadata nodes answer for them."""
+    """All volumes, and the RPC methods that metadata nodes serve for them."""
 
     def __init__(self, cluster: SweepCluster) -> None:
         """There is the system volume."""
@@ -358,7 +358,7 @@ class SweepLeaders:
 
 
 class SweepSession:
-    """A session at a volume, as far as the registry, snapshots and the collector need one."""
+    """The part of a session that the registry, snapshots and the collector use."""
 
     def __init__(
         self, homes: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
@@ -474,7 +474,7 @@ class SweepSession:
 
 
 class SweepSnapshotSession:
-    """Reads a past state; stands for `dfs.client.session.fixed.FixedSession`."""
+    """Reads a restore point, in place of `dfs.client.session.fixed.FixedSession`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What the machines of `dfs.testing.gc.model_cluster` consist of: quick, and small."""
+"""Fast, small substitutes for the clocks, disks and stores of `scenario_sweep`."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +15,7 @@ EPOCH = 1_800_000_000 * 10**9  # ns of wall time when a run begins
 
 
 class WrongClock:
-    """The clock of a machine, whose wall time is off by `offset` seconds."""
+    """A machine's clock, whose wall time is off by `offset` seconds."""
 
     def __init__(self, loop: Loop, offset: float) -> None:
         """It runs as fast as all others."""
@@ -49,14 +49,14 @@ class QuickDisk(SimDisk):
 
 
 class _Parts(defaultdict[int, dict[bytes, ChunkEntry]]):
-    """Partitions of an index, of which most have nothing."""
+    """The partitions of an index, most of which are empty."""
 
     def __init__(self) -> None:
         super().__init__(dict)
 
 
 class SmallIndex(ChunkIndex):
-    """An index that costs next to nothing while it has few chunks."""
+    """A chunk index that is cheap to create while it has few chunks."""
 
     def __init__(self) -> None:
         """Start empty."""
@@ -77,7 +77,7 @@ class SmallIndex(ChunkIndex):
 
 
 class BlobRows(Rows):
-    """The store of a metadata node, as far as `BlobService` needs it."""
+    """The part of a metadata node's store that `BlobService` uses."""
 
     def scan(
         self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False

@@ -1,13 +1,13 @@
-"""Collection: garbage goes while clients write, remove, and put equal data again; then judged.
+"""The garbage collector runs while clients write, delete and upload the same data again.
 
-Clients share a volume on four machines.  What they write comes from a few payloads, so that they
-find chunks that are dying; and they are slow: between a chunk and the commit that names it lie up
-to several rounds of the collector.  Machines die, are cut off and hear of rounds late.  One
-collector takes over from another now and then.
+Clients share a volume on four machines.  They write only a few distinct payloads, so they meet
+chunks that are about to be deleted.  Up to several GC cycles pass between an upload and the commit
+that references it.  Machines die, are partitioned, and learn of cycles late.  The collector
+occasionally fails over.
 
-    C4   whatever the newest tree or a kept state names is on W disks, after every round
-    C5   every file reads as its only writer left it; `fsck` finds nothing
-    C6   once all is quiet, nothing is stored that no tree names
+    C4   After every cycle, all that the newest tree or a restore point references is on W disks.
+    C5   Every file has the content that its only writer left, and `fsck` finds nothing.
+    C6   After the workload ends, nothing unreferenced remains stored.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -62,7 +62,7 @@ MUTANTS = {
 
 @dataclass
 class _History:
-    """What a run came to."""
+    """The results of one run."""
 
     violations: list[str] = field(default_factory=list)
     clones: list[str] = field(default_factory=list)
@@ -117,7 +117,7 @@ async def _main(seed: int, history: _History) -> None:
 
 
 class _SlowChunks(DedupChunkClient):
-    """Asks first whether a chunk is there, and lets its commit wait."""
+    """A chunk client that checks for a chunk before it uploads, and delays the commit."""
 
     pauses: Random
 
@@ -243,9 +243,9 @@ async def _weather(world: WholeCluster) -> None:
 
 
 class _Round(GcCycle):
-    """Of a cluster without users: they would only change what is random here.
+    """A GC cycle without user accounts, which would only change the random sequence.
 
-    It may stand still between what it decides and the deletion, so that clients get in between.
+    It may pause between its decision and the deletion, so that clients can act in between.
     """
 
     pause = 0.0

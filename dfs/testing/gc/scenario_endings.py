@@ -1,13 +1,13 @@
-"""Volumes come and go while machines die and the collector has homes forget them; then judged.
+"""Volumes are created and deleted while machines die and the collector removes their journals.
 
-Users make volumes, write into them and delete them.  Ghosts repeat what was sent about volumes that
-are gone: their genesis, messages between replicas, opens.  Machines lose power or are cut off, so
-that some of them miss the end of a volume, or that it was forgotten.
+*Ghosts* resend old messages about deleted volumes: their genesis, messages between replicas, and
+opens. Machines lose power or are partitioned, so that some miss a deletion or the removal of a
+journal.
 
-    E1   nobody opens a volume whose deletion was acknowledged
-    E2   volumes that were not deleted hold what was written into them
-    E3   once all is quiet, no node has a journal of what was deleted, and most of its homes know
-         that it has ended; power cuts and late messages change nothing about that
+    E1   No client opens a volume whose deletion was acknowledged.
+    E2   Volumes that were not deleted keep their contents.
+    E3   In the end, no node has the journal of a deleted volume, and a majority of its replicas
+         has recorded the deletion, in spite of power losses and late messages.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -55,7 +55,7 @@ MUTANTS = {
 
 @dataclass
 class DeletionTrace:
-    """What a run came to."""
+    """The results of one run."""
 
     violations: list[str] = field(default_factory=list)
     alive: dict[bytes, int] = field(default_factory=dict)  # volume -> item that was written
@@ -260,7 +260,7 @@ async def _read(cluster: Cluster, volume: bytes, ino: int, history: DeletionTrac
 
 
 class _Small(JournalHost):
-    """Its log has small segments."""
+    """A variant whose journal log has small segments."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **{**options, "segment_bytes": SEGMENT_BYTES})

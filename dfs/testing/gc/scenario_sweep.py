@@ -1,17 +1,16 @@
-"""Collection by its rules alone: thousands of seeds, a tenth of a second each; then judged.
+"""The rules of garbage collection on a lightweight model, at a tenth of a second for each seed.
 
-The collector's `GcCycle` runs over the product's chunkservers, blobs, homes and clients, without
-machines and without waiting (`dfs.testing.gc.fast_loop`, `sweepcluster`, `sweephomes`); steps of all
-of them come in any order.  Programs put equal data again while it is dying, and wait for hours
-before they commit; servers die, lose their disks, and hear of rounds late; homes move; messages are
-lost, or arrive an hour late; clocks are wrong by an hour; two collectors work at the same time; a
-volume has ended, and its name is still there.
-`scenario_collect` has the rest of the cluster, too, and takes a hundred times as long.
+The product's `GcCycle`, chunkservers, blob services, leaders and chunk clients run on `fast_loop`,
+with their steps in any order.  Programs upload data again while it is being deleted, and wait for
+hours before they commit.  Servers die, lose their disks and learn of cycles late.  Replicas move,
+messages are lost or an hour late, and clocks are wrong by an hour.  Two collectors run at once, and
+a deleted volume keeps its name.  `scenario_collect` runs a whole cluster and takes a hundred times
+as long.
 
-    C4   whatever a volume or a kept state names is on W disks after every round, or, if it is a
-         chunk, on one from which the others get it again
-    C6   once all is quiet, nothing is stored that no tree names
-    C7   who sleeps for less than a day finds what he had put, unless room was needed
+    C4   After every cycle, all that a volume or restore point references is on W disks.  For a
+         chunk, one disk suffices if the other replicas will be repaired from it.
+    C6   After the workload ends, nothing unreferenced remains stored.
+    C7   A program that pauses for less than a day finds its uploads, unless space was needed.
 """
 
 from collections import Counter
@@ -83,7 +82,7 @@ _PATIENT = [  # programs of a version that waits for each server until it answer
 
 
 class SweepWorld:
-    """One run: a cluster, and who does what to it."""
+    """One run: the cluster, its workload and its faults."""
 
     def __init__(self, seed: int) -> None:
         """Everything is drawn from `seed`."""

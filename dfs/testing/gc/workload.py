@@ -1,8 +1,8 @@
-"""Programs for `dfs.testing.gc.scenario_sweep`: they write, remove and bring back, some very slowly.
+"""The programs of `scenario_sweep`, which write, delete and restore data, some very slowly.
 
-They put chunks with the product's client, and commit them as it does: what is `Outdated` by then is
-put or touched again.  A program that `keeps` what it wrote can put it again; others rely on the
-servers, as who holds a volume's delegation does.
+They upload chunks with the product's client.  If a commit fails with `Outdated`, they upload or
+touch the chunks again.  A program that `keeps` its data can upload it again.  The others rely on
+the servers, as a lease holder does.
 """
 
 from collections.abc import Callable
@@ -43,7 +43,7 @@ async def _inline(function: Callable[..., Any], *args: Any) -> Any:
 
 
 class SweepProgram:
-    """What runs on a machine: its clock, and its way to the cluster."""
+    """A program on one machine, with its clock and its connection to the cluster."""
 
     def __init__(self, cluster: SweepCluster, homes: SweepLeaders) -> None:
         """It has nothing open."""
@@ -69,7 +69,7 @@ class SweepProgram:
 
 
 class SweepWriter(SweepProgram):
-    """Changes volumes again and again."""
+    """A program that changes volumes in a loop."""
 
     def __init__(
         self,

@@ -1,6 +1,6 @@
-"""Swim cores that break one rule each: what the checks of `scenario_gossip` must find.
+"""Mutants of `Swim` that each break one rule, for `scenario_gossip`.
 
-`nobuddy` only costs time, which the directed tests of the core see and the scenario does not.
+`nobuddy` only slows the protocol down.  Directed tests detect it, and the scenario does not.
 """
 
 from dfs.gossip.member_table import Member

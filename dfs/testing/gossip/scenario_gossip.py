@@ -1,8 +1,8 @@
-"""Membership under faults: the crashed are found, the living are left alone, views converge.
+"""Gossip under faults: crashes are detected, live members are not declared dead, views converge.
 
-Each seed makes a cluster of 5 to 50 members and plays four acts of those below, one after the
-other; after each the faults end and all views must agree with the truth within a bounded time.
-Throughout, a member that was declared dead may only come back with a higher boot or incarnation.
+Each seed builds a cluster of 5 to 50 members and plays four of the fault phases below.  After each
+phase, all views must match the truth within a bounded time.  A member that was declared dead may
+return only with a higher boot number or incarnation.
 """
 
 from collections.abc import Callable, Iterable
@@ -23,7 +23,7 @@ QUIET_RATE = 2.6  # messages per member and second with nothing to tell: PING, A
 
 
 class GossipWorld:
-    """A cluster, the truth about it, and what was seen to be wrong."""
+    """A cluster, its true state and the violations found."""
 
     def __init__(self, seed: int, mutant: str | None = None, size: int = 0) -> None:
         """All members run and know each other from the map."""

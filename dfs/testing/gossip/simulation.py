@@ -1,9 +1,9 @@
-"""Many `Swim` cores in one process: a heap of events, virtual time, a network with faults.
+"""Many `Swim` state machines in one process, with virtual time and a faulty network.
 
-No tasks, no trio: a thousand members run ten times slower than real time on one core.  Equal seeds
-give equal runs.  Faults are attributes that may be changed at any moment: `loss`, `duplicate`,
-`delay` (messages overtake each other when it varies), `cut` (directed), and the methods `crash`,
-`pause`, `resume`.
+Events come from a heap, without tasks or trio.  A thousand members run ten times slower than real
+time on one core.  A test may change the attributes `loss`, `duplicate`, `delay` (a varying delay
+reorders messages) and `cut` (one-way partitions) at any time, and call `crash`, `pause` and
+`resume`.
 """
 
 from collections.abc import Callable, Iterable
@@ -43,7 +43,7 @@ def address_of(number: int) -> str:
 
 
 class GossipProcess:
-    """One run of one member."""
+    """One member, from one start to the next crash."""
 
     __slots__ = ("address", "core", "due", "inbox", "number", "paused", "running", "sent", "size")
 
@@ -61,7 +61,7 @@ class GossipProcess:
 
 
 class GossipSimulation:
-    """The world of a simulation."""
+    """The members, the network and the event queue."""
 
     def __init__(
         self,

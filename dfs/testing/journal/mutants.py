@@ -1,7 +1,7 @@
-"""Journals with one rule broken each: what proves that the simulations can see such a fault.
+"""Mutants of the journal that each break one rule.
 
-Some faults are in one role of a replica (`replica_class`), some in how it is driven or operated;
-the scenarios read the name for those.
+Some replace one role of a replica (`replica_class`).  Others change how the replica is driven; the
+scenarios recognise those by name.
 """
 
 from collections.abc import Collection

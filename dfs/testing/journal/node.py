@@ -1,7 +1,7 @@
-"""One replica of a journal on a list of records of which a prefix is durable, and the least home.
+"""A simulated journal replica whose log is a list with a durable prefix.
 
-A `JournalSimNode` carries out the effects of the real `dfs.metadata.journal.replica.PaxosReplica` for the random
-scheduler of `dfs.testing.journal.simulation`, which is its `world`.
+`JournalSimNode` carries out the effects of the real `PaxosReplica` for the random scheduler of
+`dfs.testing.journal.simulation`, which is its `world`.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class JournalViolation(Exception):
-    """A property does not hold; the message says which."""
+    """An invariant does not hold; the message says which."""
 
 
 def genesis(members: Sequence[int]) -> bytes:
@@ -32,7 +32,7 @@ def operation(number: int) -> bytes:
 
 
 class Crashed(Exception):
-    """The node died while it wrote."""
+    """The node crashed during a write."""
 
 
 class JournalSimNode:

@@ -1,9 +1,9 @@
-"""Journals under faults: replicas agree, nothing acknowledged is lost, everything ends.
+"""Journals under faults: replicas agree, no acknowledged entry is lost, and operations finish.
 
-Each seed plays two schedules: bare replicas under a random scheduler (`journal_cores`: membership
-changes, amnesia, trimming, a crash at any record), and whole `JournalHost`s here, on a simulated
-network and disks that lose power or fail a sync.  Clients send operations, each with a number of
-its own, and confirmed reads, to any node, and repeat them until they are answered.
+Each seed plays two schedules.  One runs bare replicas under a random scheduler (`simulation`).  The
+other, in this module, runs whole `JournalHost`s on a simulated network, with disks that lose power
+or fail a sync.  Clients send numbered operations and linearizable reads to any node, and retry
+until they get a reply.
 """
 
 from collections.abc import Callable
@@ -48,7 +48,7 @@ VOLUMES = (b"first volume ...", b"second volume ..")
 
 
 class _Here:
-    """A node as the journals' map shows it."""
+    """A node as the cluster map shows it to the journals."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -56,7 +56,7 @@ class _Here:
 
 
 class _Map:
-    """As much of a cluster map as journals ask for; homes move when the operator says so."""
+    """The part of a cluster map that journals use.  The operator moves its replicas."""
 
     epoch = 1
     removed = ()
@@ -73,14 +73,14 @@ class _Map:
 
 
 class _Hasty(JournalHandle):
-    """Votes leave before they are durable."""
+    """A mutant that sends votes before they are durable."""
 
     def _reply(self, to: int, message: Message) -> None:
         self._answer(to, message)
 
 
 class _OwnAck(JournalHandle):
-    """Its own votes count before they are durable."""
+    """A mutant that counts its own votes before they are durable."""
 
     def _reply(self, to: int, message: Message) -> None:
         if to == self._host.number:
@@ -99,7 +99,7 @@ def _host_class(mutant: str | None) -> type[JournalHost]:
 
 
 class JournalMachine:
-    """A node: its disk, which outlives crashes, and its present run."""
+    """A node: its disk, which outlives crashes, and its running process."""
 
     def __init__(self, world: "JournalWorld", number: int) -> None:
         """Not started."""
@@ -203,7 +203,7 @@ class _NoSync:
 
 
 class JournalWorld:
-    """Network, machines, clients and what they were told."""
+    """The network, the machines, the clients and the replies that they received."""
 
     def __init__(self, seed: int, mutant: str | None) -> None:
         """Choose the weather."""

@@ -1,16 +1,15 @@
-"""Replicas of journals under a random scheduler: no tasks, no disk, no clock, thousands of faults.
+"""Journal replicas under a random scheduler, without tasks, disks or clocks.
 
-Each `dfs.testing.journal.node.JournalSimNode` drives the real replica.  The scheduler delivers, delays,
-drops, duplicates and reorders their messages, crashes nodes at any record they write, cuts the
-power, parts the network, changes the membership, lets nodes lose their state, trims; clients and an
-operator follow stale maps.  Then the faults stop, old members are wiped, and everything must
-finish.  Checked:
+The scheduler delays, drops, duplicates and reorders messages.  It crashes nodes at any record, cuts
+the power, partitions the network, changes the membership, wipes nodes and trims logs.  Clients and
+the operator follow stale maps.  Then the faults stop, former members are wiped, and everything must
+finish.
 
-    agreement    every replica that calls an entry chosen calls the same one so, on the same chain
-    durability   what a replica wrote folds back into a state; acknowledged entries stay
-    order        an operation has one place for ever, after everything answered before it began
-    confirm      whoever confirms ownership knows everything answered before he asked
-    liveness     without faults every operation and every membership change ends
+    agreement    All replicas that consider an entry chosen have the same entry and hash chain.
+    durability   A replica's records restore its state, and acknowledged entries remain.
+    order        An operation keeps one position, after all that was answered before it began.
+    confirm      A confirmed leader knows everything that was answered before it asked.
+    liveness     Without faults, every operation and every membership change finishes.
 """
 
 from random import Random

@@ -1,7 +1,6 @@
-"""The broken rules of the register simulation: subclasses and functions, as small as the rule.
+"""The code of the KV mutants: small subclasses and functions that each break one rule.
 
-What each of them breaks is said in `dfs.testing.kv.mutants.MUTANTS`, under the names of the tables
-at the end.
+`dfs.testing.kv.mutants.MUTANTS` describes them, under the names in the tables at the end.
 """
 
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -201,7 +200,7 @@ class _Settle0(Tombstones):
 
 
 class _OneHome:
-    """A map in which every partition has one home."""
+    """A map in which every partition has one replica."""
 
     def __init__(self, cluster: ClusterMap, me: int) -> None:
         self._cluster = cluster
@@ -394,7 +393,7 @@ class _SameActor(Actors):
 
 
 class _MintsInB(Actors):
-    """A home as soon as it takes writes."""
+    """A node that acts as a full replica as soon as it accepts writes."""
 
     def follow(self, cluster_map: ClusterMap) -> None:
         super().follow(cluster_map)
@@ -413,7 +412,7 @@ class _OldClock(Actors):
 
 
 class _NoNotice(Actors):
-    """Keeps its actors whatever it forgot."""
+    """A node that keeps its actor IDs even after it has lost data."""
 
     def recognise(self, partition: int, theirs: Vector, own: Vector) -> None:
         pass

@@ -1,15 +1,15 @@
-"""What has to hold in the register simulation: during a schedule, and at its end.
+"""The invariants of the KV simulation, checked during a schedule and at its end.
 
-Each check raises `KvViolation`, whose text begins with the name of what does not hold:
+Each check raises `KvViolation`, whose text begins with the name of the invariant:
 
-    copies      an acknowledged write is durable on W nodes of every set of homes, PW of them homes
-    fresh       no quorum that would answer a read misses an acknowledged write
-    dead        nothing that was purged is back
-    digests     equal copies have equal digests, and those are what a recomputation gives
-    canonical   equal registers have equal bytes
-    actors      a version vector has no more actors than ever were homes of its partition
-    merge       the order in which copies meet does not matter
-    liveness    at the end every quorum read succeeds
+    copies      An acknowledged write is durable on W nodes of each replica set; PW are replicas.
+    fresh       Every possible read quorum has each acknowledged write.
+    dead        Nothing that was purged returns.
+    digests     Equal replicas have equal digests, which match a recomputation.
+    canonical   Equal entries have equal bytes.
+    actors      A version vector has no more actors than its partition ever had replicas.
+    merge       The order in which replicas merge does not matter.
+    liveness    At the end, every quorum read succeeds.
 """
 
 from typing import TYPE_CHECKING

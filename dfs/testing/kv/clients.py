@@ -1,4 +1,4 @@
-"""Clients of the register simulation: they read, write with what they saw, resend, and remember."""
+"""The clients of the KV simulation, which read, write with a context, and retry."""
 
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -75,7 +75,7 @@ class KvSimOperation:
 
 
 class KvSimClient:
-    """One session: an operation at a time."""
+    """One client, which runs one operation at a time."""
 
     def __init__(self, world: "KvSimulation", number: int) -> None:
         """Nothing asked yet."""

@@ -1,8 +1,7 @@
-"""What random schedules of registers meet too seldom, step by step, by the rule that it is about.
+"""Scripted KV schedules for the cases that random schedules reach too rarely.
 
-Each runs on the nodes of `dfs.testing.kv.simulation` (`dfs.testing.kv.stage`), raises `KvViolation`
-with the broken rule and ends well with the real ones.  Their assertions say that the schedule did
-what it is meant to.
+Each schedule runs on a `KvStage`.  It raises `KvViolation` with its mutant and passes with the real
+code.  Its assertions check that it has reached the intended state.
 """
 
 from collections.abc import Callable

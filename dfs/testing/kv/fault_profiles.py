@@ -1,8 +1,8 @@
-"""What a schedule of registers dwells on: each seed has some kinds of trouble, and much of them.
+"""The faults that one seed of the KV simulation concentrates on.
 
-A schedule in which everything happens a little reaches few states that need three rare things in
-one order.  Switching features off at random makes the others common (swarm testing: Groce et al.,
-ISSTA 2012).
+A schedule with a little of every fault rarely reaches a state that needs three rare events in one
+order.  Disabling random features makes the others frequent (swarm testing: Groce et al., ISSTA
+2012).
 """
 
 from dataclasses import dataclass, field
@@ -16,7 +16,7 @@ FAULTS = {
 
 @dataclass(slots=True)
 class FaultProfile:
-    """The choices of a seed."""
+    """The features and faults that one seed enables."""
 
     moves: float = 0.0  # probability of a change of homes per step; 0 = never
     news: float = 0.2  # probability that a node hears of the newest map in a step

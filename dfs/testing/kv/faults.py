@@ -1,4 +1,4 @@
-"""What befalls the nodes of the register simulation: single faults, and days of purging."""
+"""The faults of the KV simulation: single events, and days of tombstone purging."""
 
 from typing import TYPE_CHECKING
 

@@ -1,8 +1,8 @@
-"""Chains of real cluster maps for simulations, made once per process, and keys where they change.
+"""Cached chains of real cluster maps for simulations, and keys whose replicas change in them.
 
-A chain is one cluster's history under an operator: create, then changes (add, drain, fill again,
-replace one, swap three), each begun and advanced twice.  Which epoch nodes may move to, and when,
-is the simulation's business: the maps of a chain are the same however the schedule goes.
+A chain is one cluster's history: its creation, then changes that add, drain, refill, replace one
+node or swap three.  Each change is begun and advanced twice.  The maps of a chain do not depend on
+the schedule; the simulation decides only when a node may move to the next epoch.
 """
 
 from functools import cache

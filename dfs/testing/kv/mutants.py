@@ -1,7 +1,7 @@
-"""Registers with one rule broken each: what proves that the simulation can see such a fault.
+"""The list of KV mutants, each of which breaks one rule.
 
-The faults themselves are in `dfs.testing.kv.broken_rules`; those in the shell (`hasty`, `amnesia`, ...)
-are read by name in `dfs.testing.kv.process` and `kv_writer`.
+Most are implemented in `broken_rules`.  `process` and `writer` recognise the others (`hasty`,
+`amnesia`, ...) by name.
 """
 
 from collections.abc import Iterator
@@ -73,7 +73,7 @@ MUTANTS = {
 
 
 class Classes:
-    """The real classes, or those with the fault."""
+    """The classes that a run uses: the real ones, or those of a mutant."""
 
     def __init__(self, mutant: str | None) -> None:
         """Choose by name; None: all real."""

@@ -1,8 +1,8 @@
-"""Events in virtual time, and messages that are late, lost, doubled, cut off or held back.
+"""An event scheduler in virtual time, and a network that delays, loses and duplicates messages.
 
-The scheduler of simulations without tasks: a heap of (time, order, function), everything random
-from one source.  A node that is stopped (SIGSTOP, a paused machine) neither runs nor loses
-anything: what it was sent, and what it had just sent, goes on when it continues.
+The scheduler is a heap of (time, order, function), with one source of randomness.  A stopped node
+(SIGSTOP, a paused machine) does not run and loses nothing: its incoming and outgoing messages
+continue when it resumes.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,7 +17,7 @@ LIMIT = 60_000  # events of a schedule
 
 @dataclass(slots=True)
 class NetworkConditions:
-    """How bad the network of a schedule is."""
+    """The delays and fault rates of one schedule's network."""
 
     drop: float = 0.0
     duplicate: float = 0.0
@@ -38,7 +38,7 @@ class NetworkConditions:
 
 
 class Scheduler:
-    """Virtual time and what happens in it."""
+    """Virtual time and its pending events."""
 
     def __init__(self, random: Random) -> None:
         """At time 0, with nothing to do."""

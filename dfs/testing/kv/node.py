@@ -1,4 +1,4 @@
-"""A node of the register simulation: a disk, and the process on it with what it does of itself."""
+"""A node of the KV simulation: its disk, and its process with the background work."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -24,7 +24,7 @@ BASE_US = 1_700_000_000_000_000  # what clocks show at time 0 of a schedule
 
 
 class KvSimNode:
-    """A data directory, and the process on it while there is one."""
+    """A data directory, and the process that runs on it, if any."""
 
     def __init__(self, world: "KvSimulation", number: int, cluster_map: ClusterMap) -> None:
         """A fresh disk; not started."""
@@ -93,7 +93,7 @@ class KvSimNode:
 
 
 class KvSimProcess(KvRequestServer):
-    """What a crash destroys, and the work that a node does without being asked."""
+    """A node's process, including the background work that it starts by itself."""
 
     # -------------------------------------------------------------------------------- background
 

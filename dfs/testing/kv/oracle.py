@@ -1,21 +1,19 @@
-"""What registers may and may not do, judged from every write of a schedule: the oracle.
+"""The oracle of the KV simulation, which checks entries against all writes of a schedule.
 
-Each write is a bit in integers used as sets.  A write *saw* what its context had: the writes whose
-values a read returned, what those had seen, and so on; that is its causal past, independent of any
-version vector.  From it follow
+Sets of writes are integers with one bit for each write.  A write *saw* the writes whose values its
+context came from, and all that those saw.  This causal past is independent of any version vector.
 
-    covered     no register that leaves a node has seen a dot whose value it neither holds nor can
-                show superseded: that is what makes a merge drop an acknowledged value
-    unique      a dot names one write for ever, whatever crashed, was restored or came back
-    kept        a value that a quorum of homes acknowledged is there, or was superseded by a write
-                that saw it (with weaker levels, hints and homes that are lost may have had it)
-    fresh       a read that began after a write was acknowledged, or another read answered, knows it
-    dead        a value never comes back once a write that saw it was acknowledged, or a read was
-                answered without it (a put that was resent to a second coordinator may: it is two
-                writes then, which is why resends go to the same one first)
+    covered     An entry that leaves a node has, or has superseded, the value of every dot that it
+                has seen.  Otherwise a merge would drop an acknowledged value.
+    unique      A dot identifies one write for ever, across crashes and restored disks.
+    kept        A value that a quorum of replicas acknowledged is present, or superseded by a write
+                that saw it.  At weaker levels it may be lost with hints or replicas.
+    fresh       A read includes every write that was acknowledged or read before it began.
+    dead        A value never returns after a write that saw it was acknowledged, or after a read
+                was answered without it.  A put that is resent to a second coordinator counts as
+                two writes and may return, which is why a client retries the same coordinator first.
 
-A dot counts from the moment it can be known elsewhere (*exposed*): one that a crash took with it
-before it was sent or durable never was.
+A dot counts from the moment when it is *exposed*, that is, sent or durable.
 """
 
 from collections.abc import Iterable, Sequence
@@ -34,7 +32,7 @@ class KvViolation(AssertionError):
 
 @dataclass(slots=True)
 class RecordedWrite:
-    """A put or delete of a client; resends are the same write."""
+    """A put or delete of a client.  Its retries are the same write."""
 
     number: int
     row: bytes
@@ -51,7 +49,7 @@ class RecordedWrite:
 
 @dataclass(slots=True)
 class Dot:
-    """One minted dot."""
+    """One dot (actor and counter) that a node has issued."""
 
     write: RecordedWrite
     batch: tuple[int, int] = (-1, 0)  # node and number of the batch it was made in
@@ -64,7 +62,7 @@ class Dot:
 
 @dataclass(slots=True)
 class RowHistory:
-    """All that happened to one row."""
+    """All writes and reads of one row."""
 
     dots: dict[tuple[bytes, int], Dot] = field(default_factory=dict)
     writes: dict[int, RecordedWrite] = field(default_factory=dict)
@@ -75,7 +73,7 @@ class RowHistory:
 
 
 class KvOracle:
-    """See the module's docstring."""
+    """The history of all rows, and the checks against it."""
 
     def __init__(self) -> None:
         """Nothing was written."""
@@ -328,7 +326,7 @@ class KvOracle:
 
 @dataclass(frozen=True, slots=True)
 class ReadFloor:
-    """What was known and dead when a read began."""
+    """The writes that were known, and those that were superseded, when a read began."""
 
     known: int
     dead: int

@@ -1,8 +1,8 @@
-"""A process of the register simulation: the real state machines in a shell of events, not tasks.
+"""A process of the KV simulation: the real state machines, driven by events in place of tasks.
 
-The shell carries out what `KvCoordinator`, `KvReplica` and the generators of anti-entropy, hints and
-purging ask for, and decides nothing: requests for the writer (`dfs.testing.kv.writer`), and to
-other nodes, that are answered, lost or given up on; a durable map; recovery after a crash.
+The process carries out the effects of `KvCoordinator`, `KvReplica` and the background protocols,
+and makes no decisions.  It passes requests to its `KvSimWriter` and to other nodes, stores the map,
+and recovers after a crash.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,7 +34,7 @@ LATE = ("sync.push", "hints.deliver")  # what looks at its age itself, and may b
 
 
 class _HintsNow:
-    """The hints as a replica sees them, which does not know what time it is."""
+    """The hint store with the current time filled in, because a replica has no clock."""
 
     def __init__(self, node: "KvSimNode", hints: hintfile.HintStore) -> None:
         self.node = node
@@ -48,7 +48,7 @@ class _HintsNow:
 
 
 class KvRequestServer:
-    """What a crash destroys, and how it serves others; see `dfs.testing.kv.node.KvSimProcess`."""
+    """The volatile state of a node and its request handling; `KvSimProcess` extends it."""
 
     def __init__(self, node: "KvSimNode") -> None:
         """Recover from the disk."""

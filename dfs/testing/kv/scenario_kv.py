@@ -1,9 +1,9 @@
-"""Registers under faults: nothing acknowledged is lost, nothing deleted is back, reads only go on.
+"""The KV store under faults: no acknowledged write is lost, and no deleted value returns.
 
-Each seed plays one schedule of `dfs.testing.kv.simulation`: 3 to 50 nodes, clients with contexts and
-resends, lost and late messages, crashes at any write, stopped nodes, full disks, skewed clocks,
-changes of the map in their phases, old disk states that come back, days that pass.  A mutant that
-takes more luck than that is also played its schedule of `dfs.testing.kv.directed`, with seed 49.
+Each seed plays one schedule of `simulation` on 3 to 50 nodes: lost and late messages, retries,
+crashes at any write, stopped nodes, full disks, skewed clocks, map transitions, restored disks and
+days of virtual time.  A mutant that random schedules rarely expose also gets its schedule from
+`directed`, with seed 49.
 """
 
 from dfs.testing.kv.directed import SCHEDULES

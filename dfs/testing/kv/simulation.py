@@ -1,13 +1,12 @@
-"""Registers under a random scheduler: no tasks, no disks, no clocks, thousands of faults.
+"""The KV store under a random scheduler, without tasks, disks or clocks.
 
-Each `dfs.testing.kv.node.KvSimNode` drives the real coordinator, replica, anti-entropy, hints, purging
-and digests; the map is a chain of real maps whose transitions advance by the real thresholds on
-real reports.  Clients put, delete and get a few keys, resend, and follow contexts; faults of every
-kind (`dfs.testing.kv.faults`) go on meanwhile; then they stop and everything must be equal, durable
-and readable.  What is checked is in `dfs.testing.kv.oracle` and `dfs.testing.kv.checks`, and here:
+Each `KvSimNode` drives the real coordinator, replica, anti-entropy, hints, purging and digests.
+Map transitions advance by the real thresholds.  Clients put, delete and get a few keys while
+`faults` injects failures.  Then the faults stop, and all replicas must become equal, durable and
+readable. `oracle` and `checks` have the invariants, apart from these two:
 
-    answers     every operation that a living coordinator began ends by its deadline
-    converged   without faults all homes come to hold the same bytes
+    answers     Every operation of a live coordinator ends by its deadline.
+    converged   Without faults, all replicas come to hold the same bytes.
 """
 
 from collections.abc import Callable, Iterator
@@ -53,7 +52,7 @@ def small_world() -> Iterator[None]:
 
 
 class KvSimulation:
-    """Nodes, network, clients, operator and weather of one schedule."""
+    """The nodes, network, clients and operator of one schedule."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Choose the weather."""

@@ -1,8 +1,7 @@
-"""A stage for directed schedules: the nodes of the register simulation, without any chance.
+"""The KV simulation without randomness, for the scripted schedules of `directed`.
 
-What random schedules meet too seldom is played step by step here: a perfect network that can be
-cut, messages that are held and released hours later, time that jumps, homes that change when the
-rules allow it.  The nodes, the oracle and its checks are those of `dfs.testing.kv.simulation`.
+A script can partition an otherwise perfect network, hold messages for hours, advance the time and
+move replicas.  The nodes, the oracle and the checks are those of `simulation`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,7 +22,7 @@ from dfs.testing.kv.simulation import KvSimulation, small_world
 
 
 class KvStage(KvSimulation):
-    """One row in the partition of a chain whose homes change most."""
+    """A simulation of one row, in the partition of a chain whose replicas change most."""
 
     def __init__(self, number: int, mutant: str | None = None) -> None:
         """Chain `number`, all nodes up, nothing written."""

@@ -1,9 +1,8 @@
-"""A table in memory with the durability of a disk: batches are visible at once, durable by `sync`.
+"""An in-memory table with the durability of a disk, in place of `dfs.metadata.store.Store`.
 
-Stands for `dfs.metadata.store.Store` in simulations that run without tasks: `get` and `scan` see every
-batch, a crash keeps what was synced and any prefix of what was not, a full disk refuses batches.
-After a failed sync everything is seen as before, and lost at the next crash but for what is written
-again.
+`get` and `scan` see every batch at once.  A crash keeps the synced batches and a random prefix of
+the others, and a full disk refuses batches.  After a failed sync, the batches stay visible, but the
+next crash loses those that were not written again.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -16,7 +15,7 @@ Op = tuple[bytes, bytes | None]  # None: delete
 
 
 class DictStore:
-    """Rows in key order, and how to undo the batches that no sync has covered."""
+    """Rows in key order, with undo records for the unsynced batches."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         """Starts with durable `rows`."""

@@ -1,6 +1,7 @@
-"""The one writer of a simulated node: whatever changes its rows is in line for a batch.
+"""The single writer of a simulated KV node, which groups all changes into batches.
 
-A batch is applied, written and, a while later, durable; a crash may come between any two of these.
+A batch is applied, then written, and durable a while later.  The node may crash between any two
+steps.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,8 +1,8 @@
-"""What a volume's journal must mean: a sequential file system and the checks against it.
+"""A sequential file system model that checks a volume's journal.
 
-`JournalModel` takes the chosen entries of a journal, one after the other, and what clients were told, and
-raises `Violation` when the two cannot both be right: the entries are replayed as operations on a
-model file system, one at a time, and every answer must follow from some state on the way.
+`JournalModel` takes the chosen entries in order, and the replies that clients received.  It replays
+the entries as operations on the model, and raises `Violation` unless every reply follows from one
+of the resulting states.
 """
 
 from collections.abc import Callable, Iterable
@@ -34,7 +34,7 @@ from dfs.volume.items import (
 
 
 class Violation(Exception):
-    """A checker saw something that must never happen."""
+    """A checker has found a violated invariant."""
 
 
 # ------------------------------------------------------------------- a sequential file system
@@ -205,7 +205,7 @@ _OPS: dict[str, Callable[..., Any]] = {
 
 
 class ModelState(State):
-    """A state that effects are applied to."""
+    """A model state to which effects are applied."""
 
     def put(self, key: bytes, value: bytes | None) -> None:
         """See `dfs.volume.effects.EffectTarget`."""
@@ -246,10 +246,10 @@ def check_state(state: State) -> None:
 
 
 class JournalModel:
-    """One volume's chosen journal and everything its clients were told; see the module's docstring.
+    """One volume's chosen entries and all replies to its clients.
 
-    Entry n leads to `states[n]`.  Operations are known by their ids: `submit` says which of them a
-    request carries.  `blind`: effects of entries are not compared with those of the model.
+    Entry n leads to `states[n]`.  `submit` records the IDs of the operations in a request.  With
+    `blind`, the effects of entries are not compared with those of the model.
     """
 
     def __init__(self, genesis: bytes, *, blind: bool = False) -> None:
@@ -366,7 +366,7 @@ def whole(state: State, effect: Effect) -> Effect:
 
 
 class Stepped(Protocol):
-    """A world of a scenario that goes on step by step."""
+    """A simulation that advances one step at a time."""
 
     time: int
 

@@ -1,4 +1,4 @@
-"""Home cores that break one rule each: what the checkers of `scenario_home` must find."""
+"""Mutants of `LeaderCore` that each break one rule, for `scenario_home`."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Homes that break one rule of the delegation each: what `scenario_delegation` must find."""
+"""Mutants of the leader that each break one rule of the write lease, for `scenario_delegation`."""
 
 from typing import Any
 

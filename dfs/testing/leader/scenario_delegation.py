@@ -1,17 +1,15 @@
-"""Random schedules for the delegation: the schedules of `scenario_home` with holders among them.
+"""Write leases under random schedules: `scenario_home` with lease holders among the clients.
 
-Clients fall silent, ask for the delegation, answer operations from their own view while they have
-it, commit behind, return it when they are told to, stop, crash.  Homes run the real `LeaderCore` and
-the real rules of `dfs.metadata.leader.write_lease`; how they wait and who asks when is modelled here.
-Every client and home has a clock that runs up to 5 % fast or slow.
+Clients acquire the lease, answer operations from their own view, commit in the background, return
+the lease on a recall, pause and crash.  Leaders run the real `LeaderCore` and the real lease rules;
+only their waiting is modelled.  Every clock runs up to 5 % fast or slow.  In addition to the checks
+of `scenario_home`:
 
-Checked besides what `scenario_home` checks: whoever answers from its view under a delegation has
-it, by the chosen journal, at that moment, and nobody else answers from a view that was confirmed
-lately; no answer about now leaves out what a holder acknowledged before it was asked for; entries
-under a delegation are its holder's, under its present epoch; what a holder acknowledged gets into
-the journal in order, so that what is lost is a suffix.
-
-The model and what is checked of it are read as one, which makes the module longer than most.
+  - A client that answers under a lease holds it in the chosen journal, and no other client
+    answers from a recently confirmed view at that time.
+  - A linearizable read includes all that a holder acknowledged before the read began.
+  - Entries under a lease come from its holder and have its current epoch.
+  - A holder's acknowledged operations reach the journal in order, so only a suffix can be lost.
 """
 
 from random import Random
@@ -40,7 +38,7 @@ FRESH = 10.0  # seconds after it asked that a view answers; more than clients ha
 
 
 class ModelLeaseHolder(ModelClient):
-    """A client that may have the delegation."""
+    """A client that may hold the write lease."""
 
     def restart(self) -> None:
         """Crash and start again: what was not committed is gone."""
@@ -60,7 +58,7 @@ class ModelLeaseHolder(ModelClient):
 
 
 class LeaseWorld(LeaderWorld):
-    """One schedule; see the module's docstring."""
+    """One schedule with write leases."""
 
     client_type: type[ModelClient] = ModelLeaseHolder
     take_overs = 0.0003

@@ -1,10 +1,9 @@
-"""Random schedules for exclusive sessions: those of `scenario_delegation`, with modes.
+"""Exclusive sessions under random schedules: `scenario_delegation` with exclusive opens.
 
-Some clients open exclusively.  A home refuses an open that others are in the way of, and closes
-those if all of them are silent, as `VolumeService` does.
-
-Checked besides what `scenario_delegation` checks: by the chosen journal an exclusive session is the
-only one that writes; who makes way was answered nothing for as long as it could rely on an answer.
+The leader refuses an open that conflicts with other sessions.  It closes those sessions if all are
+unresponsive, as `VolumeService` does.  The additional checks are that an exclusive session is the
+only writer in the chosen journal, and that a session is closed only after its last reply has
+expired.
 """
 
 from random import Random
@@ -75,7 +74,7 @@ CORES: dict[str, type[LeaderCore]] = {
 
 
 class ExclusionWorld(LeaseWorld):
-    """One schedule; see the module's docstring."""
+    """One schedule with exclusive sessions."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Everything is drawn from `seed`."""

@@ -1,15 +1,13 @@
-"""Random schedules for the home's state machine: three homes, four clients, one model journal.
+"""The leader's state machine under random schedules, with three replicas and four clients.
 
-The real `dfs.metadata.leader.core.LeaderCore` runs under everything that can go wrong around it: take-overs
-at any moment, an owner that does not know yet that it lost the ballot, a batch in flight that
-survives or not, messages that are lost, late, doubled or reordered, clients that stop, crash,
-resend.  The journal is a model (a list, a promised ballot, one accepted entry that may still win),
-so a schedule of thousands of steps takes milliseconds.
+The real `LeaderCore` meets failovers at any moment, a deposed leader that has not noticed yet, and
+batches in flight that may or may not survive.  Messages are lost, late, duplicated and reordered,
+and clients pause, crash and retry.  The journal is a model (a list, a promised ballot and one
+accepted entry), so thousands of steps take milliseconds.
 
-Each chosen entry is replayed against a sequential file system, so the checkers find: histories
-that are not serializable, answers out of real-time order, operations applied twice, effects of
-operations that were answered an error or `Conflict`, stale answers, stale watches, sessions ended
-for nothing.
+Each chosen entry is replayed on a sequential file system.  This detects histories that are not
+serializable, replies out of real-time order, operations applied twice, effects of rejected
+operations, stale replies and watches, and sessions that were closed without a reason.
 """
 
 from random import Random
@@ -61,7 +59,7 @@ MUTANTS = {
 
 
 class ModelReplica:
-    """One home: its core while it believes that it owns the ballot, and confirms under way."""
+    """One replica: its core while it believes that it leads, and its pending confirmations."""
 
     def __init__(self) -> None:
         """A home that owns nothing."""
@@ -72,7 +70,7 @@ class ModelReplica:
 
 
 class ModelClient:
-    """One client: a session, its request under way and the operations behind it."""
+    """One client: its session, its request in flight and its queued operations."""
 
     def __init__(self, number: int) -> None:
         """A client without a session."""

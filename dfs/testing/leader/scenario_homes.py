@@ -1,13 +1,12 @@
-"""Whole metadata nodes under faults: real homes, journals, stores on simulated network and disks.
+"""Whole metadata nodes under faults, with real leaders, journals and stores.
 
-Three nodes serve one volume to four clients while messages are lost, doubled, late and reordered,
-links are cut in one or both directions and nodes lose power.  An observer at every journal feeds
-what is chosen to the `JournalModel` of `homemodel`; clients run operations on the model's states, commit
-them like real clients do, and report every answer to the ledger.  At the end everything heals, all
-operations have to come to an end, and all replicas have to agree.
+Three nodes serve one volume to four clients.  Messages are lost, duplicated, late and reordered,
+links fail in one or both directions, and nodes lose power.  `JournalModel` checks every chosen
+entry and every reply.  After the faults end, all operations must finish and all replicas must
+agree.
 
-`scenario_home` runs the same state machine a hundred times faster but without the I/O around it;
-here the mutants break that I/O.
+`scenario_home` runs the same state machine a hundred times faster, but without the I/O around it.
+The mutants here break that I/O.
 """
 
 import contextlib
@@ -134,7 +133,7 @@ def _apply_mutant(mutant: str | None) -> None:
 
 
 class _Client:
-    """One client: a session, its operations one request at a time, a watch beside them."""
+    """One client: a session that sends one request at a time, and its watch."""
 
     def __init__(self, run: "_Run", number: int) -> None:
         self.run = run

@@ -1,16 +1,16 @@
-"""Holders that sync and die: what witnesses have taken is in every later state of the volume.
+"""Lease holders sync and die: every later state of the volume has what the witnesses stored.
 
-Each of two volumes has one writer after the other.  It gets the delegation, changes items in bursts
-and syncs; then it dies, is cut off, or is succeeded or closed while it goes on.  An operator keeps
-states and changes the members.  Nodes lose power, alone or all at once, links are cut and messages
-lost.  Rings are small, so that they are written round often.  Each operation leaves its name in the
-volume, so the journal tells whose state it holds:
+Each of two volumes has a series of writers.  A writer acquires the lease, changes items in bursts
+and syncs.  Then it dies, is partitioned, or is replaced or closed while it still runs.  An operator
+creates restore points and changes the members.  Nodes lose power, singly or all at once, links fail
+and messages are lost.  The intent rings are small, so they wrap often.  Each operation writes its
+name into the volume, so the journal shows whose state it holds.
 
-    I1  in the end, though nobody opens the volume, it has all that each session had synced
-    I2  after each entry the volume is as a writer had it after one of its operations
-    I3  a state that is kept has all that was synced when it was asked for
-    I4  a holder reads what it has written
-    I5  in the end no witness holds anything
+    I1  In the end the volume has all that each session synced, even if no client opens it.
+    I2  After each entry, the volume equals a writer's state after one of its operations.
+    I3  A restore point has all that was synced when it was requested.
+    I4  A holder reads its own writes.
+    I5  In the end no witness stores any intent.
 """
 
 import contextlib
@@ -75,7 +75,7 @@ State = dict[bytes, bytes]
 
 
 class _Lineage(SessionRecovery):
-    """Remembers the nonce of the session, for an heir."""
+    """Remembers the session's nonce for a successor."""
 
     nonce = b""
 
@@ -84,7 +84,7 @@ class _Lineage(SessionRecovery):
 
 
 class VolumeWriters:
-    """The writers of one volume, and what they saw."""
+    """The writers of one volume and their observations."""
 
     def __init__(self, run: "IntentsRun", volume: bytes) -> None:
         """Nobody has written."""

@@ -1,10 +1,9 @@
-"""Random schedules for rollbacks: those of `scenario_exclusion`, in which volumes go back in time.
+"""Rollbacks under random schedules: `scenario_exclusion` with volumes that go back in time.
 
-Now and then some session asks for the tree of an older state.  The model of the volume then *is*
-that state, and whatever is committed later must follow from it: a transaction that read before the
-rollback and is let through afterwards is found, as is what was acknowledged under a delegation.
-
-Checked besides: by the chosen journal only an exclusive session that is alone rolls back.
+A session occasionally rolls the volume back.  The model then takes that older state, and every
+later commit must follow from it.  This detects a transaction, or a change under a write lease, that
+began before the rollback and commits after it.  The scenario also checks that only an exclusive
+session without other sessions rolls back.
 """
 
 from typing import Any
@@ -28,7 +27,7 @@ MUTANTS = {
 
 
 class _Broken(LeaderCore):
-    """Rolls back whenever `_may` says so."""
+    """A mutant that rolls back whenever `_may` allows it."""
 
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         session = self.sessions.get(request.sid) if isinstance(request, Rollback) else None
@@ -68,7 +67,7 @@ CORES: dict[str, type[LeaderCore]] = {
 
 
 class RollbackWorld(ExclusionWorld):
-    """One schedule; see the module's docstring."""
+    """One schedule with rollbacks."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Everything is drawn from `seed`."""

@@ -1,9 +1,8 @@
-"""Random schedules for transactions that depend on the round: `scenario_home` and MARKs.
+"""Transactions that depend on the GC cycle: `scenario_home` with MARK entries.
 
-In the model the round is an item of the volume's state, which each MARK changes.  Some operations
-create a name only if the round is still the one that their client knew when it began, as whoever
-lists a tree in the system volume does (`dfs.client.snapshots`).  A home that lets one through after
-the next round has begun is found by the replay of the journal.
+In the model, the cycle is an item of the volume that each MARK changes.  Some operations create a
+name only if the cycle has not changed since they began, as `dfs.client.snapshots` does.  The replay
+of the journal detects a leader that accepts such an operation in a later cycle.
 """
 
 from typing import Any
@@ -44,7 +43,7 @@ CORES: dict[str, type[LeaderCore]] = {"unread": _Unread, "taken_over": _TakenOve
 
 
 class GcCycleWorld(LeaderWorld):
-    """One schedule; see the module's docstring."""
+    """One schedule with GC cycles."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         """Everything is drawn from `seed`."""

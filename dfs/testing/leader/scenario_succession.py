@@ -1,12 +1,13 @@
-"""Random schedules for sessions that succeed others: those of `scenario_exclusion`, with crashes.
+"""Session recovery under random schedules: `scenario_exclusion` with frequent client crashes.
 
-Clients crash often, most of them with a request on its way, and start again at once.  They name the
-sessions that they had, and the home ends those without waiting for their silence.
+Most clients crash with a request in flight, and restart at once.  They name their previous
+sessions, which the leader closes without waiting for a timeout.  In addition to the checks of
+`scenario_exclusion`:
 
-Checked besides what `scenario_exclusion` checks: nobody but its successor opens beside an exclusive
-session or the holder of the delegation; no session is told to two processes, since inode numbers
-are made of its id; once the successor is told anything, nothing of the dead process gets into the
-journal; and what it is told of the last request of that one is what the journal says.
+  - Only its successor opens a session beside an exclusive session or a lease holder.
+  - No two processes get the same session ID, because inode numbers derive from it.
+  - After the first reply to the successor, nothing from the dead process enters the journal.
+  - The reported outcome of the dead process's last request matches the journal.
 """
 
 from typing import Any
@@ -101,7 +102,7 @@ class ModelSuccessor(ModelLeaseHolder):
 
 
 class SuccessionWorld(ExclusionWorld):
-    """One schedule; see the module's docstring."""
+    """One schedule with session recovery."""
 
     client_type: type[ModelClient] = ModelSuccessor
 

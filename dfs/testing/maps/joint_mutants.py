@@ -1,4 +1,4 @@
-"""Transitions with one rule broken each: what proves that the traces can see such a fault."""
+"""Mutants of a map transition that each break one rule."""
 
 from collections.abc import Callable, Sequence
 

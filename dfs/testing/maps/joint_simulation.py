@@ -1,14 +1,13 @@
-"""Random traces of one partition whose homes move, over the real map and the real thresholds.
+"""Random traces of one partition whose replicas move, with the real map and thresholds.
 
-One register (its value a growing number, so that a merge is the maximum) and one journal live
-through the four epochs of a transition.  Clients know any epoch up to the present one; requests,
-pushes and reports are lost or come late; a member of A may die.  After every step a quorum of the
-homes that the present map reads from must contain every acknowledged write: not "some read saw it"
-but "no read could miss it".
+One KV entry and one journal pass through the four epochs of a transition from replica set A to B.
+The entry's value is a growing number, so a merge takes the maximum.  Clients know any epoch up to
+the current one.  Requests, pushes and reports are lost or late, and a member of A may die.  After
+every step, every possible read quorum of the current map must contain every acknowledged write.
 
-Of the journal only its configs are modelled: who knows which version, and who holds it with
-everything before.  It may be born during the transition, and new homes may have a replica left
-over from an older config.
+Only the journal's configurations are modelled: which node knows which version, and which has all
+entries before it.  The journal may be created during the transition, and a new replica may have
+leftovers of an older configuration.
 """
 
 from collections import Counter
@@ -38,7 +37,7 @@ _ALL = bitmap(range(PARTITIONS))
 
 @dataclass(frozen=True, slots=True)
 class TransitionShape:
-    """Members before and after, and the quorums."""
+    """The members before and after the transition, and the quorums."""
 
     old: Row
     new: Row
@@ -98,7 +97,7 @@ class _Op:
 
 @dataclass(slots=True)
 class _Replica:
-    """A node: its map, its register, what it pushed, and what it knows of the journal."""
+    """A node: its map, its KV entry, its pushes and its knowledge of the journal."""
 
     epoch: int = 0
     value: int = 0

@@ -1,9 +1,9 @@
-"""Days in the life of a cluster whose nodes come and go: who is taken for lost, and who is not.
+"""Nodes fail and return over two days: only those that are really down are marked out.
 
-The rules of `dfs.cluster.mark_out` over real maps and a clock that only counts.  A seed makes the
-troubles of two days, one after the other: a node dies or is started again, flaps for half a day, a
-voter alone is wrong about somebody, a third of the nodes or a zone loses power or is cut off.  Each
-change is judged by what really happened; after a day of peace all must be as it was.
+The rules of `dfs.cluster.mark_out` run on real maps with a virtual clock.  A node dies, restarts,
+or flaps for half a day.  A single voter wrongly considers a node down.  A zone, or a third of the
+nodes, loses power or is partitioned.  Each map change is checked against what really happened, and
+after a day without faults the original placement must be back.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -103,7 +103,7 @@ MUTANTS = {name: words for name, (words, _) in BROKEN.items()} | {
 
 
 class AbsenceWorld:
-    """The nodes as they are, as voters see them, and the map."""
+    """The true state of the nodes, the voters' views of them, and the map."""
 
     def __init__(
         self, random: Random, count: int, rules: MarkOutRules, past: type[OutageHistory]

@@ -1,7 +1,7 @@
-"""Homes of one partition move, by the real map and the real thresholds: no quorum misses a write.
+"""The replicas of one partition move, and no read quorum misses a write.
 
-A seed plays one trace of `dfs.testing.maps.joint_simulation` in every shape: homes that are disjoint or
-overlap, N of 3, 4 and 5, W = N, R = N.
+A seed plays one trace of `joint_simulation` in every shape: disjoint and overlapping replica sets,
+N of 3, 4 and 5, W = N, and R = N.
 """
 
 from random import Random

@@ -1,13 +1,13 @@
-"""Maps that change under load: metadata nodes are added, removed and replaced while volumes commit.
+"""Metadata nodes are added, removed and replaced while volumes commit.
 
-Three nodes serve volumes and blobs to clients; an operator adds a node, removes one, replaces one
-or two at once, through `map.propose`, while messages are lost, links are cut, nodes lose power, are
-started on old copies of their directories, and are shown maps that contradict theirs.  A second
-operator races the first.  Nodes that were removed are switched off and their disks thrown away at
-once.  Checked all along: one map per epoch, one entry per sequence number of each journal, at the
-moment it is chosen, and every acknowledged commit among them.  At the
-end, when all is healed: every transition has come to an end, all nodes have the newest map, every
-journal is at the homes that the map names, and all that was acknowledged is there.
+Three nodes serve volumes and blobs while two operators compete to change the members through
+`map.propose`.  Messages are lost and links fail.  Nodes lose power, restart on old copies of their
+directories, and receive maps that contradict their own.  A removed node loses its disk at once.
+
+Throughout, each epoch has one map, each journal position has one entry, and every acknowledged
+commit is among these entries.  After the faults end, every transition finishes, all nodes have the
+newest map, every journal is on the replicas that the map names, and all acknowledged data is
+present.
 """
 
 import contextlib
@@ -86,7 +86,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
 
 
 class LoadRun(Protocol):
-    """What a client needs of a run."""
+    """The part of a run that a `LoadClient` uses."""
 
     random: Random
     network: SimNetwork
@@ -94,7 +94,7 @@ class LoadRun(Protocol):
 
 
 class LoadClient:
-    """Commits numbered entries and puts blobs; remembers what was acknowledged."""
+    """Commits numbered entries, stores blobs, and records what was acknowledged."""
 
     pace = 0.3  # seconds between commits at most
 

@@ -1,11 +1,13 @@
 """Forced recovery: two metadata nodes are lost under load, and the cluster goes on without them.
 
-Of three nodes one survives, or three of five.  The lost nodes either crash, or are only cut off and
-go on committing together.  The survivor that gets the recovered map loses power while it carries
-the recovery out.  Later both lost nodes return at once.  The cluster grows back to three copies and
-then loses that survivor.  Checked: every acknowledged commit, blob and register that a survivor
-held is still there at the end, as is everything written since; the lost nodes learn that they are
-banned and change nothing; and the replicas of each journal agree.
+One of three nodes survives, or three of five.  The lost nodes either crash, or are partitioned and
+keep committing together.  The survivor that receives the recovered map loses power during the
+recovery. Later, both lost nodes return at once.  The cluster grows back to three replicas and then
+loses that survivor.
+
+In the end, every acknowledged commit, blob and KV entry that a survivor had is present, as is all
+that was written later.  The lost nodes have learned that they are banned and have changed nothing.
+The replicas of each journal agree.
 """
 
 import contextlib
@@ -45,7 +47,7 @@ _RULES: dict[str, tuple[type, str]] = {
 
 
 class _SplitCluster(MapCluster):
-    """Records every entry that is chosen: here two sides may choose different ones."""
+    """Records every chosen entry, because the two sides may choose different ones."""
 
     def observe_entry(self, volume: bytes, seq: int, payload: bytes) -> None:
         chosen = self.entries.setdefault(volume, {})

@@ -1,10 +1,10 @@
-"""Nodes that stay away, under load: whole metadata nodes make up for them and take them in again.
+"""Whole metadata nodes under load mark a node out while it is down, and in when it returns.
 
-Five nodes serve volumes and blobs while messages are lost.  One after the other a node loses power
-for long, two are cut off for long, and one is started again at once.  Checked at each map: who goes
-out was away for the time that is set.  Then: others take over in time, from one node only, and who
-is back is home of what it was home of.  At the end all that was acknowledged is there, as in
-`dfs.testing.maps.scenario_maps`, whose load and checks these are.
+Five nodes serve volumes and blobs while messages are lost.  In sequence, one node loses power for a
+long time, two are partitioned for a long time, and one restarts at once.  A node may be marked out
+only after it was down for the configured time.  Other nodes must take over in time, and only from
+that node, and a node that returns must regain its partitions.  The load and the final checks are
+those of `scenario_maps`.
 """
 
 import contextlib
@@ -60,7 +60,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
 
 
 class SlowLoadClient(scenario_maps.LoadClient):
-    """One that leaves time for minutes."""
+    """A client with long pauses, so that a run can cover minutes."""
 
     pace = 5.0
 

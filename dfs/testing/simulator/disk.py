@@ -1,25 +1,23 @@
-"""A simulated disk that forgets what nobody synced: `dfs.env.Disk` in memory, from one seed.
+"""A simulated `dfs.env.Disk` that loses unsynced data in a crash, determined by a seed.
 
-Each file remembers its durable bytes and the writes since the last sync; the name space remembers
-its durable form and the operations since.  `crash()` is a power loss: of the unsynced writes a
-prefix or a random subset survives, the last of them perhaps torn at a random byte; lost writes
-below surviving ones read as zeros.  Unsynced names survive in order up to a random point, or as a
-random subset.  The instance stands for the medium: after a crash, open files again on it.
+Each file has its durable bytes and the writes since the last sync; the directory tree likewise.
+`crash()` is a power loss.  A prefix or a random subset of the unsynced writes survives, and the
+last one may be torn at any byte.  Lost writes below surviving ones read as zeros.  A prefix or a
+random subset of the unsynced directory operations survives.  The instance represents the medium, so
+a test reopens its files on the same instance.
 
-A sync that fails does what the kernel does (Rebello et al., ATC 2020): some of the writes are on
-the medium, the others are not, and yet their pages are clean: they read back as new until memory is
-needed, no later sync writes them, and a power loss shows what was there before.  Who writes to a
-page again has all of it written, if the medium had some of it before; else the file system takes
-its block for written, and a power loss shows zeros whatever was synced to it (ext4 does that).
-`write_again` mends both.  Names are lost in the same way, a directory being one page.
+A failed sync behaves as in Linux (Rebello et al., ATC 2020).  Only some writes reach the medium,
+but all their pages are marked clean.  They read back as new until they are evicted, no later sync
+writes them, and a power loss reveals the old data.  Writing to such a page again persists all of
+it, if its block was on the medium before.  Otherwise the block reads as zeros after a power loss,
+even after a successful sync, as on ext4.  `write_again` repairs both cases.  A directory counts as
+one page and loses names in the same way.
 
-`kill()` ends the process only: whatever the kernel has stays, but for some of those clean pages.
+`kill()` ends only the process: the page cache stays, apart from some of those clean pages.  After a
+crash or a kill, pending calls of `run` never return and files that were open refuse every call.
 
-A process that died does nothing more: work that was under way in `run` at the crash never returns,
-and files opened before it refuse everything.
-
-Faults: `capacity` and `full` (ENOSPC), `fail_next` and `fail_sync` (EIO), `flip` (a bit of the
-medium).
+`capacity` and `full` inject ENOSPC, `fail_next` and `fail_sync` inject EIO, and `flip` corrupts a
+bit.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,7 +41,7 @@ _Cut = tuple[int, None]  # size after a truncate
 
 
 class _Inode:
-    """One file's content: as processes see it, and as a power loss leaves it."""
+    """One file's content, both as processes see it and as it would survive a power loss."""
 
     __slots__ = ("data", "durable", "hidden", "holes", "pending", "stale")
 
@@ -266,7 +264,7 @@ _Change = tuple[str, str, _Inode | None]  # name lost, name made, file
 
 
 class SimDisk:
-    """A data directory on a simulated medium; see `dfs.env.Disk` and the module's docstring."""
+    """A data directory on a simulated medium; see `dfs.env.Disk`."""
 
     _count = 0
     quick = False  # whether a sync may run inline, then without a delay

@@ -1,4 +1,4 @@
-"""`SimHost`: what a simulated metadata node keeps over crashes, and its present run."""
+"""The base class of simulated machines that run a metadata node."""
 
 from random import Random
 from typing import TYPE_CHECKING, Protocol
@@ -30,7 +30,7 @@ def ended_by_disk(error: BaseException) -> bool:
 
 
 class SimHost:
-    """A disk, and the node that runs on it while there is one; subclasses start it."""
+    """A disk that outlives crashes, and the node that runs on it.  Subclasses start the node."""
 
     def __init__(self, around: HostEnvironment, number: int) -> None:
         """An empty disk; not started."""

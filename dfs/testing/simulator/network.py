@@ -1,21 +1,20 @@
-"""An in-process network with faults, deterministic from one `Random`.
+"""An in-process network with faults, determined by one `Random`.
 
-`SimNetwork` hands out `SimEndpoint`s that implement `dfs.env.Endpoint`.  Everything they exchange
-is encoded with `dfs.base.codec` and decoded again, so only real wire types pass.  Faults are knobs that
-a test may turn at any time:
+`SimNetwork` creates `SimEndpoint`s, which implement `dfs.env.Endpoint`.  Messages pass through
+`dfs.base.codec`, so only wire types work.  A test may change these settings at any time:
 
-    delay = (low, high)   seconds a message travels, uniform; messages of a pair keep their order
+    delay = (low, high)   uniform latency in seconds; messages between two endpoints stay in order
     reorder               probability that a message is overtaken (up to 10 x high later)
-    drop                  probability that a request, reply or cast is lost: nobody is told
-    duplicate             probability that it arrives twice; a handler may run twice for one call
-    reset                 probability that a caller learns of a crashed peer at once (`Unreachable`)
-                          rather than by its deadline
-    block, partition      directed cuts by endpoint name; they swallow what is in flight as well
-    processors            endpoint name -> the `Processor` whose time each of its messages takes
+    drop                  probability that a request, reply or cast is silently lost
+    duplicate             probability that a message arrives twice, so that a handler runs twice
+    reset                 probability that a call to a crashed peer fails at once (`Unreachable`)
+                          rather than at its deadline
+    block, partition      one-way partitions by endpoint name, which also drop messages in flight
+    processors            endpoint name -> the `Processor` that each of its messages occupies
 
-Closing an endpoint is a crash: whatever travels to or from it is lost, its handlers are cancelled.
-The same name may then be given to a new endpoint: a restart.  A message to an address where nobody
-serves is refused (`Unreachable`), as by a kernel without a listener.
+Closing an endpoint simulates a crash: its messages are lost and its handlers are cancelled.  A new
+endpoint with the same name simulates a restart.  A message to an address without a listener fails
+with `Unreachable`.
 """
 
 import inspect
@@ -242,7 +241,7 @@ def _unknown(context: RequestContext, args: tuple[Any, ...], data: memoryview) -
 
 
 class _Pending:
-    """A request that waits for its answer."""
+    """A request that waits for its reply."""
 
     __slots__ = ("address", "method", "on_reply", "target", "timer")
 

@@ -1,4 +1,4 @@
-"""Background processes of the simulator: inline, after a virtual delay."""
+"""Simulated job processes, which run inline after a virtual delay."""
 
 import importlib
 import inspect

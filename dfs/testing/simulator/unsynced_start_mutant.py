@@ -1,4 +1,4 @@
-"""The mutant of all logs: a start syncs what it found, although another process wrote it."""
+"""A mutant of every log: at start-up it only syncs what it found, and does not rewrite it."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

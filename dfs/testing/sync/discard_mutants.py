@@ -1,4 +1,4 @@
-"""Broken discarders, each without one of the rules that keep data alive; a test must see each."""
+"""Mutants of the `discard` worker, each without one of the rules that prevent data loss."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,7 @@ from dfs.metadata.sync.discard import Discard
 
 
 class DuringTransitions(Discard):
-    """Discards while homes are moving: what old homes still have to push, or reads still need."""
+    """Discards data during a transition, although pushes or reads still need it."""
 
     def rule_complete(self, cluster: ClusterMap) -> bool:
         """Always."""
@@ -19,7 +19,7 @@ class DuringTransitions(Discard):
 
 
 class OneHomeLacksIt(Discard):
-    """Discards blobs that most homes hold."""
+    """Discards a blob as soon as most of its replicas have it."""
 
     def rule_everywhere(self, held: Sequence[bool]) -> bool:
         """All but one are enough."""

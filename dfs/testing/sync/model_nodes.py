@@ -1,8 +1,8 @@
-"""Nodes of dicts that run the real background protocols of the metadata KV, one effect at a time.
+"""In-memory nodes that run the real background protocols of the KV store, one effect at a time.
 
-A `SyncNode` has the real replica of registers, digests, anti-entropy, hints and purging over a dict
-and carries out the effects of `dfs.metadata.sync.steps`.  Who drives it decides about time, order and
-faults: `run` goes straight through, `dfs.testing.sync.scenario_sync` does not.
+A `SyncNode` has the real replica, digests, anti-entropy, hints and purging on a dict, and carries
+out the effects of `dfs.metadata.sync.steps`.  Its caller decides on time, order and faults: `run`
+executes a protocol without interruption, and `scenario_sync` interleaves protocols.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -37,7 +37,7 @@ Loss = tuple[bytes, bytes, str]
 
 
 class Rows:
-    """An ordered dict of bytes that satisfies `dfs.metadata.digests.OrderedRows`; ranges can be lost."""
+    """An ordered dict that implements `dfs.metadata.digests.OrderedRows` and can lose ranges."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
         """Start with a copy of `rows`."""
@@ -109,7 +109,7 @@ def is_tombstone(register: bytes) -> bool:
 
 
 class SyncNode:
-    """One node's registers and background protocols."""
+    """One node's KV entries and background protocols."""
 
     digests_class: type[PartitionDigests] = PartitionDigests
     registers_class: type[KvReplica] = KvReplica

@@ -1,10 +1,9 @@
-"""Random traces of the background protocols over days: does a deleted register ever come back?
+"""The KV store's background protocols over days: a deleted entry must never return.
 
-Four nodes of dicts, one partition that moves from node 1 to node 4, and every kind of delay: nodes
-sleep for hours, messages of hints and pushes arrive a day late, homes change in the middle of it.
-Each seed ends in peace: everything is exchanged, everything due is purged.  Then no register may
-show a value that was deleted or superseded, no acknowledged value may be missing, and equal copies
-must have equal digests.
+Four in-memory nodes share one partition, which moves from node 1 to node 4.  Nodes sleep for hours,
+hints and pushes arrive a day late, and the replicas change in between.  Each run ends with a full
+exchange and purge.  Then no entry may show a deleted or superseded value, no acknowledged value may
+be missing, and equal replicas must have equal digests.
 """
 
 from collections.abc import Sequence
@@ -37,7 +36,7 @@ MUTANTS = {
 
 
 class SyncViolation(Exception):
-    """A promise was broken."""
+    """An invariant does not hold."""
 
 
 class _NotAll(Tombstones):
@@ -119,7 +118,7 @@ def _partition() -> int:
 
 
 class SyncTrace:
-    """One seed."""
+    """One run of a seed."""
 
     def __init__(self, seed: int, mutant: str = "") -> None:
         """Nothing has happened."""
