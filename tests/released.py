@@ -10,6 +10,7 @@ today's code against them.  To record a release, run this script on a checkout o
 | `command dfs volume create` | the command exists |
 | `flag dfs volume create --json` | it takes this flag |
 | `json volume list: [].name string` | its JSON output has this field, of this type |
+| `module dfs.codec pack unpack` | the module imports, and has these functions and classes |
 | `python dfs.errors FsError` | the name can be imported |
 | `python dfs.client.paths resolve async(fs, path, *, follow=)` | it can be called in this way |
 | `error FsError 30 DfsError` | the error class has this wire code and this base class |
@@ -144,6 +145,28 @@ def _fields(value, path):
         yield f"{path} {kind}"
 
 
+def module_lines(root):
+    """Every module of the product, with its functions and classes."""
+    for top in ("dfs", *PROGRAMS):
+        for file in sorted((root / top).rglob("*.py")):
+            parts = file.relative_to(root).with_suffix("").parts
+            if "launchers" not in parts:
+                name = ".".join(parts if top == "dfs" else ("dfs", *parts))
+                defined = (getattr(node, "name", "_") for node in ast.parse(file.read_text()).body)
+                public = sorted({each for each in defined if each[0] != "_"})
+                yield " ".join(["module", name.removesuffix(".__init__"), *public])
+
+
+def missing_names(line):
+    """The dotted names of a `module` line that do not import today."""
+    _, name, *names = line.split()
+    try:
+        module = importlib.import_module(name)
+    except ModuleNotFoundError:
+        return {name}
+    return {f"{name}.{each}" for each in names if not hasattr(module, each)}
+
+
 def python_lines(root):
     """Public modules in full; of the other modules of `dfs.client`, functions and classes."""
     files = [root / "dfs" / f"{name}.py" for name in ("__init__", "blocking", "errors")]
@@ -269,7 +292,8 @@ def main(checkout, base_port="19700"):
         finally:
             run("cluster", "down", "--dir", "cluster")
         fields -= {field.rpartition(" ")[0] for field in fields}  # implied by the typed line
-        print(*sorted({*command_lines(), *fields, *python_lines(root)}), sep="\n")
+        lines = {*command_lines(), *fields, *module_lines(root), *python_lines(root)}
+        print(*sorted(lines), sep="\n")
 
 
 if __name__ == "__main__":
