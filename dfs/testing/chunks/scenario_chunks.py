@@ -1,12 +1,12 @@
 """Chunkservers and writers under power loss, torn writes, full disks and bit rot.
 
-    C1a  After all servers lose power at once, each chunk whose `sync` was acknowledged has W
-         verified replicas, not counting those that the scenario damaged itself.
-    C1b  After the faults end, each such chunk is verified on as many servers as its replication
-         factor demands, unless its only replica was damaged.
-    C3   A read returns the correct bytes or an error.
-    C4   A server that acknowledged a deletion no longer has the chunk.  If compaction has dropped
-         the deletion record, the chunk may return once, and the next deletion removes it for good.
+C1a  After all servers lose power at once, each chunk whose `sync` was acknowledged has W
+     verified replicas, not counting those that the scenario damaged itself.
+C1b  After the faults end, each such chunk is verified on as many servers as its replication
+     factor demands, unless its only replica was damaged.
+C3   A read returns the correct bytes or an error.
+C4   A server that acknowledged a deletion no longer has the chunk.  If compaction has dropped
+     the deletion record, the chunk may return once, and the next deletion removes it for good.
 """
 
 from contextlib import suppress
