@@ -16,7 +16,6 @@ class FakeChunkStore:
     """All chunks of the fake cluster, with switches that inject failures."""
 
     def __init__(self) -> None:
-        """No chunks."""
         self.stored: dict[bytes, bytes] = {}
         self.durable: set[bytes] = set()
         self.clock: Clock = SystemClock()
@@ -32,7 +31,6 @@ class FakeChunks:
     """A replacement for `dfs.client.chunks.client.ChunkClient` that stores chunks in a dict."""
 
     def __init__(self, store: FakeChunkStore) -> None:
-        """One client of the store."""
         self.store = store
         self.encrypts = False
         self._mine: set[bytes] = set()

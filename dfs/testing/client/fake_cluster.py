@@ -87,7 +87,6 @@ class FakeBlobs:
     """A `BlobClient` that stores blobs in a dict."""
 
     def __init__(self) -> None:
-        """No blobs."""
         self.stored: dict[bytes, bytes] = {}
         self.gets = 0
 
@@ -425,7 +424,6 @@ class FakeRpc:
     """
 
     def __init__(self, home: FakeLeader, name: str, random: Random | None = None) -> None:
-        """A perfect network until a knob is turned."""
         self.home = home
         self.name = name
         self.random = random or Random(name)

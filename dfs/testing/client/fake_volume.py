@@ -25,7 +25,6 @@ class FakeVolume:
     """One volume: its journal as a list, its sessions and its lease holder."""
 
     def __init__(self, params: dict[str, Any], genesis: bytes, *, system: bool) -> None:
-        """A volume that was just created."""
         self.params = params
         self.system = system
         self.log: list[bytes] = [genesis]  # entry of seq n at index n - 1

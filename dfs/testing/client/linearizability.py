@@ -60,7 +60,6 @@ class RecordedCall:
         return math.inf if self.result is UNKNOWN else self.returned
 
     def __str__(self) -> str:
-        """For people."""
         result = "?" if self.result is UNKNOWN else self.result
         lost = ", may be lost" if self.volatile else ""
         return (

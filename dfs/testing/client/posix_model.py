@@ -20,7 +20,6 @@ class ModelInode:
     """One inode."""
 
     def __init__(self, kind: int, mode: int, uid: int = 0, gid: int = 0) -> None:
-        """Without a name yet."""
         self.kind = kind
         self.mode = mode
         self.uid = uid
@@ -51,7 +50,6 @@ class PosixModel:
     """The directory tree and the operations on it."""
 
     def __init__(self) -> None:
-        """An empty root directory."""
         self.root = ModelInode(DIR, 0o755)
         self.root.parent = self.root
 

@@ -100,7 +100,6 @@ class LockingProgram:
     def __init__(
         self, fs: FileSystem, name: str, owner: int, random: Random, history: LockTrace
     ) -> None:
-        """Owners of one client are different."""
         self.fs = fs
         self.name = name
         self.owner = owner

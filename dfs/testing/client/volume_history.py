@@ -145,7 +145,6 @@ class Arena:
     """The history of the names for which all clients compete."""
 
     def __init__(self) -> None:
-        """Empty."""
         self.tokens = 0
         self._history: list[RecordedCall] = []
         self._lineages: dict[tuple[str, int], _Lineage] = {}

@@ -28,7 +28,6 @@ class VolumeWorkload:
     def __init__(
         self, fs: FileSystem, client: str, random: Random, arena: Arena, diaries: list[Diary]
     ) -> None:
-        """On a mounted file system."""
         self.fs = fs
         self.client = client
         self.random = random

@@ -88,7 +88,7 @@ class MapClusterHost(SimHost):
     keeper_class: type[MapKeeper] = MapKeeper
 
     def __init__(self, cluster: "MapCluster", number: int, initial: ClusterMap) -> None:
-        """Formatted with `initial`, not started."""
+        """The disk is formatted with the map `initial`."""
         super().__init__(cluster, number)
         self.cluster = cluster
         self.disk.write_atomic("map", initial.encode())
@@ -162,7 +162,6 @@ class MapCluster:
     def __init__(
         self, seed: int, network: SimNetwork, nursery: trio.Nursery, *, nodes: int = 3
     ) -> None:
-        """Nothing runs before `start`."""
         self.random = Random(seed)
         self.network = network
         self.nursery = nursery

@@ -81,7 +81,6 @@ class ChunkCluster:
         w: int = 2,
         per_host: int = 1,
     ) -> None:
-        """Make disks and a map; nothing runs yet."""
         self.random = random
         self.network = network
         self.clock = clock

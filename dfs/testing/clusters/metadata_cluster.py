@@ -48,7 +48,6 @@ class SimMetadataNode(SimHost):
     """One metadata node of a `MetadataCluster`."""
 
     def __init__(self, cluster: "MetadataCluster", number: int) -> None:
-        """Not started."""
         super().__init__(cluster, number)
         self.cluster = cluster
         self.served: MetadataNode | None = None  # the last run that was complete
@@ -105,7 +104,7 @@ class MetadataCluster:
         hook: Hook | None = None,
         folder: TreeBuilder | None = None,
     ) -> None:
-        """Nothing runs before `start`; `hook` sees every node that was started."""
+        """`hook` is called with every node that starts."""
         self.random = Random(seed)
         self.network = network
         self.nursery = nursery
@@ -150,7 +149,6 @@ class RawVolumeClient:
     """A minimal client of `vol.*`: one endpoint, and the replicas in a given order."""
 
     def __init__(self, cluster: MetadataCluster, name: str) -> None:
-        """No session yet."""
         self.cluster = cluster
         self.name = name
         self.endpoint = cluster.network.endpoint(name)

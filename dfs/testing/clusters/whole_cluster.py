@@ -47,7 +47,6 @@ class WholeClusterMachine:
     """A metadata node and a chunkserver, with their disks and their running processes."""
 
     def __init__(self, world: "WholeCluster", number: int) -> None:
-        """Not started."""
         self.world = world
         self.number = number
         self.disks = {role: SimDisk(Random(world.random.random())) for role in (METADATA, CHUNK)}
@@ -115,7 +114,6 @@ class WholeCluster:
     def __init__(
         self, random: Random, network: SimNetwork, nursery: trio.Nursery, machines: int = 3
     ) -> None:
-        """Machines that are not started."""
         self.random = random
         self.network = network
         self.nursery = nursery

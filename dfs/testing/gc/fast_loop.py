@@ -36,7 +36,6 @@ class Task:
     __slots__ = ("_coroutine", "error", "over", "turn", "waiting")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        """Use `Loop.start`."""
         self._coroutine = coroutine
         self.turn = 0  # one more at each step: who wakes it for an earlier one comes too late
         self.over = False
@@ -82,7 +81,7 @@ class Loop:
     """The pending events, ordered by virtual time in seconds."""
 
     def __init__(self) -> None:
-        """Nothing is; this loop is the one that runs from now on."""
+        """The new loop becomes the current one."""
         global _current
         _current = self
         self.now = 0.0
@@ -154,7 +153,6 @@ class Event:
     __slots__ = ("_set", "_tasks")
 
     def __init__(self) -> None:
-        """Not set."""
         self._set = False
         self._tasks: list[Task] = []
 
@@ -179,7 +177,6 @@ class ParkingLot:
     """See `trio.lowlevel.ParkingLot`."""
 
     def __init__(self) -> None:
-        """Nobody is there."""
         self._tasks: deque[Task] = deque()
 
     async def park(self) -> None:
@@ -196,7 +193,6 @@ class Semaphore:
     """See `trio.Semaphore`."""
 
     def __init__(self, free: int) -> None:
-        """So many may be inside."""
         self._free = free
         self._lot = ParkingLot()
 
@@ -230,7 +226,6 @@ class Lock(Semaphore):
     """See `trio.Lock`."""
 
     def __init__(self) -> None:
-        """Nobody has it."""
         super().__init__(1)
 
     def locked(self) -> bool:
@@ -242,7 +237,6 @@ class CancelScope:
     """See `trio.CancelScope`.  It cancels one wait of the task that entered it."""
 
     def __init__(self, seconds: float | None = None, *, shield: bool = False) -> None:
-        """Without a time it never does."""
         del shield
         self._seconds = seconds
         self._error: Cancelled | None = None
@@ -250,7 +244,6 @@ class CancelScope:
         self.cancelled_caught = False
 
     def __enter__(self) -> Self:
-        """The time begins."""
         self._task = _current.task
         if self._seconds is not None:
             _current.at(self._seconds, self._expire)
@@ -268,7 +261,6 @@ class CancelScope:
         error: BaseException | None,
         at: TracebackType | None,
     ) -> bool:
-        """What it ended goes on behind the block."""
         self._task = None
         self.cancelled_caught = error is not None and error is self._error
         return self.cancelled_caught
@@ -281,7 +273,6 @@ class NurseryScope:
     """See `trio.Nursery.cancel_scope`.  It cancels the tasks, but not the block."""
 
     def __init__(self, tasks: list[Task]) -> None:
-        """Without a time it never does."""
         self._tasks = tasks
         self._deadline = math.inf
 
@@ -305,7 +296,6 @@ class Nursery:
     """See `trio.Nursery`."""
 
     def __init__(self) -> None:
-        """Use `open_nursery`."""
         self._tasks: list[Task] = []
         self.cancel_scope = NurseryScope(self._tasks)
 

@@ -16,7 +16,6 @@ class SweepBlobs:
     """One program's access to tree nodes; see `dfs.client.connect.BlobSource`."""
 
     def __init__(self, cluster: SweepCluster) -> None:
-        """Over a network of its own."""
         self._cluster = cluster
         self._rpc = SweepNetwork(cluster)
 

@@ -60,7 +60,6 @@ class SweepServer:
     """A chunkserver or metadata node, with the methods that it serves while it is up."""
 
     def __init__(self, cluster: "SweepCluster", role: str, number: int) -> None:
-        """On an empty disk."""
         self.cluster = cluster
         self.role = role
         self.number = number
@@ -132,7 +131,6 @@ class SweepNetwork:
     """Carries requests to the servers; see `dfs.env.Rpc`."""
 
     def __init__(self, cluster: "SweepCluster") -> None:
-        """Of one program."""
         self._cluster = cluster
         self.sleepy = 0.0  # of its calls come after it has slept for some rounds
 
@@ -238,7 +236,6 @@ class SweepCluster:
     """All servers, their network and the newest map."""
 
     def __init__(self, random: Random, loop: Loop) -> None:
-        """Everything is up and empty."""
         self.random = random
         self.loop = loop
         self.step = 0  # of `maps`

@@ -49,7 +49,6 @@ class SweepVolume:
     """One volume: its journal, its current leader and its contents."""
 
     def __init__(self, homes: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
-        """It was just created."""
         self.homes = homes
         self.volume = volume
         self.log: list[bytes] = []
@@ -210,7 +209,6 @@ class SweepLeaders:
     """All volumes, and the RPC methods that metadata nodes serve for them."""
 
     def __init__(self, cluster: SweepCluster) -> None:
-        """There is the system volume."""
         self.cluster = cluster
         self.loop = cluster.loop
         self.slow_folds = 0.0  # of folds sleep for some rounds
@@ -363,7 +361,6 @@ class SweepSession:
     def __init__(
         self, homes: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
     ) -> None:
-        """Not open yet."""
         self.homes = homes
         self.cluster = cluster
         self.volume = volume
@@ -486,7 +483,6 @@ class SweepSnapshotSession:
         *,
         deadline: float,
     ) -> None:
-        """At the tree `root`."""
         del deadline
         self.params = params
         self._cluster = cluster

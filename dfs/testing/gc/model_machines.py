@@ -18,7 +18,6 @@ class WrongClock:
     """A machine's clock, whose wall time is off by `offset` seconds."""
 
     def __init__(self, loop: Loop, offset: float) -> None:
-        """It runs as fast as all others."""
         self._loop = loop
         self._offset = offset
 
@@ -59,7 +58,6 @@ class SmallIndex(ChunkIndex):
     """A chunk index that is cheap to create while it has few chunks."""
 
     def __init__(self) -> None:
-        """Start empty."""
         self._parts = cast("Any", _Parts())
         self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}
         self._count = self._bytes = 0
@@ -71,7 +69,6 @@ class SmallIndex(ChunkIndex):
         return [(i, self._parts[partition_of(i)][i]) for i in found]
 
     def __iter__(self) -> Iterator[bytes]:
-        """See `ChunkIndex`."""
         parts = cast("Any", self._parts)
         return iter(sorted([i for part in parts.values() for i in part]))
 

@@ -85,7 +85,6 @@ class SweepWorld:
     """One run: the cluster, its workload and its faults."""
 
     def __init__(self, seed: int) -> None:
-        """Everything is drawn from `seed`."""
         self.random = random = Random(seed)
         self.loop = Loop()
         self.cluster = SweepCluster(random, self.loop)

@@ -46,7 +46,6 @@ class SweepProgram:
     """A program on one machine, with its clock and its connection to the cluster."""
 
     def __init__(self, cluster: SweepCluster, homes: SweepLeaders) -> None:
-        """It has nothing open."""
         self.random = cluster.random
         self.rest, self.pause = cluster.rest, cluster.pause
         self.homes = homes
@@ -79,7 +78,7 @@ class SweepWriter(SweepProgram):
         slow: tuple[float, ...],
         found: list[str],
     ) -> None:
-        """`slow`: rounds between a chunk and its commit, one of them at random."""
+        """Each commit waits for a number of GC cycles that is drawn from `slow`."""
         super().__init__(cluster, homes)
         self.payloads = payloads
         self.slow = slow

@@ -26,7 +26,6 @@ class GossipWorld:
     """A cluster, its true state and the violations found."""
 
     def __init__(self, seed: int, mutant: str | None = None, size: int = 0) -> None:
-        """All members run and know each other from the map."""
         self.random = random = Random(seed)
         self.violations: list[str] = []
         self.sim = GossipSimulation(

@@ -48,7 +48,6 @@ class GossipProcess:
     __slots__ = ("address", "core", "due", "inbox", "number", "paused", "running", "sent", "size")
 
     def __init__(self, number: int, address: str, core: Swim) -> None:
-        """Running."""
         self.number = number
         self.address = address
         self.core = core
@@ -71,7 +70,7 @@ class GossipSimulation:
         strict: bool = True,
         on_change: OnChange | None = None,
     ) -> None:
-        """Empty; `strict` sends every message through the codec."""
+        """With `strict`, every message passes through the codec."""
         self.random = Random(seed)
         self.now = 0.0
         self.loss = 0.0

@@ -41,7 +41,6 @@ class JournalSimNode:
     def __init__(
         self, world: "JournalSimulation", journal: int, me: int, records: list[Record]
     ) -> None:
-        """Start on records that are all durable."""
         self.world = world
         self.journal = journal
         self.me = me

@@ -102,7 +102,6 @@ class JournalMachine:
     """A node: its disk, which outlives crashes, and its running process."""
 
     def __init__(self, world: "JournalWorld", number: int) -> None:
-        """Not started."""
         self.world = world
         self.number = number
         random = Random(world.random.random())
@@ -206,7 +205,6 @@ class JournalWorld:
     """The network, the machines, the clients and the replies that they received."""
 
     def __init__(self, seed: int, mutant: str | None) -> None:
-        """Choose the weather."""
         self.random = random = Random(seed)
         self.seed = seed
         self.mutant = mutant

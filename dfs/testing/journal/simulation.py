@@ -29,7 +29,6 @@ class JournalSimulation:
     """Journals, nodes, network, clients and operator of one schedule."""
 
     def __init__(self, seed: int, mutant: str | None) -> None:
-        """Choose the weather of this schedule."""
         self.random = random = Random(seed)
         self.mutant = mutant
         self.replica_class = replica_class(mutant)

@@ -78,7 +78,6 @@ class KvSimClient:
     """One client, which runs one operation at a time."""
 
     def __init__(self, world: "KvSimulation", number: int) -> None:
-        """Nothing asked yet."""
         self.world = world
         self.number = number
         self.count = 0

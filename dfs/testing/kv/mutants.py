@@ -76,7 +76,7 @@ class Classes:
     """The classes that a run uses: the real ones, or those of a mutant."""
 
     def __init__(self, mutant: str | None) -> None:
-        """Choose by name; None: all real."""
+        """A `mutant` of None selects the real classes."""
         found = CLASSES.get(mutant or "", {})
         self.registers: type[KvReplica] = found.get("registers", KvReplica)
         self.coordinator: type[KvCoordinator] = found.get("coordinator", KvCoordinator)

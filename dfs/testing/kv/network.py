@@ -41,7 +41,6 @@ class Scheduler:
     """Virtual time and its pending events."""
 
     def __init__(self, random: Random) -> None:
-        """At time 0, with nothing to do."""
         self.random = random
         self.now = 0.0
         self.events = 0

@@ -27,7 +27,6 @@ class KvSimNode:
     """A data directory, and the process that runs on it, if any."""
 
     def __init__(self, world: "KvSimulation", number: int, cluster_map: ClusterMap) -> None:
-        """A fresh disk; not started."""
         self.world = world
         self.number = number
         self.store = DictStore()

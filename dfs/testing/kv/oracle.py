@@ -76,7 +76,6 @@ class KvOracle:
     """The history of all rows, and the checks against it."""
 
     def __init__(self) -> None:
-        """Nothing was written."""
         self.rows: dict[bytes, RowHistory] = {}
         self.values: dict[bytes, RecordedWrite] = {}
         self._judged: dict[tuple[bytes, bytes], None] = {}  # in order

@@ -55,7 +55,6 @@ class KvSimulation:
     """The nodes, network, clients and operator of one schedule."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Choose the weather."""
         self.random = random = Random(seed)
         self.seed = seed
         self.mutant = mutant

@@ -25,7 +25,6 @@ class KvStage(KvSimulation):
     """A simulation of one row, in the partition of a chain whose replicas change most."""
 
     def __init__(self, number: int, mutant: str | None = None) -> None:
-        """Chain `number`, all nodes up, nothing written."""
         super().__init__(number, mutant)
         self.theme = FaultProfile(faults={})
         self.network.weather = NetworkConditions()

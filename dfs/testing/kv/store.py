@@ -18,7 +18,6 @@ class DictStore:
     """Rows in key order, with undo records for the unsynced batches."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
-        """Starts with durable `rows`."""
         self._rows = dict(rows or {})
         self._keys = sorted(self._rows)
         self._undo: list[list[Op]] = []  # per batch since the last sync, in order

@@ -22,7 +22,6 @@ class KvSimWriter:
     """Group commit of one process."""
 
     def __init__(self, process: "KvRequestServer") -> None:
-        """Nothing is in line."""
         self.process = process
         self.node, self.world = process.node, process.world
         self.queue: list[tuple[int, Any, Callback, bytes]] = []

@@ -253,7 +253,6 @@ class JournalModel:
     """
 
     def __init__(self, genesis: bytes, *, blind: bool = False) -> None:
-        """A volume that was just created."""
         root = {inode_key(1): new_inode(DIR, 1)}
         self.blind = blind
         self.log = [genesis]

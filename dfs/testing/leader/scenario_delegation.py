@@ -64,7 +64,6 @@ class LeaseWorld(LeaderWorld):
     take_overs = 0.0003
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         self.rates = [1 + Random(f"{seed}/{i}").uniform(-DRIFT, DRIFT) for i in range(8)]
         self.standings: dict[int, LeaseTimers] = {}
         self.apart: dict[int, int] = {}  # home -> until when it hears of no other home

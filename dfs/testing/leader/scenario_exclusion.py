@@ -77,7 +77,6 @@ class ExclusionWorld(LeaseWorld):
     """One schedule with exclusive sessions."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         self.seed = seed
         self.modes: dict[SessionId, str] = {}  # of the open sessions, by the chosen journal
         self.way: set[SessionId] = set()  # sessions that some home closed for others

@@ -62,7 +62,6 @@ class ModelReplica:
     """One replica: its core while it believes that it leads, and its pending confirmations."""
 
     def __init__(self) -> None:
-        """A home that owns nothing."""
         self.ballot = -1
         self.core: LeaderCore | None = None
         self.proposing: bytes | None = None
@@ -73,7 +72,6 @@ class ModelClient:
     """One client: its session, its request in flight and its queued operations."""
 
     def __init__(self, number: int) -> None:
-        """A client without a session."""
         self.number = number
         self.stopped = 0
         self.guess = 0
@@ -100,7 +98,6 @@ class LeaderWorld:
     take_overs = 0.001  # of a step
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         self.random = Random(seed)
         self.mutant = mutant
         genesis = entries.encode(entries.GENESIS, 1, {"salt": b"s" * 16}, 1, (0, 1, 2))

@@ -87,7 +87,6 @@ class VolumeWriters:
     """The writers of one volume and their observations."""
 
     def __init__(self, run: "IntentsRun", volume: bytes) -> None:
-        """Nobody has written."""
         self.volume = volume
         self.states: dict[Name, State] = {}
         self.synced: dict[int, int] = {}  # session -> its last operation that was

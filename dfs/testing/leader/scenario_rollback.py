@@ -70,7 +70,6 @@ class RollbackWorld(ExclusionWorld):
     """One schedule with rollbacks."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         super().__init__(seed, mutant)
         self.counts["rollbacks"] = 0
 

@@ -46,7 +46,6 @@ class GcCycleWorld(LeaderWorld):
     """One schedule with GC cycles."""
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         self.counts = {"rounds": 0}
         super().__init__(seed, mutant)
 

@@ -107,7 +107,6 @@ class SuccessionWorld(ExclusionWorld):
     client_type: type[ModelClient] = ModelSuccessor
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
-        """Everything is drawn from `seed`."""
         self.named: dict[bytes, tuple[bytes, ...]] = {}  # nonce -> those that it replaces
         self.last: dict[SessionId, Outcome] = {}  # of the last request in the journal
         self.over: set[SessionId] = set()  # those whose successors were told that they are open

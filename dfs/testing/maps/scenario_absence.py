@@ -108,7 +108,6 @@ class AbsenceWorld:
     def __init__(
         self, random: Random, count: int, rules: MarkOutRules, past: type[OutageHistory]
     ) -> None:
-        """All are up."""
         self.random = random
         self.rules = rules
         self.now = 0.0

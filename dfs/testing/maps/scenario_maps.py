@@ -99,7 +99,6 @@ class LoadClient:
     pace = 0.3  # seconds between commits at most
 
     def __init__(self, run: LoadRun, number: int) -> None:
-        """One session on one volume, opened when `run` begins."""
         self.cluster = run.cluster
         self.volume = VOLUMES[number % len(VOLUMES)]
         self.number = number
@@ -174,7 +173,6 @@ class MapsRun:
     client_class: type[LoadClient] = LoadClient
 
     def __init__(self, seed: int, mutant: str | None) -> None:
-        """Nothing runs before `main`."""
         self.random = Random(seed)
         self.mutant = mutant
         self.clients: list[LoadClient] = []

@@ -59,7 +59,6 @@ class RecoveryRun:
     """One schedule."""
 
     def __init__(self, seed: int) -> None:
-        """Nothing runs before `main`."""
         self.random = Random(seed)
         self.nodes = 5 if seed % 3 == 2 else 3
         self.cut_off = seed % 2 == 0  # the lost nodes keep running, in a partition of their own

@@ -153,7 +153,6 @@ class SimFile:
     __slots__ = ("_disk", "_generation", "_inode", "_name")
 
     def __init__(self, disk: "SimDisk", name: str, inode: _Inode) -> None:
-        """Made by `SimDisk.open`."""
         self._disk = disk
         self._generation = disk.generation
         self._name = name
@@ -272,7 +271,7 @@ class SimDisk:
     def __init__(
         self, random: Random, *, capacity: int = UNLIMITED, sync_delay: float = 0.002
     ) -> None:
-        """An empty disk of `capacity` bytes; `run` takes up to `sync_delay` virtual seconds."""
+        """`run` takes up to `sync_delay` virtual seconds; `capacity` is in bytes."""
         SimDisk._count += 1
         self._path = f"sim:{SimDisk._count}"
         self._random = random

@@ -33,7 +33,6 @@ class SimHost:
     """A disk that outlives crashes, and the node that runs on it.  Subclasses start the node."""
 
     def __init__(self, around: HostEnvironment, number: int) -> None:
-        """An empty disk; not started."""
         self.number = number
         self.name = f"node{number}"
         self.address = f"tcp://{self.name}:1"

@@ -67,7 +67,6 @@ class Processor:
     """CPU time that endpoints share: their messages queue, and each takes `cost` seconds."""
 
     def __init__(self, cost: float) -> None:
-        """Idle; `cost` may be changed at any time."""
         self.cost = cost
         self._busy_until = float("-inf")
 
@@ -92,7 +91,7 @@ class SimNetwork:
         reset: float = 0.5,
         strict: bool = True,
     ) -> None:
-        """Build; `strict`: an exception that is no `DfsError` ends the test, not only the call."""
+        """With `strict`, an exception other than `DfsError` ends the test, not only the call."""
         self.random = random
         self.clock = clock
         self.delay = delay
@@ -261,7 +260,6 @@ class SimEndpoint:
     turns = False  # whether messages are handled in turns
 
     def __init__(self, network: SimNetwork, name: str, clock: Clock) -> None:
-        """Use `SimNetwork.endpoint`."""
         self.network = network
         self.name = name
         self.clock = clock

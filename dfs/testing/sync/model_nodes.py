@@ -40,7 +40,6 @@ class Rows:
     """An ordered dict that implements `dfs.metadata.digests.OrderedRows` and can lose ranges."""
 
     def __init__(self, rows: dict[bytes, bytes] | None = None) -> None:
-        """Start with a copy of `rows`."""
         self.rows = dict(rows or {})
         self._keys = sorted(self.rows)
         self.lost: list[Loss] = []
@@ -126,7 +125,6 @@ class SyncNode:
         alive: Callable[[int], bool] = lambda _: True,
         budget: int = 1 << 40,
     ) -> None:
-        """Start on `rows`, as after a crash."""
         self.number = number
         self.get_map = get_map
         self.store = store = Rows(rows)

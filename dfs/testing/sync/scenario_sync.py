@@ -121,7 +121,6 @@ class SyncTrace:
     """One run of a seed."""
 
     def __init__(self, seed: int, mutant: str = "") -> None:
-        """Nothing has happened."""
         self.random = Random(seed)
         self.mutant = mutant
         self.maps = transition()
