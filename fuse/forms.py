@@ -5,14 +5,10 @@ object that is, is for the transport to say: it has to turn it into bytes.
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
-
-class NameOnlyForm(Protocol):
-    """An entry of a listing that has no attributes, filled again and again."""
-
-    def fill(self, ino: int, kind: int) -> Any:
-        """What is listed of an inode; `kind` is its `S_IFMT >> 12`."""
+# Arguments: page, name, inode, the inode's `S_IFMT >> 12`, cookie. False if the page is full.
+AddName = Callable[[Any, bytes, int, int, int], bool]
 
 
 class ReplyForms(NamedTuple):
@@ -20,4 +16,4 @@ class ReplyForms(NamedTuple):
 
     attributes: Callable[[], Any]  # a new object for the attributes of an inode
     add_entry: Callable[[Any, bytes, Any, int], bool]  # (page, name, entry, cookie): False if full
-    name_only: Callable[[], NameOnlyForm] | None  # None: listings have attributes always
+    add_name: AddName | None  # adds an entry without attributes, if the transport can

@@ -1,14 +1,9 @@
 """The numbers of a mount for Prometheus; see `dfs.daemon.metrics`."""
 
-from typing import TYPE_CHECKING
-
+from dfs.client.filesystem import FileSystem
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
-
-if TYPE_CHECKING:
-    from dfs.client.filesystem import FileSystem
-    from dfs.fuse.cache.inodes import InodeTable
-    from dfs.fuse.cache.invalidator import Invalidator
-    from dfs.fuse.transport import FuseTransport
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.transport import FuseTransport
 
 SESSION = (
     MetricSpec("commits", COUNTER, "mount_commits", "Commit requests that changed the volume"),
@@ -42,11 +37,7 @@ INODES = (MetricSpec("inodes", GAUGE, "mount_inodes", "Inodes that the kernel ha
 
 
 def measure(
-    fs: "FileSystem",
-    transport: "FuseTransport",
-    invalidator: "Invalidator",
-    inodes: "InodeTable",
-    page: MetricsPage,
+    fs: FileSystem, transport: FuseTransport, cache: KernelCache, page: MetricsPage
 ) -> None:
     """Write the numbers of now into a page."""
     for kind, count in transport.requests().items():
@@ -56,5 +47,5 @@ def measure(
     page.gauge("mount_delegated", "1 if this mount holds the volume's write lease", delegated)
     page.table(SESSION, session)
     page.table(FILES, fs.files.statistics())
-    page.table(NOTICES, invalidator.statistics())
-    page.table(INODES, inodes.statistics())
+    page.table(NOTICES, cache.invalidator.statistics())
+    page.table(INODES, cache.inodes.statistics())

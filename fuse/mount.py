@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
 import trio
@@ -22,11 +21,13 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, FsError, leaves
+from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
+from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
@@ -35,7 +36,7 @@ from dfs.fuse.processes.guard import guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.recovery import MountRecovery
-from dfs.fuse.transport import KERNEL, FuseTransport, default_transport, make_transport
+from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.writeback import write_back
 from dfs.system.mountinfo import mounts_at
 from dfs.system.python_gc import freeze_startup_objects
@@ -49,7 +50,6 @@ HAND_OVER = 2.0  # seconds for the answers to what the kernel hands over when al
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that a mount is not ready yet because tree nodes are on their way
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
-FORGETTING = 10.0  # seconds for the pages of one file
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
 TIDY_TIMEOUT = 10.0  # seconds for what others tidy up as well, or may be lost
 
@@ -134,24 +134,30 @@ def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
             log.debug("%s was not changed: %s", path, e)
 
 
-def _operations(options: MountOptions, root: int, *args: Any, **more: Any) -> Operations:
-    """The handlers; those of a mount without special wishes have nothing to look for."""
-    kind = Operations
+def make_transport(name: str) -> FuseTransport:
+    """A transport by its name; raises `ConfigError` if it needs what is not installed."""
+    if name == KERNEL:
+        return KernelTransport()
+    try:
+        from dfs.fuse.pyfuse.transport import LibfuseTransport
+    except ImportError as e:
+        raise ConfigError(
+            f"--transport pyfuse3 needs pyfuse3 ({e}): `pip install 'dfs[mount]'` installs it,"
+            " after `apt install python3-dev gcc pkg-config libfuse3-dev`"
+        ) from e
+    return LibfuseTransport()
+
+
+def _handler_factory(options: MountOptions, root: int) -> Callable[..., Operations]:
+    """Choose the class of the handlers, so that a mount pays only for the options that it uses."""
+    maps = {"uids": options.uids, "gids": options.gids}
     if options.anonymous is not None:
-        kind = SquashedOperations
-    elif options.group is not None:
-        kind = GroupedOperations
-    elif options.uids or options.gids:
-        kind = MappedOperations
-    operations = (kind if root == ROOT_INO else rooted(kind, root))(*args, **more)
-    operations.inodes.root = root
-    if isinstance(operations, MappedOperations):
-        operations.uids, operations.gids = options.uids, options.gids
-    if isinstance(operations, GroupedOperations) and options.group is not None:
-        operations.group = options.group
-    if isinstance(operations, SquashedOperations) and options.anonymous is not None:
-        operations.anonymous = options.anonymous
-    return operations
+        return partial(rooted(SquashedOperations, root), anonymous=options.anonymous, **maps)
+    if options.group is not None:
+        return partial(rooted(GroupedOperations, root), group=options.group, **maps)
+    if options.uids or options.gids:
+        return partial(rooted(MappedOperations, root), **maps)
+    return rooted(Operations, root)
 
 
 async def _find_root(fs: FileSystem, options: MountOptions) -> int:
@@ -164,7 +170,7 @@ async def _find_root(fs: FileSystem, options: MountOptions) -> int:
 @contextlib.asynccontextmanager
 async def mounted(
     fs: FileSystem, options: MountOptions, held: MountRecovery | None = None
-) -> AsyncIterator[FuseTransport]:
+) -> AsyncIterator[tuple[FuseTransport, KernelCache]]:
     """The file system in the kernel for the length of the block; `serve` must run inside.
 
     `held`: the mount outlives this process, and may have outlived others.
@@ -174,21 +180,37 @@ async def mounted(
     transport = make_transport(options.transport) if held is None else held.transport()
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
-    operations = _operations(
-        *(options, root, fs, invalidator),
+    squashed = options.anonymous is not None
+    cache = KernelCache(
+        fs,
+        invalidator,
+        root=root,
+        open_inodes=None if held is None else held.handles,
+        store=transport.store,
+        # A successor would not know which names to expire, so `--survive` gives no long validity.
+        can_expire=transport.can_expire if held is None else None,
+        brief=squashed,  # the kernel shows its cache to root without asking
+        hooks=None if held is None else held.hooks(),
+    )
+    prober = StatProber(options.mountpoint)
+    locks = None
+    if options.transport == KERNEL and not fs.session.exclusive:
+        barrier = LockBarrier(fs, invalidator, cache.sizes, cache.inodes, prober)
+        locks = MountLocks(fs, barrier) if held is None else held.locks(fs, barrier)
+    operations = _handler_factory(options, root)(
+        fs,
+        cache,
+        transport.forms,
+        transport.hand_over_listener,
+        locks=locks,
         xattrs=options.xattrs,
         acls=options.acls,
         atimes=atimes,
-        waits=transport.hand_over_listener,
-        forms=transport.forms,
-        open_inodes=None if held is None else held.handles,
+        # Root squashing awaits its permission checks first, so it would log the target too late.
+        on_target=None if held is None or squashed else held.requests.minted,
     )
-    prober = StatProber(options.mountpoint)
-    if options.transport == KERNEL and not fs.session.exclusive:
-        barrier = LockBarrier(fs, invalidator, operations.sizes, operations.inodes, prober)
-        operations.locks = (MountLocks if held is None else held.locks)(fs, barrier)
     if isinstance(fs, BrowsingFileSystem):
-        fs.numbers.held = operations.inodes.__contains__
+        fs.numbers.held = cache.inodes.__contains__
     try:
         if held is not None and held.device >= 0:
             where = held.adopt(operations, options.mountpoint)
@@ -204,28 +226,16 @@ async def mounted(
         invalidator.stop()
         raise
     invalidator.device = transport.device
-    if held is None:  # the next process would not know what this one has told the kernel
-        operations.validity.expires = lambda: transport.expires
-
-    async def forget() -> None:
-        for ino in operations.open_inodes.all():
-            await invalidator.wait_inode(ino, FORGETTING)
-
-    transport.forget = forget
-    transport.measure = partial(measure, fs, transport, invalidator, operations.inodes)
-    if not fs.session.exclusive:  # there the kernel may have newer pages than we
-        operations.push.store = transport.store
     try:
         with guarded(where) if held is None else held.guarded(where):
-            transport.answered = fs.files.start_predicted_commits
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(operations.contention.run)
-                nursery.start_soon(operations.lingering.run)
-                nursery.start_soon(operations.validity.run)
+                nursery.start_soon(cache.pins.run)
+                nursery.start_soon(cache.lingering.run)
+                nursery.start_soon(cache.validity.run)
                 if atimes is not None:
                     nursery.start_soon(atimes.run)
                 try:
-                    yield transport
+                    yield transport, cache
                 except BaseException as e:
                     if held is not None and not all(
                         isinstance(leaf, DfsError) for leaf in leaves(e)
@@ -235,8 +245,8 @@ async def mounted(
                 nursery.cancel_scope.cancel()
         # Data comes after and is what an unmount must not lose: it keeps most of the time.
         with trio.move_on_after(TIDY_TIMEOUT) as limit:
-            await operations.contention.unpin_all()
-            await operations.lingering.release_all()
+            await cache.pins.unpin_all()
+            await cache.lingering.release_all()
             if atimes is not None:
                 try:
                     await atimes.commit()
@@ -270,14 +280,14 @@ async def serve(
     # From before there is a mount until all is committed: else a signal may leave a dead one.
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if held is not None else [])]
     with trio.open_signal_receiver(*expected) as signals:
-        async with mounted(fs, options, held) as transport, trio.open_nursery() as nursery:
-            nursery.start_soon(_until_signal, signals, fs, options, transport)
+        async with mounted(fs, options, held) as (transport, cache), trio.open_nursery() as nursery:
+            nursery.start_soon(_until_signal, signals, fs, options, transport, cache)
             fs.session.on_flush(partial(_hand_over, options.mountpoint, transport), first=True)
             nursery.start_soon(_when_served, fs, options, ready)
             if options.exclusive:
                 nursery.start_soon(_until_lost, fs, transport)
-            if options.metrics is not None and transport.measure is not None:
-                numbers = MetricsServer(transport.measure, partial(_wrong, fs))
+            if options.metrics is not None:
+                numbers = MetricsServer(partial(measure, fs, transport, cache), partial(_wrong, fs))
                 await nursery.start(numbers.run, *options.metrics)
                 log.info("metrics at http://%s/metrics", numbers.address)
             if held is not None:
@@ -350,7 +360,11 @@ async def _give_way(fs: FileSystem) -> None:
 
 
 async def _until_signal(
-    signals: AsyncIterator[int], fs: FileSystem, options: MountOptions, transport: FuseTransport
+    signals: AsyncIterator[int],
+    fs: FileSystem,
+    options: MountOptions,
+    transport: FuseTransport,
+    cache: KernelCache,
 ) -> None:
     number = await anext(signals)
     if number == signal.SIGUSR1:
@@ -360,7 +374,7 @@ async def _until_signal(
     try:  # while the mount still serves: whatever is written from now on comes after
         with trio.move_on_after(FLUSH_TIMEOUT):
             if not options.read_only:
-                await write_back(options.mountpoint, transport.wait_idle, transport.forget)
+                await write_back(options.mountpoint, transport.wait_idle, cache.drop_open_pages)
             await fs.shut_down()
     except DfsError as e:
         log.warning("not everything is committed: %s", e)

@@ -153,7 +153,6 @@ WRITE_KILL_PRIVILEGES = 1 << 2
 STATX_KNOWN = 0xFFF  # STATX_BASIC_STATS and STATX_BTIME
 FSYNC_DATA = 1
 LOCK_FLOCK = 1  # in the flags of a lock
-RELEASE_FLOCK = 2  # in those of RELEASE: the handle may have one
 
 
 class RequestHeader(NamedTuple):
@@ -225,8 +224,7 @@ def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]
     features = InitFeature(offered) & wanted
     agreed = min(minor, MINOR)
     answer = INIT_OUT.pack(
-        *(MAJOR, agreed, readahead, features & 0xFFFFFFFF),
-        *(MAX_BACKGROUND, CONGESTION, MAX_WRITE),
-        *(1, MAX_WRITE // PAGE, 0, features >> 32),  # nanoseconds of times, pages of a request
-    )
+        MAJOR, agreed, readahead, features & 0xFFFFFFFF, MAX_BACKGROUND, CONGESTION, MAX_WRITE,
+        1, MAX_WRITE // PAGE, 0, features >> 32,  # times to 1 ns, pages per request, no alignment
+    )  # fmt: skip
     return InitAgreement(agreed, features), answer

@@ -6,16 +6,11 @@ libfuse do it (`dfs.fuse.pyfuse.transport`).  Handlers do not know which one it 
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING
+from collections.abc import Collection
 
 from dfs.base.codec import Buffer
-from dfs.daemon.metrics import MetricsPage
-from dfs.errors import ConfigError
 from dfs.fuse.forms import ReplyForms
-
-if TYPE_CHECKING:
-    from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.handlers.operations import Operations
 
 KERNEL, PYFUSE3 = "kernel", "pyfuse3"
 NAMES = (KERNEL, PYFUSE3)
@@ -27,13 +22,9 @@ class FuseTransport(ABC):
 
     forms: ReplyForms  # of what handlers answer with
     device = -1  # the descriptor that requests come from, once it is mounted
-    answered: Callable[[], None] | None = None  # to be called by who has answered a request
-    # Has the kernel write and drop the pages of all open files.
-    forget: Callable[[], Awaitable[None]] | None = None
-    measure: Callable[[MetricsPage], None] | None = None  # writes the numbers of the mount
 
     @abstractmethod
-    def mount(self, operations: "Operations", mountpoint: str, options: Collection[str]) -> None:
+    def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
         """Mount; `options` are libfuse's.  Raises `ConfigError` that says why it cannot."""
 
     @abstractmethod
@@ -71,8 +62,7 @@ class FuseTransport(ABC):
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Have the kernel forget a name; may wait for who uses the directory."""
 
-    @property
-    def expires(self) -> bool:
+    def can_expire(self) -> bool:
         """Whether a name that is still so survives that, and with it what is mounted below it."""
         return False
 
@@ -84,20 +74,3 @@ class FuseTransport(ABC):
 def default_transport() -> str:
     """The name of the transport that is taken if nobody says which."""
     return os.environ.get(VARIABLE) or KERNEL
-
-
-def make_transport(name: str) -> FuseTransport:
-    """A transport by its name; raises `ConfigError` if it needs what is not installed."""
-    if name == KERNEL:
-        from dfs.fuse.kernel.transport import KernelTransport
-
-        return KernelTransport()
-    try:
-        from dfs.fuse.pyfuse.transport import LibfuseTransport
-    except ImportError as e:
-        raise ConfigError(
-            f"--transport pyfuse3 needs pyfuse3 ({e}): `pip install 'dfs[mount]'` installs it,"
-            " after `apt install python3-dev gcc pkg-config libfuse3-dev`"
-        ) from e
-
-    return LibfuseTransport()

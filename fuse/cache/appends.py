@@ -76,7 +76,7 @@ class AppendTracker:
         While an append is under way the kernel ignores what it is told of the size: who opens the
         file then would miss what others have appended.
         """
-        return ino in self._ends and self._fs.session.company
+        return ino in self._ends and self._fs.session.has_peers
 
     def size_reported(self, ino: int, size: int) -> None:
         """The kernel is given the attributes of an inode."""
@@ -103,7 +103,7 @@ class AppendTracker:
         # The kernel may have taken in a larger size after it chose this offset.  It keeps that
         # size, so the next append starts there.
         self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}
-        right = not (self._fs.session.company or self._sizes.may_be_stale(ino))
+        right = not (self._fs.session.has_peers or self._sizes.may_be_stale(ino))
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
         if await self._fs.append(handle, data, at=at, more=more) != offset:

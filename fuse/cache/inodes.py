@@ -32,12 +32,18 @@ class InodeTable:
     """
 
     __slots__ = (
-        "_also", "_awaited", "_by_key", "_counts", "_places", "_prune", "_prune_at", "budget",
-        "displaced", "on_past", "partial", "root", "used",
+        "_also", "_awaited", "_by_key", "_counts", "_on_displaced", "_on_history_inode", "_places",
+        "_prune", "_prune_at", "budget", "partial", "root", "used",
     )  # fmt: skip
 
     def __init__(
-        self, budget: int = BUDGET, prune: Callable[[list[int]], None] = lambda _: None
+        self,
+        budget: int = BUDGET,
+        prune: Callable[[list[int]], None] | None = None,
+        *,
+        root: int = ROOT_INO,
+        on_displaced: Callable[[int, bytes], None] | None = None,
+        on_history_inode: Callable[[int, bool], None] | None = None,
     ) -> None:
         """Empty; `prune(inodes)` is called, and must not block, when it takes over `budget` bytes.
 
@@ -45,13 +51,11 @@ class InodeTable:
         were.
         """
         self.budget = budget
-        self.root = ROOT_INO
+        self.root = root
         self.partial = False  # whether the kernel holds others, that another process gave it
         self.used = 0  # bytes, roughly
-        # Called with the (parent, name) that an inode had here when it is found under another one.
-        self.displaced: Callable[[int, bytes], None] = lambda _parent, _name: None
-        # Called for an inode of `.snapshots`: with True when the kernel gets it, else with False.
-        self.on_past: Callable[[int, bool], None] = lambda _ino, _held: None
+        self._on_displaced = on_displaced
+        self._on_history_inode = on_history_inode
         self._prune = prune
         self._prune_at = budget
         self._awaited = 0  # inodes that the kernel must forget before `forget` offers more
@@ -78,12 +82,12 @@ class InodeTable:
                 return
             self._leave(ino, old)
             self._enter(ino, key, place)
-            if len(old) > KEY_SIZE:  # O_TMPFILE has no name
-                self.displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
+            if len(old) > KEY_SIZE and self._on_displaced:  # O_TMPFILE has no name
+                self._on_displaced(int.from_bytes(old[:8], "big"), old[KEY_SIZE:])
             return
         self._enter(ino, key, place)
-        if ino > HISTORY_INO:
-            self.on_past(ino, True)
+        if ino > HISTORY_INO and self._on_history_inode:
+            self._on_history_inode(ino, True)
         if self.used > self._prune_at:
             self._crowded()
 
@@ -105,8 +109,8 @@ class InodeTable:
                 del counts[ino]
             return False
         counts.pop(ino, None)
-        if ino > HISTORY_INO:
-            self.on_past(ino, False)
+        if ino > HISTORY_INO and self._on_history_inode:
+            self._on_history_inode(ino, False)
         place = self._places.pop(ino, None)
         if place is not None:
             self._leave(ino, place)
@@ -148,7 +152,8 @@ class InodeTable:
         # What is refused shall not be asked for with each lookup: some room until the next time.
         self._prune_at = self.used + (self.budget >> 5)
         self._awaited = len(oldest) // 2  # the kernel keeps the inodes that are in use
-        self._prune(oldest)
+        if self._prune:
+            self._prune(oldest)
 
     def _held(self, key: bytes) -> Iterator[int]:
         """Inodes whose names have this hash."""

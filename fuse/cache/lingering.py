@@ -12,7 +12,8 @@ that without harm (see `dfs.fuse.cache.invalidator`), so there only this mount's
 
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
 
 import trio
 
@@ -21,9 +22,6 @@ from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +40,13 @@ class _Held(NamedTuple):
 class LingeringFiles:
     """Holds such files open; call from the loop."""
 
-    def __init__(self, fs: FileSystem, inodes: InodeTable, invalidator: Invalidator) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        inodes: InodeTable,
+        invalidator: Invalidator,
+        on_pin: Callable[[int, OpenFile | None], None] | None = None,
+    ) -> None:
         """Nothing is held, and nothing is purged before `run`."""
         self._fs = fs
         self._inodes = inodes
@@ -55,8 +59,7 @@ class LingeringFiles:
         self._closed = 0
         self._wake = trio.Event()
         self._make_room: Callable[[], Awaitable[bool]] | None = None
-        # Called with the file when an inode is held, and with None when it is released.
-        self.on_pin: Callable[[int, OpenFile | None], None] = lambda _ino, _file: None
+        self._on_pin = on_pin
 
     def __contains__(self, ino: object) -> bool:
         """Whether an inode is held."""
@@ -81,7 +84,8 @@ class LingeringFiles:
 
     def _add(self, file: OpenFile, *, ours: bool) -> None:
         self._held[file.ino] = _Held(file, trio.current_time(), ours)
-        self.on_pin(file.ino, file)
+        if self._on_pin:
+            self._on_pin(file.ino, file)
         self._wake.set()
 
     def _in_kernel(self, ino: int) -> bool:
@@ -94,7 +98,8 @@ class LingeringFiles:
         """The kernel has forgotten the inode, or it needs no holding."""
         held = self._held.pop(ino, None)
         if held is not None:
-            self.on_pin(ino, None)
+            if self._on_pin:
+                self._on_pin(ino, None)
             self._due.append((held.file, held.ours or trio.current_time() > held.since + BRIEF))
             self._wake.set()
 

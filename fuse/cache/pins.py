@@ -15,17 +15,13 @@ import errno
 import logging
 import math
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import trio
 
+from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import DfsError, FsError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from dfs.client.data.openfile import OpenFile
 
 log = logging.getLogger(__name__)
 
@@ -37,17 +33,16 @@ MAX_PINS = 1000  # inodes at most; then those that were held first are let go
 class OpenRetryPins:
     """Holds inodes for opens that are tried again."""
 
-    __slots__ = ("_fs", "_held", "_names", "_until", "_wake", "on_pin")
+    __slots__ = ("_fs", "_held", "_names", "_on_pin", "_until", "_wake")
 
-    def __init__(self, fs: FileSystem) -> None:
+    def __init__(self, fs: FileSystem, on_pin: Callable[[int, bool], None] | None = None) -> None:
         """Nothing is held."""
         self._fs = fs
         self._until = 0.0  # what is looked up before this (trio's clock) is held
         self._held: deque[tuple[float, OpenFile]] = deque()  # (when to let go, file), in this order
         self._names: dict[int, tuple[int, bytes]] = {}  # (parent, name) it was found by last
         self._wake = trio.Event()
-        # Told of an inode that is held, and with False when it is let go.
-        self.on_pin: Callable[[int, bool], None] = lambda _ino, _held: None
+        self._on_pin = on_pin
 
     @property
     def active(self) -> bool:
@@ -76,8 +71,9 @@ class OpenRetryPins:
         """Hold a file for a moment that may have no name any more."""
         self._hold(self._fs.files.open(ino))
 
-    def _hold(self, file: "OpenFile") -> None:
-        self.on_pin(file.ino, True)
+    def _hold(self, file: OpenFile) -> None:
+        if self._on_pin:
+            self._on_pin(file.ino, True)
         self._held.append((trio.current_time() + PIN_SECONDS, file))
         if len(self._held) in {1, MAX_PINS + 1}:
             self._wake.set()
@@ -126,8 +122,8 @@ class OpenRetryPins:
     async def _let_go(self) -> None:
         _, file = self._held.popleft()
         self._names.pop(file.ino, None)
-        if not self.pin_count(file.ino):
-            self.on_pin(file.ino, False)
+        if self._on_pin and not self.pin_count(file.ino):
+            self._on_pin(file.ino, False)
         try:
             await self._fs.files.close(file)
         except DfsError as e:  # an orphan that stays is purged by another session

@@ -30,10 +30,10 @@ MAX_FILES = 100_000  # files that are remembered as pushed; then all are forgott
 class PagePrefill:
     """What was pushed; call from the loop."""
 
-    def __init__(self, fs: FileSystem) -> None:
+    def __init__(self, fs: FileSystem, store: Store | None) -> None:
         """Nothing is pushed before there is a mount: `store` is its kernel's, or None."""
         self._fs = fs
-        self.store: Store | None = None
+        self._store = store
         self._known: set[int] = set()
 
     def opened(self, ino: int, handle: int, held: int) -> None:
@@ -41,7 +41,7 @@ class PagePrefill:
 
         `held`: see `FileSystem.read_whole_nowait`.
         """
-        store = self.store
+        store = self._store
         if store is None or ino in self._known:
             return
         data = self._fs.read_whole_nowait(handle, LIMIT, held)
@@ -54,7 +54,7 @@ class PagePrefill:
             store(ino, 0, data)
         except OSError as e:
             if e.errno == errno.ENOSYS:
-                self.store = None
+                self._store = None
             elif e.errno != errno.ENOENT:  # the kernel has just forgotten the inode
                 log.debug("inode %x cannot be pushed: %s", ino, e)
 

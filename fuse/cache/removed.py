@@ -6,25 +6,21 @@ O_PATH: they go on to be asked for their attributes when the inode has no name a
 """
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from dfs.client.filesystem import Attr
 from dfs.errors import FsError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class RemovedInodes:
     """Attributes of inodes that are gone, by inode."""
 
-    __slots__ = ("_attributes", "on_change")
+    __slots__ = ("_attributes", "_on_change")
 
-    def __init__(self) -> None:
+    def __init__(self, on_change: Callable[[int, Attr | None], None] | None = None) -> None:
         """Nothing removed."""
         self._attributes: dict[int, Attr] = {}
-        # Called when an inode's attributes are remembered or change, and with None when they go.
-        self.on_change: Callable[[int, Attr | None], None] = lambda _ino, _attr: None
+        self._on_change = on_change
 
     def __len__(self) -> int:
         """Number of inodes remembered."""
@@ -40,12 +36,13 @@ class RemovedInodes:
             attr.nlink = 0
             attr.ctime = max(now, attr.ctime)
             self._attributes[attr.ino] = attr
-            self.on_change(attr.ino, attr)
+            if self._on_change:
+                self._on_change(attr.ino, attr)
 
     def forget(self, ino: int) -> None:
         """The kernel holds the inode no more."""
-        if self._attributes.pop(ino, None) is not None:
-            self.on_change(ino, None)
+        if self._attributes.pop(ino, None) is not None and self._on_change:
+            self._on_change(ino, None)
 
     def attributes_or_raise(self, error: FsError, ino: int) -> Attr:
         """The attributes, if the error says that the inode is gone; else raises the error."""
@@ -60,5 +57,6 @@ class RemovedInodes:
         for field, value in changes.items():
             if value is not None:
                 setattr(attr, field, value)
-        self.on_change(attr.ino, attr)
+        if self._on_change:
+            self._on_change(attr.ino, attr)
         return attr

@@ -12,14 +12,11 @@ somebody has it open here: the name may lead to another one by now.  Whatever he
 right, even if that is replaced in turn before he has it open.
 """
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import trio
 
 from dfs.fuse.cache.pidless import PidlessCallers
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 RETRY_WINDOW = (
     60.0  # seconds in which who was sent back comes: this process may stand still meanwhile
@@ -49,9 +46,18 @@ class StaleSizes:
     Threads outside our PID namespace all have the number 0: `dfs.fuse.cache.pidless` has their rules.
     """
 
-    __slots__ = ("_astray", "_changes", "_last", "_pidless", "_sent", "_told", "behind", "on_retry")
+    __slots__ = (
+        "_astray",
+        "_changes",
+        "_last",
+        "_on_retry",
+        "_pidless",
+        "_sent",
+        "_told",
+        "behind",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, on_retry: Callable[[int, bool], None] | None = None) -> None:
         """The kernel is right about everything."""
         self._last = 0
         self._changes: dict[int, int] = {}  # inode -> number of its last change by others
@@ -60,8 +66,7 @@ class StaleSizes:
         self._astray: dict[int, float] = {}  # thread -> until when it is expected to find another
         self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
         self._pidless = PidlessCallers()
-        # Told of threads: with True when one is sent back, with False when it has come.
-        self.on_retry: Callable[[int, bool], None] = lambda _thread, _gone: None
+        self._on_retry = on_retry
 
     def __contains__(self, ino: object) -> bool:
         """Whether the kernel may have an old size."""
@@ -84,8 +89,8 @@ class StaleSizes:
     @property
     def names_uncached(self) -> bool:
         """Whether the kernel must not cache names of files now; see `dfs.fuse.cache.pidless`."""
-        if self._pidless.expire():
-            self.on_retry(0, False)
+        if self._pidless.expire() and self._on_retry:
+            self._on_retry(0, False)
         return bool(self._pidless)
 
     @property
@@ -125,7 +130,8 @@ class StaleSizes:
 
     def expect_retry(self, thread: int) -> None:
         """A thread came by a name that was removed or replaced, and is told to look again."""
-        self.on_retry(thread, True)
+        if self._on_retry:
+            self._on_retry(thread, True)
         if not thread:
             self._pidless.expect_retry()
             return
@@ -177,8 +183,8 @@ class StaleSizes:
             return change is not None
         until = self._astray.pop(thread, None)
         astray = until is not None and trio.current_time() < until
-        if until is not None:
-            self.on_retry(thread, False)
+        if until is not None and self._on_retry:
+            self._on_retry(thread, False)
         sent = self._sent.get((thread, ino))
         if sent is None:
             return astray

@@ -69,6 +69,7 @@ class CacheValidity:
         self,
         session: Session,
         expire: Callable[[Mapping[tuple[int, bytes], int]], None],
+        can_expire: Callable[[], bool] | None = None,
         *,
         brief: bool = False,
     ) -> None:
@@ -79,8 +80,10 @@ class CacheValidity:
         self._session = session
         self._expire = expire
         self._brief = brief
-        self._alone = session.exclusive or session.sole_for == inf  # as long as there is a session
-        self.expires: Callable[[], bool] = lambda: False  # whether the kernel takes such notices
+        self._alone = (
+            session.exclusive or session.lease_remaining == inf
+        )  # as long as there is a session
+        self._can_expire = can_expire
         self._lasting = False  # the same, asked once in a while
         self._told, self._before = _Told(), _Told()
         self._late: Names = {}  # names that the kernel is being told of
@@ -92,6 +95,10 @@ class CacheValidity:
         self._wanted = trio.Event()
         self._now = session.cluster.clock.monotonic
         session.on_fenced(lambda _held, _inos: self._wanted.set())
+
+    def can_expire(self) -> bool:
+        """Return whether names can be expired early without harm; long validity depends on that."""
+        return self._can_expire is not None and self._can_expire()
 
     def for_entry(self, parent: int, name: bytes, ino: int) -> float:
         """Seconds for the answer to a LOOKUP or the like; `ino` is 0 if there is no such name.
@@ -146,7 +153,7 @@ class CacheValidity:
             self._told.names[new] = ino
 
     def _seconds(self) -> float:
-        left = 0.0 if self._brief else self._session.sole_for
+        left = 0.0 if self._brief else self._session.lease_remaining
         if left < SHORT + 1:
             # An answer that took long is good for its own request, but too old for later ones.
             return SHORT if self._session.fresh else 0.0
@@ -156,7 +163,7 @@ class CacheValidity:
         if now >= self._turn:
             self._turn = now + LEASE_SECONDS
             self._before, self._told = self._told, _Told()
-            self._lasting = self.expires()
+            self._lasting = self.can_expire()
         return left // 1 if self._lasting else SHORT
 
     @contextmanager
@@ -172,7 +179,7 @@ class CacheValidity:
 
     async def run(self) -> None:
         """See to it that the kernel asks again before others can change anything."""
-        self._session.on_parting(self._parting)
+        self._session.on_lease_recall(self._parting)
         try:
             while True:
                 await self._wanted.wait()
@@ -182,7 +189,7 @@ class CacheValidity:
                 self._late = {}
                 self._go()
         finally:
-            self._session.on_parting(None)
+            self._session.on_lease_recall(None)
             self._go()
 
     def _parting(self, part: Callable[[], None]) -> None:

@@ -12,56 +12,41 @@ in modules of its own.
 """
 
 import errno
-import logging
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Any
-
-import trio
 
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
-from dfs.client.posix.attributes import Misled
+from dfs.client.posix.attributes import Misled, fs_error
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import DfsError, FsError
 from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
-from dfs.fuse.cache.appends import AppendTracker
-from dfs.fuse.cache.inodes import InodeTable
-from dfs.fuse.cache.invalidator import Invalidator
-from dfs.fuse.cache.lingering import LingeringFiles
-from dfs.fuse.cache.pins import OpenRetryPins
-from dfs.fuse.cache.prefill import PagePrefill
-from dfs.fuse.cache.removed import RemovedInodes
-from dfs.fuse.cache.replaced import ReplacedDirectories
-from dfs.fuse.cache.stale_sizes import StaleSizes
-from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.validity import SHORT, ListingCache
 from dfs.fuse.callers import groups_of, sees_every_process
 from dfs.fuse.forms import ReplyForms
-from dfs.fuse.handlers.parts import Parts
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
-from dfs.fuse.handles import OpenInodes
-from dfs.fuse.kernel.replies import FORMS
-from dfs.fuse.locking.kernel_lock import KernelLocks
+from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.volume import items
-
-log = logging.getLogger(__name__)
 
 BLOCK_SIZE = 4096  # of statfs
 REMOVED = 0  # handle of a directory that was opened after it was removed
 NO_LIMIT = 1 << 60  # bytes that statfs shows when nobody knows a limit
-EXTEND_WAIT = 1.0  # seconds that an open waits for the kernel to take a larger size
-MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
+KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
+SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
 
 _ENOSYS = FUSEError(errno.ENOSYS)
 
 
-class Operations(Parts, binding.Operations):
+class Operations(binding.Operations):
     """The handlers of one mount; `xattrs`: whether to serve extended attributes.
 
     Serving them has the kernel ask for `security.capability` before a write: once a second for each
@@ -69,73 +54,49 @@ class Operations(Parts, binding.Operations):
     """
 
     supports_dot_lookup = False
-    enable_writeback_cache = False
-    enable_acl = False
-    brief = False  # whether the kernel must ask again each second, whoever may change something
-    locks: KernelLocks | None = None  # None: the kernel keeps those of this mount
     _groups_of = staticmethod(groups_of)
     _capable = staticmethod(has_capability)
-
-    def __init_subclass__(cls) -> None:
-        """Wrap what a kind of mount does in another way, too."""
-        _wrap(cls)
 
     def __init__(
         self,
         fs: FileSystem,
-        invalidator: Invalidator,
+        cache: KernelCache,
+        forms: ReplyForms,
+        before_wait: Callable[[], None],
         *,
+        locks: MountLocks | None = None,
         xattrs: bool = False,
         acls: bool = False,
         atimes: AccessTimes | None = None,
-        waits: Callable[[], None] = lambda: None,
-        forms: ReplyForms = FORMS,
-        open_inodes: OpenInodes | None = None,
+        on_target: Callable[[int], None] | None = None,
     ) -> None:
-        """Serve `fs`; `waits` is called whenever a handler begins to wait for something.
+        """Serve `fs`; `forms` and `before_wait` come from the transport.
 
-        `atimes` keeps access times; without it nothing changes them but who sets them.  `forms` are
-        those of the transport.
+        Without `locks`, the kernel manages the locks of this mount. Without `atimes`, reads do not
+        change access times. `on_target` is called, before anything changes, with the inode of which
+        a request removes a name or changes an extended attribute; `--survive` logs that inode.
         """
         super().__init__()
-        self._new_attributes = forms.attributes
-        self._atimes = atimes
-        self.waits = waits
         self._fs = fs
+        self.cache = cache
+        self.locks = locks
+        self.before_wait = before_wait
+        self.after_reply = fs.files.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
         self.enable_acl = acls  # the kernel checks access control lists
-        # The kernel may keep what is written, sizes and times if nobody else can write.
-        self._alone = self.enable_writeback_cache = fs.session.exclusive
-        self._invalidator = invalidator
-        self.inodes = InodeTable(prune=invalidator.prune)
-        self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
-        self.validity = CacheValidity(fs.session, invalidator.expire, brief=self.brief)
-        self.directories = DirectoryReader(
-            *(fs, self.inodes, self._blank(), self._fill, atimes),
-            forms=forms,
-            validity=self.validity,
-            uncached=lambda: self._sizes.names_uncached,
-        )
-        self.removed = RemovedInodes()
-        self._replaced = ReplacedDirectories(fs, self.inodes, self.removed)
-        self._inside = self._replaced.inside
-        self._sizes = StaleSizes()
-        self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
-        self.appends = AppendTracker(fs, self.open_inodes, self._sizes, invalidator)
-        self.contention = OpenRetryPins(fs)
-        self.lingering = LingeringFiles(fs, self.inodes, invalidator)
-        self._inherited_until = 0.0  # when the kernel asks again for what another process told it
-        self.push = PagePrefill(fs)
+        # The kernel may own written data, sizes and times if no other client can write.
+        self._exclusive = self.enable_writeback_cache = fs.session.exclusive
+        self._new_attributes = forms.attributes
+        self._atimes = atimes
+        self._on_target = on_target
+        self._inside = cache.replaced.inside
+        self._sizes = cache.sizes
+        self._appends = cache.appends
+        self._directories = DirectoryReader(fs, cache, forms, self._blank(), self._fill, atimes)
         self._privileges = PrivilegeDropper(
-            fs, invalidator, self._capable, self._groups_of, xattrs=self.xattrs
+            fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._time_ns = fs.session.cluster.clock.time_ns
-        # Called with the inode of which a request removes a name or changes an extended attribute.
-        self.meant: Callable[[int], None] = lambda _ino: None
-        if not self._alone:
-            fs.session.on_change(self._changed_elsewhere)
-            fs.files.dirty.dropped = invalidator.queue_inode
-            self.inodes.displaced = self._displaced
 
     @property
     def idmappable(self) -> bool:
@@ -144,11 +105,6 @@ class Operations(Parts, binding.Operations):
         Setting an access control list clears set-group-ID for a caller who is not known at all.
         """
         return not self.enable_acl or sees_every_process()
-
-    @property
-    def sizes(self) -> StaleSizes:
-        """The files of which the kernel may have an old size."""
-        return self._sizes
 
     # ------------------------------------------------------------------ encoding
 
@@ -159,11 +115,11 @@ class Operations(Parts, binding.Operations):
         return entry
 
     def _attributes(self, attr: Attr) -> EntryAttributes:
-        return self._told(attr.ino, b"", attr)
+        return self._with_validity(attr.ino, b"", attr)
 
-    def _told(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
+    def _with_validity(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
         entry = self._blank()
-        valid = self.validity.for_entry(parent, name, attr.ino)
+        valid = self.cache.validity.for_entry(parent, name, attr.ino)
         if attr.holes and self._fs.files.is_dirty(attr.ino):
             valid = SHORT  # what is no hole is known when it is committed
         entry.entry_timeout = entry.attr_timeout = valid
@@ -180,10 +136,10 @@ class Operations(Parts, binding.Operations):
         entry.st_gid = attr.gid
         entry.st_rdev = attr.rdev
         entry.st_size = size = attr.size
-        if self.appends:
-            self.appends.size_reported(attr.ino, size)
+        if self._appends:
+            self._appends.size_reported(attr.ino, size)
         entry.st_blocks = attr.blocks if attr.holes else (size + 511) >> 9
-        if not size and self._alone and self._fs.files.is_open(attr.ino):
+        if not size and self._exclusive and self._fs.files.is_open(attr.ino):
             # The kernel may hold data of the file, and shows its own size beside this number.
             # Programs such as `tar --sparse` take a file without blocks for one hole.
             entry.st_blocks = 1
@@ -195,8 +151,8 @@ class Operations(Parts, binding.Operations):
     def _entry(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
         """Attributes of an entry; the kernel will hold the inode."""
         key = items.entry_key(parent, self._fs.namespace.cookie(name))
-        self.inodes.looked_up(attr.ino, key, name)
-        entry = self._told(parent, name, attr)
+        self.cache.inodes.looked_up(attr.ino, key, name)
+        entry = self._with_validity(parent, name, attr)
         if self._sizes.names_uncached and attr.is_file:
             entry.entry_timeout = 0.0
         return entry
@@ -204,54 +160,24 @@ class Operations(Parts, binding.Operations):
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
         """To the kernel inode 0 means ENOENT."""
         entry = EntryAttributes()
-        valid = self.validity.for_entry(parent, name, 0)
+        valid = self.cache.validity.for_entry(parent, name, 0)
         entry.entry_timeout = valid if valid > SHORT else 0.0  # others' new names are seen at once
         entry.attr_timeout = 0.0
         return entry
 
-    def _displaced(self, parent: int, name: bytes) -> None:
-        """The table keeps one name of an inode, so a change of this one would not be passed on."""
-        if not self._fs.session.alone and self.validity.expires():
-            self._invalidator.queue_entry(parent, name)
-
-    def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
-        """Another session's commit: have the kernel forget what it knows of these items."""
-        inodes, invalidator = self.inodes, self._invalidator
-        if keys is None:
-            for parent, name in inodes.all_names():
-                invalidator.queue_entry(parent, name)
-            held = inodes.all()
-            for ino in held:
-                invalidator.queue_inode(ino)
-            self._sizes.changed(*held)
-            self.push.forget_all()
-            self._privileges.unprivileged.clear()
-            return
-        for key in keys:
-            ino, kind, _ = items.split_key(key)
-            if kind == items.ENTRY:
-                for name in inodes.names(key):
-                    invalidator.queue_entry(ino, name)
-            elif kind == items.ORPHAN:
-                self.lingering.removed_elsewhere(items.suffix_u64(key))
-            elif kind in (items.INODE, items.EXTENT) and ino in inodes:
-                invalidator.queue_inode(ino)
-                self._sizes.changed(ino)
-                self.push.forget(ino)
-                self._privileges.unprivileged.discard(ino)
-
     # ------------------------------------------------------------------ names
 
-    def _note_refusal(self, error: FsError, ctx: Any) -> None:
+    def _note_estale(self, error: FsError, ctx: Any) -> None:
         """Who is told ESTALE has his path looked up again by the kernel, once and no more."""
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
 
+    @fuse_handler
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP."""
         # Who was sent back is told ESTALE if what he finds now is gone before he opens it.
-        held = self.contention.active or (self._sizes and self._sizes.expects(ctx.pid))
-        find = self.contention.look_up if held else self._fs.find
+        held = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
+        find = self.cache.pins.look_up if held else self._fs.find
         change = self._sizes.last_change if held else 0
         try:
             attr = await self._inside(find(parent, name), parent)
@@ -265,19 +191,19 @@ class Operations(Parts, binding.Operations):
                 await self._fs.session.refresh()  # its open will not be sent back
                 attr = await self._inside(find(parent, name), parent)
         except FsError as e:
-            self._note_refusal(e, ctx)
+            self._note_estale(e, ctx)
             raise
         if attr is None:
             if self._sizes:
                 self._sizes.looked_up(ctx.pid, 0)
             return self._absent(parent, name)
-        if self.directories.listings:
-            self.directories.listings.looked_up(parent, name)
+        if self._directories.listings:
+            self._directories.listings.looked_up(parent, name)
         if self._sizes:
             self._sizes.looked_up(ctx.pid, attr.ino, change)
         entry = self._entry(parent, name, attr)
         session = self._fs.session
-        if self._fs.files.is_open(attr.ino) and session.locks and not session.alone:
+        if self._fs.files.is_open(attr.ino) and session.locks and not session.view_is_current:
             # The caller's thread may take this answer in late, after the name was invalidated.
             # The next owner of a lock would then find a lock file that has been removed.
             entry.entry_timeout = 0.0
@@ -286,13 +212,10 @@ class Operations(Parts, binding.Operations):
     async def forget(self, forgotten: Sequence[tuple[int, int]]) -> None:
         """FORGET and BATCH_FORGET; must not fail."""
         for ino, count in forgotten:
-            if self.inodes.forget(ino, count):
-                self.removed.forget(ino)
-                self.lingering.release(ino)
-                self._sizes.evicted(ino)
-                self.push.forget(ino)
-                self._invalidator.forget(ino)
+            if self.cache.inodes.forget(ino, count):
+                self.cache.evicted(ino)
 
+    @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
@@ -303,6 +226,7 @@ class Operations(Parts, binding.Operations):
         attr = await self._inside(work, parent)
         return self._entry(parent, name, attr)
 
+    @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
         work = self._fs.mkdir(
@@ -311,62 +235,67 @@ class Operations(Parts, binding.Operations):
         attr = await self._inside(work, parent)
         return self._entry(parent, name, attr)
 
+    @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
         work = self._fs.symlink(parent, name, target, Caller(ctx.uid, ctx.gid))
         attr = await self._inside(work, parent)
         return self._entry(parent, name, attr)
 
+    @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, _ctx: Any) -> EntryAttributes:
         """LINK."""
         attr = await self._inside(self._fs.link(ino, parent, name), parent)
-        self.lingering.release_if_linked(ino)
+        self.cache.lingering.release_if_linked(ino)
         return self._entry(parent, name, attr)
 
+    @fuse_handler
+    async def replayed_entry(self, parent: int, name: bytes, ino: int) -> EntryAttributes:
+        """The entry that another process made, and told nobody of; the name may be another's."""
+        entry = self._entry(parent, name, await self._fs.getattr(ino))
+        entry.entry_timeout = 0.0
+        return entry
+
+    @fuse_handler
     async def readlink(self, ino: int, _ctx: Any) -> bytes:
         """READLINK."""
         if self._atimes is not None:
             self._atimes.record_access(await self._fs.getattr(ino))
         return await self._fs.readlink(ino)
 
+    @fuse_handler
     async def unlink(self, parent: int, name: bytes, _ctx: Any) -> None:
         """UNLINK."""
-        ino = self._mean(parent, name) or await self._inherited(parent, name)
-        self.lingering.pin(ino)
+        ino = self._note_target(parent, name) or await self.cache.find_inherited(parent, name)
+        self.cache.lingering.pin(ino)
         try:
-            self._remember(await self._inside(self._fs.unlink(parent, name), parent))
+            self._keep_removed(await self._inside(self._fs.unlink(parent, name), parent))
         finally:
-            self.lingering.release_if_linked(ino)
+            self.cache.lingering.release_if_linked(ino)
 
+    @fuse_handler
     async def rmdir(self, parent: int, name: bytes, _ctx: Any) -> None:
         """RMDIR."""
-        self._mean(parent, name)
-        self._remember(await self._inside(self._fs.rmdir(parent, name), parent))
+        self._note_target(parent, name)
+        self._keep_removed(await self._inside(self._fs.rmdir(parent, name), parent))
 
-    def _mean(self, parent: int, name: bytes) -> int:
+    def _note_target(self, parent: int, name: bytes) -> int:
         """Note which file's name is to go, before anything is done; returns it, 0 if unknown."""
-        ino = self.inodes.find(items.entry_key(parent, self._fs.namespace.cookie(name)), name)
-        if ino:
-            self.meant(ino)
+        ino = self.cache.inodes.find(items.entry_key(parent, self._fs.namespace.cookie(name)), name)
+        if ino and self._on_target:
+            self._on_target(ino)
         return ino
-
-    async def _inherited(self, parent: int, name: bytes) -> int:
-        """The inode of a name that an earlier process may have given to the kernel, or 0."""
-        if not self.inodes.partial:
-            return 0
-        find = self._fs.namespace.find
-        record = await self._fs.session.read(lambda txn: find(txn, parent, name))
-        return 0 if record is None else record[1]
 
     def _umask(self, ctx: Any) -> int:
         """What is left to us of the caller's: with lists the kernel does not apply it."""
         return int(ctx.umask) if self.enable_acl else 0
 
-    def _remember(self, removed: Attr | None) -> None:
+    def _keep_removed(self, removed: Attr | None) -> None:
         """Keep the attributes of what was removed, as long as the kernel holds the inode."""
-        if removed is not None and removed.ino in self.inodes:
-            self.removed.add(removed, self._time_ns())
+        if removed is not None and removed.ino in self.cache.inodes:
+            self.cache.removed.add(removed, self._time_ns())
 
+    @fuse_handler
     async def rename(
         self,
         parent: int,
@@ -381,20 +310,21 @@ class Operations(Parts, binding.Operations):
         The kernel moves what it believes to be there; others may have changed that.  ESTALE makes
         it look again, once; who was sent back has it done, and the kernel is told afterwards.
         """
-        fs, inodes, cookie = self._fs, self.inodes, self._fs.namespace.cookie
+        fs, inodes, cookie = self._fs, self.cache.inodes, self._fs.namespace.cookie
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
         moved, other = inodes.find(old_key, name), inodes.find(new_key, new_name)
-        if moved or flags & RENAME_EXCHANGE:  # an exchange can be replayed only if it is traced
-            self.meant(moved)
+        # An exchange can be replayed only if it is logged.
+        if self._on_target and (moved or flags & RENAME_EXCHANGE):
+            self._on_target(moved)
         replaced = None
         if other and not flags:
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
-        back = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
-        known = (0, 0) if back or fs.session.here else (moved, other)
-        victim = 0 if flags else other or await self._inherited(new_parent, new_name)
-        self.lingering.pin(victim)
+        is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
+        known = (0, 0) if is_retry or fs.session.commits_locally else (moved, other)
+        victim = 0 if flags else other or await self.cache.find_inherited(new_parent, new_name)
+        self.cache.lingering.pin(victim)
         work = fs.rename(parent, name, new_parent, new_name, flags, known)
         try:
             found = await self._inside(work, parent, new_parent)
@@ -402,41 +332,49 @@ class Operations(Parts, binding.Operations):
             self._sizes.expect_retry(ctx.pid)
             raise
         finally:
-            self.lingering.release_if_linked(victim)
+            self.cache.lingering.release_if_linked(victim)
         if moved != found[0]:
-            self._invalidator.queue_entry(new_parent, new_name)
+            self.cache.invalidator.queue_entry(new_parent, new_name)
         if flags & RENAME_EXCHANGE and other != found[1]:
-            self._invalidator.queue_entry(parent, name)
-        self._remember(replaced)
+            self.cache.invalidator.queue_entry(parent, name)
+        self._keep_removed(replaced)
         if moved:
             inodes.moved(moved, new_key, new_name)
-            self.validity.renamed((parent, name), (new_parent, new_name), moved)
+            self.cache.validity.renamed((parent, name), (new_parent, new_name), moved)
         if other and flags & RENAME_EXCHANGE:
             inodes.moved(other, old_key, name)
-            self.validity.renamed((new_parent, new_name), (parent, name), other)
+            self.cache.validity.renamed((new_parent, new_name), (parent, name), other)
 
     # ------------------------------------------------------------------ attributes
 
+    @fuse_handler
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
         """GETATTR; `opened`: of an open file, on the way to which nobody looks again."""
         try:
-            attr = await self._replaced.attributes(ino)
+            attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
             if not opened:
-                self._note_refusal(e, ctx)
+                self._note_estale(e, ctx)
             raise
         return self._attributes(attr)
 
+    @fuse_handler
+    async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
+        """STATX: attributes, and when the inode was made."""
+        attr = await self.cache.replaced.attributes(ino)
+        return self._attributes(attr), attr.btime
+
+    @fuse_handler
     async def setattr(
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
         """SETATTR: chmod, chown, truncate, utimens."""
         if self._atimes is not None and fields.update_atime:
             self._atimes.discard(ino)
-        if fields.update_mtime and not fields.update_size and ino in self._mappable.values():
+        if fields.update_mtime and not fields.update_size:
             # Pages that were written through a mapping would arrive later and change the time.
             # During a truncation the kernel writes no pages, so this would wait in vain.
-            await self._invalidator.write_back(ino, MAPPED_WAIT)
+            await self.cache.write_back_mappings(ino)
         changes = {
             "mode": stat.S_IMODE(attr.st_mode) if fields.update_mode else None,
             "uid": attr.st_uid if fields.update_uid else None,
@@ -446,9 +384,7 @@ class Operations(Parts, binding.Operations):
             "mtime": attr.st_mtime_ns if fields.update_mtime else None,
             "ctime": attr.st_ctime_ns if fields.update_ctime else None,
         }
-        only_chmod = getattr(
-            fields, "only_chmod", False
-        )  # `dfs.fuse.ids.grouped` has added the group
+        only_chmod = getattr(fields, "only_chmod", False)  # see `dfs.fuse.ids.grouped`
         try:
             if (fields.update_uid or fields.update_gid) and not only_chmod:
                 await self._privileges.drop(ino, ctx, forced=True)
@@ -460,15 +396,16 @@ class Operations(Parts, binding.Operations):
                 await self._privileges.empty_setattr(ino, ctx, owner)
             changed = await self._fs.setattr(ino, **changes, through=fh)
         except FsError as e:
-            changed = self.removed.attributes_or_raise(e, ino)
-            self.removed.change(changed, changes, self._time_ns())
+            changed = self.cache.removed.attributes_or_raise(e, ino)
+            self.cache.removed.change(changed, changes, self._time_ns())
         if fields.update_mode:
             self._privileges.unprivileged.discard(ino)
         return self._attributes(changed)
 
+    @fuse_handler
     async def statfs(self, _ctx: Any) -> StatvfsData:
         """STATFS."""
-        await self.lingering.catch_up()
+        await self.cache.lingering.catch_up()
         stats = await self._fs.statfs()
         found = StatvfsData()
         found.f_bsize = found.f_frsize = BLOCK_SIZE
@@ -481,22 +418,26 @@ class Operations(Parts, binding.Operations):
         found.f_namemax = items.MAX_NAME
         return found
 
+    @fuse_handler
     async def access(self, _ino: int, _mode: int, _ctx: Any) -> bool:
         """ACCESS; the kernel checks permissions itself (`default_permissions`)."""
         return True
 
+    @fuse_handler
     async def getxattr(self, ino: int, name: bytes, _ctx: Any) -> bytes:
         """GETXATTR."""
         if not self.xattrs:
             raise _ENOSYS
         return await self._fs.getxattr(ino, name)
 
+    @fuse_handler
     async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
         """LISTXATTR."""
         if not self.xattrs:
             raise _ENOSYS
         return await self._fs.listxattr(ino)
 
+    @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR; pyfuse3 passes no `flags`, and checks them with a GETXATTR of its own."""
         if not self.xattrs:
@@ -506,104 +447,77 @@ class Operations(Parts, binding.Operations):
             raise FUSEError(errno.EOPNOTSUPP)
         limited = name == ACCESS and not self._capable(ctx, CAP_FSETID)
         groups = self._groups_of(ctx) if limited else None
-        self.meant(ino)
+        if self._on_target:
+            self._on_target(ino)
         await self._fs.setxattr(ino, name, value, flags, groups=groups)
         self._privileges.unprivileged.discard(ino)
 
+    @fuse_handler
     async def removexattr(self, ino: int, name: bytes, _ctx: Any) -> None:
         """REMOVEXATTR."""
         if not self.xattrs:
             raise _ENOSYS
-        self.meant(ino)
+        if self._on_target:
+            self._on_target(ino)
         await self._fs.removexattr(ino, name)
         self._privileges.xattr_removed(ino, name)
 
     # ------------------------------------------------------------------ files
 
+    @fuse_handler
     async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
         """OPEN; O_TRUNC arrives here.  ESTALE makes the kernel look the name up again, once."""
         mode = flags & os.O_ACCMODE
-        if self.inodes.partial and trio.current_time() < self._inherited_until:
-            self._doubt(ino)
-        refreshed = back = False
+        if self.cache.inodes.partial:
+            self.cache.check_inherited(ino)
+        refreshed = is_retry = False
         if self._sizes:
             refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # by the open that sent him back
-            back = self._sizes.take_retry(ctx.pid, ino)
+            is_retry = self._sizes.take_retry(ctx.pid, ino)
         try:
             if flags & os.O_TRUNC:
                 if not refreshed:  # another mount may just have set the bits
                     await self._fs.session.refresh()
                     refreshed = True
-                if ino in self._sizes and not back:  # it may have lost this name
-                    raise self._send_back(ctx, ino)
+                if ino in self._sizes and not is_retry:  # it may have lost this name
+                    raise self.cache.reject_open(ctx.pid, ino)
                 await self._privileges.drop(ino, ctx)
             handle = await self._fs.open(
                 ino,
                 # To write a part of a page the kernel reads the page first.
-                readable=mode != os.O_WRONLY or self._alone,
+                readable=mode != os.O_WRONLY or self._exclusive,
                 writable=mode != os.O_RDONLY,
                 truncate=bool(flags & os.O_TRUNC),
                 refreshed=refreshed,
             )
         except FsError as e:
             if e.errno == errno.ESTALE:
-                self.contention.open_failed()
-                if await self.contention.name_is_gone(ino):
+                self.cache.pins.open_failed()
+                if await self.cache.pins.name_is_gone(ino):
                     raise FUSEError(errno.ENOENT) from None
                 self._sizes.expect_retry(ctx.pid)
             raise
-        # What others changed was queued for invalidation while the open brought the view up to
-        # date; the kernel must have dropped its pages and have the size before it goes on:
-        # close-to-open.
+        # The open has brought the view up to date, so all changes by other clients are known here.
         current = True
         if ino in self._sizes:
-            current = await self._invalidator.wait_current(ino)
-            if flags & os.O_TRUNC:
-                self._sizes.forget(ino)  # to the kernel it is empty from now on
-            elif not back:
-                await self._fs.release(handle)
-                raise self._send_back(ctx, ino)
-            else:  # it was changed again, or the caller came without a lookup
-                self._sizes.behind.add(ino)
-                with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
-                    if size := (await self._fs.getattr(ino)).size:
-                        self.appends.size_reported(ino, size)
-                        # The kernel sets the size, then waits for the last page.  The READ of that
-                        # page may get no worker while all of them are waiting here.
-                        with trio.move_on_after(EXTEND_WAIT):
-                            await self._invalidator.extend(ino, size)
-        self._opened(handle, ino, flags)
+            current = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
+        self.cache.opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
             # Reads of pages that the kernel has do not arrive here, so this counts as one.
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                 if self._atimes.record_access(await self._fs.getattr(ino)):
-                    self._invalidator.expire_attributes(ino)
-        if self._alone and mode != os.O_RDONLY:
-            with suppress(FsError):  # the handle is open whatever this finds
+                    self.cache.invalidator.expire_attributes(ino)
+        if self._exclusive and mode != os.O_RDONLY:
+            # The kernel may have cached `st_blocks` 0; see `_fill`.
+            with suppress(FsError):  # the handle is open, even if the file is gone by now
                 if not (await self._fs.getattr(ino)).size:
-                    self._invalidator.expire_attributes(
-                        ino
-                    )  # the kernel may have `st_blocks` 0 cached
-        direct = mode == os.O_RDONLY and self.appends.contested(ino)
+                    self.cache.invalidator.expire_attributes(ino)
+        direct = mode == os.O_RDONLY and self._appends.contested(ino)
         if mode == os.O_RDONLY and current and not direct:
-            self.push.opened(ino, handle, self.contention.pin_count(ino))
+            self.cache.prefill.opened(ino, handle, self.cache.pins.pin_count(ino))
         return FileInfo(fh=handle, keep_cache=current, direct_io=direct)
 
-    def _send_back(self, ctx: Any, ino: int) -> FUSEError:
-        """The answer that makes the kernel look up a file again that another client has changed."""
-        self._sizes.expect_retry(ctx.pid)  # the name may lead to another one by now
-        self._sizes.expect_reopen(ctx.pid, ino)
-        return FUSEError(errno.ESTALE)
-
-    def _opened(self, handle: int, ino: int, flags: int) -> None:
-        self.open_inodes.opened(handle, ino, flags)
-        if self._alone:
-            return
-        if flags & os.O_APPEND:
-            self.appends.opened(handle, ino)
-        if flags & os.O_ACCMODE == os.O_RDWR:
-            self._mappable[handle] = ino
-
+    @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -613,11 +527,10 @@ class Operations(Parts, binding.Operations):
         caller may open it is for the kernel to check: ESTALE makes it look again.  It does that
         once, so who was sent back before has it done here.
         """
-        back = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
+        is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         while True:
             work = self._fs.create(
-                *(parent, name, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid)),
-                umask=self._umask(ctx),
+                parent, name, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
             )
             try:
                 attr, handle = await self._inside(work, parent)
@@ -625,20 +538,31 @@ class Operations(Parts, binding.Operations):
                 if e.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
             else:
-                self._opened(handle, attr.ino, flags)
+                self.cache.opened(handle, attr.ino, flags)
                 return FileInfo(fh=handle, keep_cache=True), self._entry(parent, name, attr)
-            self.contention.open_failed()
+            self.cache.pins.open_failed()
             await self._fs.session.refresh()
-            found = await self.contention.look_up(parent, name) if back else None
+            found = await self.cache.pins.look_up(parent, name) if is_retry else None
             self._sizes.expect_retry(ctx.pid)
-            if not back or (found is not None and not self._may_open(found, flags, ctx)):
+            if not is_retry or (found is not None and not self._may_open(found, flags, ctx)):
                 raise FUSEError(errno.ESTALE)
             if found is not None:
                 if not ctx.pid:
                     self._sizes.looked_up(0, found.ino)
                 info = await Operations.open(self, found.ino, flags, ctx)
-                found = await self._replaced.attributes(found.ino)
+                found = await self.cache.replaced.attributes(found.ino)
                 return info, self._entry(parent, name, found)
+
+    @fuse_handler
+    async def tmpfile(self, parent: int, mode: int, flags: int, ctx: Any) -> tuple[FileInfo, Any]:
+        """TMPFILE: a file without a name; LINK may give it one."""
+        work = self._fs.create_unnamed(
+            parent, stat.S_IMODE(mode), Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
+        )
+        attr, handle = await self._inside(work, parent)
+        self.cache.opened(handle, attr.ino, flags)
+        self.cache.lingering.pin(attr.ino)
+        return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
     def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
         """Whether a caller may certainly open something; where lists decide nobody knows.
@@ -656,138 +580,133 @@ class Operations(Parts, binding.Operations):
         bits = from_mode(attr.mode)
         return not ctx.uid or all(grants(bits, owner, (ctx.uid, gid), wanted) for gid in groups)
 
+    @fuse_handler
     async def read(self, fh: int, offset: int, size: int) -> Any:
         """READ."""
         return await self._fs.read(fh, offset, size)
 
+    @fuse_handler
     async def write(
         self, fh: int, offset: int, data: bytes, ctx: Any = None, kill_privileges: bool = False
     ) -> int:
         """WRITE; `ctx` is None with pyfuse3, and for pages that the kernel writes back."""
-        if (ino := self.open_inodes.inode(fh)) not in self._privileges.unprivileged:
+        if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
-        if self.appends:
-            return await self.appends.write(fh, offset, data)
+        if self._appends:
+            return await self._appends.write(fh, offset, data)
         return await self._fs.write(fh, offset, data)
 
+    @fuse_handler
+    async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
+        """FALLOCATE; room is taken when something is written, so there is none to be reserved."""
+        end = start + length
+        await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
+        if mode & PUNCH_HOLE:
+            await self._fs.clear(fh, start, end)
+        elif mode & ZERO_RANGE:
+            await self._fs.clear(fh, start, end, extend=not mode & KEEP_SIZE)
+        elif not mode & KEEP_SIZE:
+            await self._fs.allocate(fh, end)
+
+    @fuse_handler
+    async def lseek(self, fh: int, start: int, whence: int) -> int:
+        """LSEEK: SEEK_DATA and SEEK_HOLE.
+
+        What was written to a mapping, or is kept back by the kernel, would pass for a hole: it is
+        handed over first.  If that takes too long all of the file is data.  An exclusive mount has
+        to wait however long it takes, because until then only the kernel knows the file's size.
+        """
+        fs, ino = self._fs, self.cache.open_inodes.inode(fh)
+        if await self.cache.invalidator.write_back(ino, inf if fs.session.exclusive else SEEK_WAIT):
+            find = fs.find_data if whence == os.SEEK_DATA else fs.find_hole
+            return await find(fh, start)
+        size = (await fs.getattr(ino)).size
+        if start >= size:
+            raise fs_error(errno.ENXIO)
+        return start if whence == os.SEEK_DATA else size
+
+    @fuse_handler
+    async def copy_file_range(
+        self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
+    ) -> int:
+        """COPY_FILE_RANGE: both files refer to the same data from then on."""
+        await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
+        return await self._fs.copy(source, start, fh, at, length)
+
+    @fuse_handler
     async def flush(self, fh: int) -> None:
         """FLUSH: close(2) of one descriptor.
 
         Who has the volume alone is spared it: the kernel writes what it keeps, says what goes wrong
         with that, and RELEASE commits it.
         """
-        if self._alone:
+        if self._exclusive:
             raise _ENOSYS
         await self._fs.flush(fh)
-        if self.appends:
-            await self.appends.drop_misplaced_pages(fh)
+        if self._appends:
+            await self._appends.drop_misplaced_pages(fh)
 
-    def fsync_soon(self, fh: int, then: Callable[[bool], None]) -> bool:
+    def fsync_with_callback(self, fh: int, then: Callable[[bool], None]) -> bool:
         """`fsync` without a task that waits, see `FileSystem.fsync_with_callback`; raises nothing."""
 
         def settled(done: bool) -> None:
-            then(done and not self.appends.has_misplaced_pages(fh))
+            then(done and not self._appends.has_misplaced_pages(fh))
 
         try:
             return self._fs.fsync_with_callback(fh, settled)
         except DfsError:
             return False  # `fsync` meets it again
 
+    @fuse_handler
     async def fsync(self, fh: int, _datasync: bool) -> None:
         """FSYNC."""
         await self._fs.fsync(fh)
-        if self.appends:
-            await self.appends.drop_misplaced_pages(fh)
+        if self._appends:
+            await self._appends.drop_misplaced_pages(fh)
 
+    @fuse_handler
     async def release(self, fh: int) -> None:
         """RELEASE: the last descriptor is closed."""
-        self.appends.released(fh)
-        self._mappable.pop(fh, None)
-        self._privileges.released(self.open_inodes.inode(fh))
-        self.open_inodes.released(fh)
+        self._privileges.released(self.cache.open_inodes.inode(fh))
+        self.cache.released(fh)
         await self._fs.release(fh)
 
     # ------------------------------------------------------------------ directories
 
+    @fuse_handler
     async def opendir(self, ino: int, _ctx: Any) -> int:
         """OPENDIR."""
         try:
             handle = await self._inside(self._fs.opendir(ino), ino)
         except FsError as e:
-            if e.errno != errno.ENOENT or ino not in self.removed:
+            if e.errno != errno.ENOENT or ino not in self.cache.removed:
                 raise
             return REMOVED  # a working directory, say; the kernel itself lists it as empty
-        return self.open_inodes.opened(handle, ino, os.O_DIRECTORY)
+        return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
-    def keeps(self, handle: int) -> ListingCache:
+    def listing_cache(self, handle: int) -> ListingCache:
         """What the kernel may do about listings of a directory that was opened just now."""
         if self._atimes is not None or handle == REMOVED:
             return ListingCache.NOTHING
-        return self.validity.listing_cache(self.open_inodes.inode(handle))
+        return self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
 
-    def succeed(self) -> None:
-        """Another process served the kernel before, and nobody may have since then."""
-        self.inodes.partial = True
-        self._inherited_until = trio.current_time() + 2 * SHORT
-
-    def reopened(self, handle: int, ino: int, flags: int) -> None:
-        """That process gave this handle to the kernel."""
-        self._opened(handle, ino, flags)
-        if not flags & os.O_DIRECTORY:
-            self._doubt(ino)
-
-    def expect(self, threads: Iterable[int], gone: Callable[[int, bool], None]) -> None:
-        """Another process has sent these threads back; `gone`: told of those that we send back."""
-        self._sizes.on_retry = gone
-        for thread in threads:
-            self._sizes.trust(thread)
-
-    async def made_before(self, parent: int, name: bytes, ino: int) -> EntryAttributes:
-        """The entry that another process made, and told nobody of; the name may be another's."""
-        entry = self._entry(parent, name, await self._fs.getattr(ino))
-        entry.entry_timeout = 0.0
-        return entry
-
-    def has_looked(self, ctx: Any) -> None:
-        """Whoever opens something next is not to be sent back to look again."""
-        self._sizes.trust(ctx.pid)
-
-    def _doubt(self, ino: int) -> None:
-        """Others may have changed what the kernel has of a file, while no process served it."""
-        if not self._alone and ino not in self._sizes:
-            self._invalidator.queue_inode(ino)
-            self._sizes.changed(ino)
-
+    @fuse_handler
     async def readdir(self, fh: int, start: int, token: Any) -> None:
         """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
-        with self.validity.filling():
-            await self.directories.read(fh, self.open_inodes.inode(fh), start, token)
+        with self.cache.validity.filling():
+            await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
 
+    @fuse_handler
     async def fsyncdir(self, fh: int, _datasync: bool) -> None:
         """FSYNCDIR."""
         if fh != REMOVED:  # which has nothing left to sync
             await self._fs.fsyncdir(fh)
 
+    @fuse_handler
     async def releasedir(self, fh: int) -> None:
         """RELEASEDIR."""
         if fh == REMOVED:
             return
-        self.open_inodes.released(fh)
-        self.directories.listings.end(fh)
+        self.cache.open_inodes.released(fh)
+        self._directories.listings.end(fh)
         await self._fs.releasedir(fh)
-
-
-NOT_HANDLERS = ("forget", "fsync_soon", "keeps", "reopened", "succeed", "expect", "has_looked")
-HANDLERS = tuple(
-    name
-    for name, value in (*vars(Operations).items(), *vars(Parts).items())
-    if not name.startswith("_") and callable(value) and name not in NOT_HANDLERS
-)
-
-
-def _wrap(kind: type[Operations]) -> None:
-    for name in vars(kind).keys() & set(HANDLERS):
-        setattr(kind, name, fuse_handler(getattr(kind, name)))
-
-
-_wrap(Operations)

@@ -15,7 +15,7 @@ has set-ID bits.
 """
 
 import errno
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from dfs.client.posix import privileges
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.callers import read_proc, status_field, uid_of
+from dfs.volume import items
 
 CAP_FOWNER, CAP_FSETID = 3, 4
 
@@ -64,6 +65,17 @@ class PrivilegeDropper:
         self._groups_of = groups_of
         self._xattrs = xattrs
         self._stripped: set[int] = set()  # open files whose capabilities were just removed
+        if not fs.session.exclusive:
+            fs.session.on_change(self._changed_elsewhere)
+
+    def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
+        """Forget the files to which another client may have given privileges."""
+        if keys is None:
+            self.unprivileged.clear()
+        elif self.unprivileged:
+            for ino, kind, _ in map(items.split_key, keys):
+                if kind in (items.INODE, items.EXTENT):
+                    self.unprivileged.discard(ino)
 
     async def drop(
         self, ino: int, ctx: Any, *, forced: bool = False, capability: bool = True

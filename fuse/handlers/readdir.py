@@ -10,11 +10,10 @@ from typing import Any
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.fuse.binding import EntryAttributes
-from dfs.fuse.cache.inodes import InodeTable
-from dfs.fuse.cache.validity import SHORT, CacheValidity
-from dfs.fuse.forms import NameOnlyForm, ReplyForms
+from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.cache.validity import SHORT
+from dfs.fuse.forms import AddName, ReplyForms
 from dfs.fuse.handlers.listing import LargeListings
-from dfs.fuse.kernel.replies import FORMS
 from dfs.volume import items
 
 PAGE_MIN, PAGE_FIRST, PAGE_MAX = 32, 256, 2048  # entries that are asked for at once
@@ -28,14 +27,11 @@ class DirectoryReader:
     def __init__(
         self,
         fs: FileSystem,
-        inodes: InodeTable,
+        cache: KernelCache,
+        forms: ReplyForms,
         blank: EntryAttributes,
         fill: Fill,
-        atimes: AccessTimes | None = None,
-        *,
-        forms: ReplyForms = FORMS,
-        validity: CacheValidity,
-        uncached: Callable[[], bool] = lambda: False,
+        atimes: AccessTimes | None,
     ) -> None:
         """`fill(blank, attr)` puts attributes into an entry: one for all, since a reply copies it.
 
@@ -43,15 +39,15 @@ class DirectoryReader:
         kernel must look each listed name up before it uses it.
         """
         self._fs = fs
-        self._inodes = inodes
+        self._inodes = cache.inodes
         self._blank = blank
         blank.entry_timeout = blank.attr_timeout = SHORT
         self._fill = fill
         self._atimes = atimes
-        self._validity = validity
-        self._uncached = uncached
-        self._reply = forms.add_entry
-        self._bare = None if forms.name_only is None else forms.name_only()
+        self._validity = cache.validity
+        self._sizes = cache.sizes
+        self._add_entry = forms.add_entry
+        self._add_name = forms.add_name
         self._page = PAGE_FIRST  # entries that fit in the kernel's buffer, as seen last
         self.listings = LargeListings()
 
@@ -64,42 +60,42 @@ class DirectoryReader:
                 if cookie == 1:
                     if self._atimes is not None:
                         self._atimes.record_access(attr)
-                    self.listings.begin(fh, ino, attr.size if self._bare is not None else 0)
-                if not self._reply(token, name, self._fill(self._blank, attr), cookie):
+                    self.listings.begin(fh, ino, attr.size if self._add_name is not None else 0)
+                if not self._add_entry(token, name, self._fill(self._blank, attr), cookie):
                     return
                 start = cookie
         listing = self.listings.get(fh)
-        if listing is None or self._bare is None:
+        if listing is None or self._add_name is None:
             await self._entries(fh, ino, start, token, None)
         elif listing.next_page():
-            listing.shown(await self._names(fh, start, token, self._bare))
+            listing.shown(await self._names(fh, start, token, self._add_name))
         else:
-            listing.shown(1, await self._entries(fh, ino, start, token, self._bare))
+            listing.shown(1, await self._entries(fh, ino, start, token, self._add_name))
 
     async def _entries(
-        self, fh: int, ino: int, start: int, token: Any, first: NameOnlyForm | None
+        self, fh: int, ino: int, start: int, token: Any, add_first: AddName | None
     ) -> bytes:
         """Entries with attributes; returns the name of the first one, bare if `first` is given."""
         fs, looked_up, fill, blank = self._fs, self._inodes.looked_up, self._fill, self._blank
-        reply, entry_key = self._reply, items.entry_key
+        add_entry, entry_key = self._add_entry, items.entry_key
         limit, total, probe = self._page, 0, b""
         while True:
             entries = await fs.readdir(fh, start, limit)
             taken = len(entries)
             valid = self._validity.for_listing(ino, entries)
             blank.entry_timeout = blank.attr_timeout = valid
-            if self._uncached():
+            if self._sizes.names_uncached:
                 blank.entry_timeout = 0.0
             if start == 2:
                 self._validity.listing_started(ino, valid)
             for n, (name, cookie, attr) in enumerate(entries):
-                if first is not None:
-                    if not reply(token, name, first.fill(attr.ino, attr.kind), cookie):
+                if add_first is not None:
+                    if not add_first(token, name, attr.ino, attr.kind, cookie):
                         taken = n
                         break
-                    probe, first = name, None
+                    probe, add_first = name, None
                 else:
-                    if not reply(token, name, fill(blank, attr), cookie):
+                    if not add_entry(token, name, fill(blank, attr), cookie):
                         taken = n
                         break
                     looked_up(attr.ino, entry_key(ino, cookie), name)
@@ -109,15 +105,14 @@ class DirectoryReader:
             total += taken
             limit = PAGE_MIN
 
-    async def _names(self, fh: int, start: int, token: Any, entry: NameOnlyForm) -> int:
+    async def _names(self, fh: int, start: int, token: Any, add_name: AddName) -> int:
         """Entries without attributes; returns how many."""
-        fs, reply, fill = self._fs, self._reply, entry.fill
         limit, total = self._page, 0
         while True:
-            names = await fs.readdir_names(fh, start, limit)
+            names = await self._fs.readdir_names(fh, start, limit)
             taken = len(names)
             for n, (name, cookie, child, kind) in enumerate(names):
-                if not reply(token, name, fill(child, kind), cookie):
+                if not add_name(token, name, child, kind, cookie):
                     taken = n
                     break
                 start = cookie

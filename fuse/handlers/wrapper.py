@@ -7,19 +7,19 @@ the kernel looks no path up again for him, and programs have never heard of ESTA
 import errno
 import functools
 import logging
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+import types
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import trio
 
 from dfs.errors import DfsError
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.pyfuse.listen import first_wait
 
 log = logging.getLogger(__name__)
 
-Handler = Callable[..., Coroutine[Any, Any, Any]]
+H = TypeVar("H", bound=Callable[..., Coroutine[Any, Any, Any]])
 # What is done with an open file, by its handle.
 HANDLE_OPERATIONS = frozenset(
     ("read", "write", "flush", "fsync", "fallocate", "lseek", "copy_file_range"),
@@ -44,14 +44,39 @@ def through_handle() -> Iterator[None]:
         raise FUSEError(errno_through_handle(e.errno)) from None
 
 
-def fuse_handler(handler: Handler) -> Handler:
+@types.coroutine
+def first_wait(
+    coroutine: Coroutine[Any, Any, Any], before_wait: Callable[[], None]
+) -> Generator[Any, Any, Any]:
+    """Run a coroutine (PEP 380), and call `waits` when it waits for the first time."""
+    try:
+        message = coroutine.send(None)
+    except StopIteration as e:
+        return e.value
+    before_wait()
+    while True:
+        try:
+            answer = yield message
+        except BaseException as error:
+            try:
+                message = coroutine.throw(error)
+            except StopIteration as e:
+                return e.value
+        else:
+            try:
+                message = coroutine.send(answer)
+            except StopIteration as e:
+                return e.value
+
+
+def fuse_handler(handler: H) -> H:
     """Let only `FUSEError` out of a handler; tell when it waits."""
     opened = handler.__name__ in HANDLE_OPERATIONS
 
     @functools.wraps(handler)
     async def answer(self: Any, *args: Any) -> Any:
         try:
-            return await first_wait(handler(self, *args), self.waits)
+            return await first_wait(handler(self, *args), self.before_wait)
         except FUSEError:
             raise
         except DfsError as e:
@@ -65,7 +90,7 @@ def fuse_handler(handler: Handler) -> Handler:
             log.exception("%s%r failed", handler.__name__, _short(args))
             raise FUSEError(errno.EIO) from None
 
-    return answer
+    return cast("H", answer)
 
 
 def _short(args: Sequence[Any]) -> tuple[Any, ...]:

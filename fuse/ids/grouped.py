@@ -14,6 +14,7 @@ from dfs.client.filesystem import Attr
 from dfs.client.posix.attributes import without_privileges
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
+from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
 
 OWNER, GROUP = 0o700, 0o070
@@ -40,7 +41,10 @@ class _OwnerToo:
 class GroupedOperations(MappedOperations):
     """`Operations` on a mount of one group."""
 
-    group = 0
+    def __init__(self, *args: Any, group: int, **more: Any) -> None:
+        """Show `group` for all files; the other arguments are those of `MappedOperations`."""
+        super().__init__(*args, **more)
+        self.group = group
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
         super()._fill(entry, attr)
@@ -54,6 +58,7 @@ class GroupedOperations(MappedOperations):
         who = Requester(ctx.uid, self.group, ctx.pid, ctx.umask)
         return shared(mode) if mode & GROUP else mode, who
 
+    @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
@@ -61,14 +66,17 @@ class GroupedOperations(MappedOperations):
         mode, who = self._new(mode, ctx)
         return await super().mknod(parent, name, mode, rdev, who)
 
+    @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
         return await super().mkdir(parent, name, *self._new(mode, ctx))
 
+    @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
         return await super().symlink(parent, name, target, self._new(0, ctx)[1])
 
+    @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -76,6 +84,7 @@ class GroupedOperations(MappedOperations):
         mode, who = self._new(mode, ctx)
         return await super().create(parent, name, mode, flags, who)
 
+    @fuse_handler
     async def tmpfile(
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -83,12 +92,13 @@ class GroupedOperations(MappedOperations):
         mode, who = self._new(mode, ctx)
         return await super().tmpfile(parent, mode, flags, who)
 
+    @fuse_handler
     async def setattr(
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
         """SETATTR."""
         if fields.update_mode or fields.update_uid or fields.update_gid:
-            now = await self._replaced.attributes(ino)
+            now = await self.cache.replaced.attributes(ino)
             if not fields.update_mode:
                 mode = now.mode if now.gid == self.group else shared(now.mode)
                 attr.st_mode = mode if now.is_dir else without_privileges(mode)

@@ -8,12 +8,13 @@ callers, new owners and lists on their way in.
 from collections.abc import Callable, Container
 from typing import Any
 
-from dfs.base.idmap import IDENTITY
+from dfs.base.idmap import IDENTITY, IdMap
 from dfs.client.filesystem import Attr
 from dfs.client.posix import acl
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.handlers.wrapper import fuse_handler
 
 
 class _Members:
@@ -30,8 +31,12 @@ class _Members:
 class MappedOperations(Operations):
     """`Operations` with mapped numbers of users and groups."""
 
-    uids = IDENTITY
-    gids = IDENTITY
+    def __init__(
+        self, *args: Any, uids: IdMap = IDENTITY, gids: IdMap = IDENTITY, **more: Any
+    ) -> None:
+        """Translate with `uids` and `gids`; the other arguments are those of `Operations`."""
+        super().__init__(*args, **more)
+        self.uids, self.gids = uids, gids
 
     def _volume(self, ctx: Any) -> Requester:
         """The caller, by the volume's numbers."""
@@ -56,34 +61,38 @@ class MappedOperations(Operations):
     def _groups_of(self, ctx: Any) -> Container[int]:
         return _Members(super()._groups_of(ctx), self.gids.outward)
 
+    @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
         """MKNOD."""
         return await super().mknod(parent, name, mode, rdev, self._volume(ctx))
 
+    @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
         return await super().mkdir(parent, name, mode, self._volume(ctx))
 
+    @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
         return await super().symlink(parent, name, target, self._volume(ctx))
 
+    @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
         return await super().create(parent, name, mode, flags, self._volume(ctx))
 
+    @fuse_handler
     async def tmpfile(
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
-        made: tuple[FileInfo, EntryAttributes]
-        made = await super().tmpfile(parent, mode, flags, self._volume(ctx))
-        return made
+        return await super().tmpfile(parent, mode, flags, self._volume(ctx))
 
+    @fuse_handler
     async def setattr(
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
@@ -94,6 +103,7 @@ class MappedOperations(Operations):
             attr.st_gid = self.gids.inward(attr.st_gid)
         return await super().setattr(ino, attr, fields, fh, ctx)
 
+    @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR."""
         value = await super().getxattr(ino, name, ctx)
@@ -101,6 +111,7 @@ class MappedOperations(Operations):
             return self._list(value, self.uids.outward, self.gids.outward)
         return value
 
+    @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):

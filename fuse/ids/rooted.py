@@ -46,8 +46,10 @@ async def find_folder(fs: FileSystem, path: bytes, what: str) -> int:
     return attr.ino
 
 
-def rooted(kind: type[Operations], folder: int) -> type[Operations]:
+def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
     """Handlers that do the same for a mount with this root."""
+    if folder == ROOT_INO:
+        return kind
 
     def fill(self: Operations, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
         kind._fill(self, entry, attr)

@@ -21,6 +21,7 @@ from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.errors import FsError
 from dfs.fuse.binding import EntryAttributes, FileInfo
 from dfs.fuse.callers import Requester
+from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.processes.visitor import is_visitor
 
@@ -33,13 +34,12 @@ NOW = 1_000_000_000  # nanoseconds: who may only write may set times to about no
 class SquashedOperations(MappedOperations):
     """`Operations` that do for an anonymous user what root asks for."""
 
-    anonymous = Caller(65534, 65534)  # by the machine's numbers
-    brief = True  # what the kernel knows, it shows to root
     idmappable = False  # each request must say whether it is root's
 
-    def __init__(self, *args: Any, **options: Any) -> None:
+    def __init__(self, *args: Any, anonymous: Caller, **more: Any) -> None:
         """As `Operations`."""
-        super().__init__(*args, **options)
+        super().__init__(*args, **more)
+        self.anonymous = anonymous
         self._refused: dict[int, int] = {}  # thread of root -> inode whose name it may not see
 
     # ------------------------------------------------------------------ who may
@@ -68,15 +68,15 @@ class SquashedOperations(MappedOperations):
 
     async def _reach(self, ino: int) -> None:
         """Raise EACCES if he could not search all directories on the way to an inode."""
-        while (place := self.inodes.name_of(ino)) is not None:
+        while (place := self.cache.inodes.name_of(ino)) is not None:
             ino = place[0]
-            if not await self._grants(await self._replaced.attributes(ino), X):
+            if not await self._grants(await self.cache.replaced.attributes(ino), X):
                 raise fs_error(errno.EACCES)
 
     async def _check(self, ino: int, wanted: int) -> Attr:
         """The attributes of an inode; raises EACCES if he may not do that with it."""
         await self._reach(ino)
-        attr = await self._replaced.attributes(ino)
+        attr = await self.cache.replaced.attributes(ino)
         if not await self._grants(attr, wanted):
             raise fs_error(errno.EACCES)
         return attr
@@ -84,7 +84,7 @@ class SquashedOperations(MappedOperations):
     async def _check_owner(self, ino: int) -> Attr:
         """The attributes of an inode; raises EPERM if it is somebody else's."""
         await self._reach(ino)
-        attr = await self._replaced.attributes(ino)
+        attr = await self.cache.replaced.attributes(ino)
         if attr.uid != self._me.uid:
             raise fs_error(errno.EPERM)
         return attr
@@ -107,6 +107,7 @@ class SquashedOperations(MappedOperations):
 
     # ------------------------------------------------------------------ names
 
+    @fuse_handler
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP.
 
@@ -122,7 +123,7 @@ class SquashedOperations(MappedOperations):
             if is_visitor(ctx.pid):  # the mount's own `StatProber`
                 return await super().lookup(parent, name, ctx)
             attr = await self._fs.find(parent, name)
-            if attr is None or not ctx.pid or self.inodes.name_of(attr.ino) != (parent, name):
+            if attr is None or not ctx.pid or self.cache.inodes.name_of(attr.ino) != (parent, name):
                 raise
             entry = await super().lookup(parent, name, ctx)
             entry.entry_timeout = entry.attr_timeout = 0.0
@@ -132,6 +133,7 @@ class SquashedOperations(MappedOperations):
             return entry
         return await super().lookup(parent, name, ctx)
 
+    @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
@@ -143,6 +145,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)
         return await super().mknod(parent, name, mode, rdev, ctx)
 
+    @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
         if not ctx.uid:
@@ -150,6 +153,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)
         return await super().mkdir(parent, name, mode, ctx)
 
+    @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
         if not ctx.uid:
@@ -157,6 +161,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)
         return await super().symlink(parent, name, target, ctx)
 
+    @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LINK."""
         if not ctx.uid:
@@ -164,24 +169,28 @@ class SquashedOperations(MappedOperations):
             await self._check(parent, W | X)
         return await super().link(ino, parent, name, ctx)
 
+    @fuse_handler
     async def readlink(self, ino: int, ctx: Any) -> bytes:
         """READLINK."""
         if not ctx.uid:
             await self._reach(ino)
         return await super().readlink(ino, ctx)
 
+    @fuse_handler
     async def unlink(self, parent: int, name: bytes, ctx: Any) -> None:
         """UNLINK."""
         if not ctx.uid:
             await self._check_removal(parent, name)
         await super().unlink(parent, name, ctx)
 
+    @fuse_handler
     async def rmdir(self, parent: int, name: bytes, ctx: Any) -> None:
         """RMDIR."""
         if not ctx.uid:
             await self._check_removal(parent, name)
         await super().rmdir(parent, name, ctx)
 
+    @fuse_handler
     async def rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int, ctx: Any
     ) -> None:
@@ -197,12 +206,14 @@ class SquashedOperations(MappedOperations):
 
     # ------------------------------------------------------------------ attributes
 
+    @fuse_handler
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
         """GETATTR; for who has a file open, too, whose name he could not look up."""
         if self._refused and self._refused.pop(ctx.pid, 0) == ino:
             raise fs_error(errno.EACCES)
         return await super().getattr(ino, ctx, opened)
 
+    @fuse_handler
     async def setattr(
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
@@ -230,13 +241,14 @@ class SquashedOperations(MappedOperations):
         times = [attr.st_atime_ns] if fields.update_atime else []
         times += [attr.st_mtime_ns] if fields.update_mtime else []
         now = self._time_ns()
-        if (await self._replaced.attributes(ino)).uid == self._me.uid:
+        if (await self.cache.replaced.attributes(ino)).uid == self._me.uid:
             await self._reach(ino)
         elif all(abs(time - now) < NOW for time in times):
             await self._check(ino, W)
         else:
             await self._check_owner(ino)
 
+    @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
         """GETXATTR; the kernel itself asks for those of the system, for whoever is there."""
         if self.xattrs and not ctx.uid and name.startswith((b"user.", b"trusted.")):
@@ -253,6 +265,7 @@ class SquashedOperations(MappedOperations):
         else:
             raise fs_error(errno.EPERM)
 
+    @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.xattrs and not ctx.uid:
@@ -261,6 +274,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)._replace(pid=0)
         await super().setxattr(ino, name, value, ctx, flags)
 
+    @fuse_handler
     async def removexattr(self, ino: int, name: bytes, ctx: Any) -> None:
         """REMOVEXATTR."""
         if self.xattrs and not ctx.uid:
@@ -269,6 +283,7 @@ class SquashedOperations(MappedOperations):
 
     # ------------------------------------------------------------------ files and directories
 
+    @fuse_handler
     async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
         """OPEN."""
         self._refused.pop(ctx.pid, None)
@@ -292,6 +307,7 @@ class SquashedOperations(MappedOperations):
             return True
         return False
 
+    @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -301,6 +317,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)
         return await super().create(parent, name, mode, flags, ctx)
 
+    @fuse_handler
     async def tmpfile(
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
@@ -310,6 +327,7 @@ class SquashedOperations(MappedOperations):
             ctx = self._squashed(ctx)
         return await super().tmpfile(parent, mode, flags, ctx)
 
+    @fuse_handler
     async def opendir(self, ino: int, ctx: Any) -> int:
         """OPENDIR; this mount's own processes open its root, to have everything written back."""
         self._refused.pop(ctx.pid, None)
@@ -317,6 +335,6 @@ class SquashedOperations(MappedOperations):
             try:
                 await self._check(ino, R)
             except FsError:
-                if self.inodes.name_of(ino) is not None or not is_visitor(ctx.pid):
+                if self.cache.inodes.name_of(ino) is not None or not is_visitor(ctx.pid):
                     raise
         return await super().opendir(ino, ctx)

@@ -62,12 +62,13 @@ class RequestLoop:
         patient: Container[int] = INTERRUPTIBLE,
         beginners: Mapping[int, CallbackHandler] | None = None,
         desk: RequestBuffer | None = None,
+        after_reply: Callable[[], None] | None = None,
     ) -> None:
         """`device` is open, `handlers` go by opcode, `wanted` is asked for in INIT."""
         os.set_blocking(device, False)
         self.device = device
         self.agreement = wire.InitAgreement(0, InitFeature(0))  # with the kernel, once it serves
-        self.answered: Callable[[], None] | None = None  # called by who has answered a request
+        self._after_reply = after_reply
         self._handlers = handlers
         self._wanted = wanted
         self._limit = workers
@@ -247,8 +248,8 @@ class RequestLoop:
         unpack, handlers, start = wire.HEAD.unpack_from, self._handlers, wire.HEAD.size
         streak = 0
         while True:
-            if self.answered is not None:
-                self.answered()
+            if self._after_reply is not None:
+                self._after_reply()
             if self._listener is not me:
                 if self._listener is None:  # all were busy
                     self._listener = me

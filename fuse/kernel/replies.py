@@ -10,6 +10,7 @@ NS = 1_000_000_000
 _PADDING = tuple(bytes(-length % 8) for length in range(8))  # after a name, by its length modulo 8
 _ENTRY, _ATTR = wire.ENTRY_OUT.pack, wire.ATTR_OUT.pack
 _DIRENT, _ENTRY_DIRENT = wire.DIRENT.pack, wire.ENTRY_DIRENT.pack
+_ENTRY_SIZE = wire.ENTRY_DIRENT.size  # without the name
 ABSENT = bytes(wire.ENTRY_OUT.size)  # node 0 stands for ENOENT
 
 
@@ -41,21 +42,6 @@ class ReplyAttributes:
     def __init__(self) -> None:
         """Of an inode that has not been reused; the rest is to be filled in."""
         self.generation = 0
-
-
-class NameOnlyEntry:
-    """An entry of a listing of which only the inode's number and type are told."""
-
-    __slots__ = ("ino", "kind")
-
-    def __init__(self) -> None:
-        """To be filled before each use."""
-        self.ino = self.kind = 0
-
-    def fill(self, ino: int, kind: int) -> "NameOnlyEntry":
-        """`kind` is the inode's `S_IFMT >> 12`."""
-        self.ino, self.kind = ino, kind
-        return self
 
 
 class DirectoryPage:
@@ -109,34 +95,47 @@ def statx(of: Any, birth: int) -> bytes:
     valid, valid_ns = _valid(of.attr_timeout)
     times = (of.st_atime_ns, birth, of.st_ctime_ns, of.st_mtime_ns)
     return wire.STATX_OUT.pack(
-        *(valid, valid_ns, wire.STATX_KNOWN, of.st_blksize, 0),
-        *(of.st_nlink, of.st_uid, of.st_gid, of.st_mode, of.st_ino, of.st_size, of.st_blocks, 0),
+        valid, valid_ns, wire.STATX_KNOWN, of.st_blksize, 0,
+        of.st_nlink, of.st_uid, of.st_gid, of.st_mode, of.st_ino, of.st_size, of.st_blocks, 0,
         *(part for time in times for part in divmod(time, NS)),
-        *(os.major(of.st_rdev), os.minor(of.st_rdev), 0, 0),
-    )
+        os.major(of.st_rdev), os.minor(of.st_rdev), 0, 0,
+    )  # fmt: skip
 
 
 def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
     """Put an entry into a page, `ReplyAttributes` or `NameOnlyEntry`; False if there is no room."""
     length = len(name)
-    room = page.room - 152 - (length + 7 & ~7)  # fuse_entry_out, fuse_dirent and the name
+    room = page.room - _ENTRY_SIZE - (length + 7 & ~7)
     if room < 0:
         return False
     page.room = room
-    if of.__class__ is NameOnlyEntry:
-        head = ABSENT + _DIRENT(of.ino, cookie, length, of.kind)
-    else:  # as `entry`, in one go: large directories are made of this
-        ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
-        atime, mtime, ctime = of.st_atime_ns, of.st_mtime_ns, of.st_ctime_ns
-        fraction = int((valid - whole) * NS) if valid != whole else 0
-        head = _ENTRY_DIRENT(
-            ino, of.generation, whole, whole, fraction, fraction,
-            ino, of.st_size, of.st_blocks, atime // NS, mtime // NS, ctime // NS,
-            atime % NS, mtime % NS, ctime % NS,
-            mode, of.st_nlink, of.st_uid, of.st_gid, of.st_rdev, of.st_blksize, 0,
-            ino, cookie, length, mode >> 12,
-        )  # fmt: skip
+    # This repeats `entry` with a single `pack`, because large directories spend their time here.
+    ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
+    atime, mtime, ctime = of.st_atime_ns, of.st_mtime_ns, of.st_ctime_ns
+    fraction = int((valid - whole) * NS) if valid != whole else 0
+    head = _ENTRY_DIRENT(
+        ino, of.generation, whole, whole, fraction, fraction,
+        ino, of.st_size, of.st_blocks, atime // NS, mtime // NS, ctime // NS,
+        atime % NS, mtime % NS, ctime % NS,
+        mode, of.st_nlink, of.st_uid, of.st_gid, of.st_rdev, of.st_blksize, 0,
+        ino, cookie, length, mode >> 12,
+    )  # fmt: skip
     page.parts += (head, name, _PADDING[length & 7])
+    return True
+
+
+def add_name(page: DirectoryPage, name: bytes, ino: int, kind: int, cookie: int) -> bool:
+    """Add an entry without attributes to a page; return False if it does not fit.
+
+    The kernel takes node ID 0 as a name with only an inode number and a type. It creates no inode
+    and counts no lookup (`fuse_direntplus_link` in Linux's fs/fuse/readdir.c).
+    """
+    length = len(name)
+    room = page.room - _ENTRY_SIZE - (length + 7 & ~7)
+    if room < 0:
+        return False
+    page.room = room
+    page.parts += (ABSENT + _DIRENT(ino, cookie, length, kind), name, _PADDING[length & 7])
     return True
 
 
@@ -153,9 +152,9 @@ def opened(info: Any) -> bytes:
 def statfs(of: Any) -> bytes:
     """`fuse_statfs_out` of a pyfuse3 `StatvfsData`."""
     return wire.STATFS_OUT.pack(
-        *(of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree),
-        *(of.f_bsize, of.f_namemax, of.f_frsize),
-    )
+        of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree,
+        of.f_bsize, of.f_namemax, of.f_frsize,
+    )  # fmt: skip
 
 
-FORMS = ReplyForms(ReplyAttributes, add_entry, NameOnlyEntry)
+FORMS = ReplyForms(ReplyAttributes, add_entry, add_name)

@@ -9,7 +9,7 @@ import fcntl
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from dfs.base.codec import Buffer
 from dfs.errors import DfsError
@@ -17,15 +17,12 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
-from dfs.fuse.handlers.wrapper import errno_through_handle, through_handle
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.handlers.wrapper import errno_through_handle, first_wait, through_handle
 from dfs.fuse.kernel import replies
-from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.locking.ofd import wait_for_lock
 from dfs.fuse.protocol import InitFeature, Opcode
-from dfs.fuse.pyfuse.listen import first_wait
-
-if TYPE_CHECKING:
-    from dfs.fuse.handlers.operations import Operations
 
 log = logging.getLogger(__name__)
 
@@ -34,9 +31,8 @@ Head = tuple[int, ...]  # a `protocol.RequestHeader`
 Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: there is no answer
 # Begins a request that somebody else will answer; False: it is to be handled.
 CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
-_SMALL = wire.HANDLE_IN.unpack_from
-_DONE = b""
-_KEEPS = {
+_EMPTY = b""
+_LISTING_FLAGS = {
     ListingCache.NOTHING: 0,
     ListingCache.NEXT: wire.OPEN_CACHE_DIRECTORY,
     ListingCache.OLD: wire.OPEN_CACHE_DIRECTORY | wire.OPEN_KEEP_CACHE,
@@ -87,7 +83,7 @@ def _fitting(value: bytes, room: int) -> Buffer:
 class RequestDecoder:
     """Each kind of request by its name; `table` has them by number."""
 
-    def __init__(self, operations: "Operations") -> None:
+    def __init__(self, operations: Operations) -> None:
         """Serve these."""
         self._operations = operations
 
@@ -98,9 +94,9 @@ class RequestDecoder:
             found[opcode] = getattr(self, opcode.name.lower(), None)
         return found
 
-    def beginners(self) -> dict[int, CallbackHandler]:
+    def callback_handlers(self) -> dict[int, CallbackHandler]:
         """What can be answered by who learns that it is done, by opcode."""
-        return {Opcode.FSYNC: self.fsync_soon}
+        return {Opcode.FSYNC: self.fsync_with_callback}
 
     def wanted(self) -> InitFeature:
         """What is asked of the kernel: what libfuse asks for, and several requests a directory.
@@ -182,26 +178,26 @@ class RequestDecoder:
     async def unlink(self, head: Head, body: memoryview) -> Buffer:
         """A name."""
         await self._operations.unlink(head[3], _name(body), _caller(head))
-        return _DONE
+        return _EMPTY
 
     async def rmdir(self, head: Head, body: memoryview) -> Buffer:
         """A name."""
         await self._operations.rmdir(head[3], _name(body), _caller(head))
-        return _DONE
+        return _EMPTY
 
     async def rename(self, head: Head, body: memoryview) -> Buffer:
         """Without flags; both parents and names."""
         (parent,) = wire.RENAME_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME_IN.size)
         await self._operations.rename(head[3], old, parent, new, 0, _caller(head))
-        return _DONE
+        return _EMPTY
 
     async def rename2(self, head: Head, body: memoryview) -> Buffer:
         """With flags of renameat2(2)."""
         parent, flags = wire.RENAME2_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME2_IN.size)
         await self._operations.rename(head[3], old, parent, new, flags, _caller(head))
-        return _DONE
+        return _EMPTY
 
     # ------------------------------------------------------------------ attributes
 
@@ -243,7 +239,7 @@ class RequestDecoder:
         (mask,) = wire.ACCESS_IN.unpack_from(body)
         if not await self._operations.access(head[3], mask, _caller(head)):
             raise FUSEError(errno.EACCES)
-        return _DONE
+        return _EMPTY
 
     async def getxattr(self, head: Head, body: memoryview) -> Buffer:
         """A name; the answer is the value, or its length if there is no room for any."""
@@ -263,12 +259,12 @@ class RequestDecoder:
         start, end = wire.SETXATTR_IN.size, len(body) - size
         name, value, who = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
         await self._operations.setxattr(head[3], name, value, who, flags)
-        return _DONE
+        return _EMPTY
 
     async def removexattr(self, head: Head, body: memoryview) -> Buffer:
         """A name."""
         await self._operations.removexattr(head[3], _name(body), _caller(head))
-        return _DONE
+        return _EMPTY
 
     # ------------------------------------------------------------------ files
 
@@ -302,7 +298,7 @@ class RequestDecoder:
         data = bytes(body[wire.WRITE_IN.size :])
         who = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
-        self._operations.appends.set_flags(handle, flags)
+        self._operations.cache.appends.set_flags(handle, flags)
         return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, who, kill))
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
@@ -313,8 +309,8 @@ class RequestDecoder:
         finally:
             locks = self._operations.locks
             if locks is not None and not locks.has_no_locks(handle):
-                await self._asked(locks.closed(head[3], handle, owner))
-        return _DONE
+                await self._call_locks(locks.closed(head[3], handle, owner))
+        return _EMPTY
 
     async def release(self, head: Head, body: memoryview) -> Buffer:
         """The last one is."""
@@ -326,24 +322,26 @@ class RequestDecoder:
             await self._operations.release(handle)
         finally:
             if locks is not None:
-                await self._asked(locks.released(head[3], handle, owner))
-        return _DONE
+                await self._call_locks(locks.released(head[3], handle, owner))
+        return _EMPTY
 
-    def fsync_soon(self, _head: Head, body: memoryview, then: Callable[[bool], None]) -> bool:
+    def fsync_with_callback(
+        self, _head: Head, body: memoryview, then: Callable[[bool], None]
+    ) -> bool:
         """As `fsync`; `then` is told whether it is done, or to be handled after all."""
-        return self._operations.fsync_soon(wire.FSYNC_IN.unpack_from(body)[0], then)
+        return self._operations.fsync_with_callback(wire.FSYNC_IN.unpack_from(body)[0], then)
 
     async def fsync(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, and whether its data are enough."""
         handle, flags = wire.FSYNC_IN.unpack_from(body)
         await self._operations.fsync(handle, bool(flags & wire.FSYNC_DATA))
-        return _DONE
+        return _EMPTY
 
     async def fallocate(self, head: Head, body: memoryview) -> Buffer:
         """A handle, range and mode of fallocate(2)."""
         handle, start, length, mode = wire.FALLOCATE_IN.unpack_from(body)
         await self._operations.fallocate(handle, mode, start, length, _caller(head))
-        return _DONE
+        return _EMPTY
 
     async def lseek(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, offset, and SEEK_DATA or SEEK_HOLE; the answer is an offset."""
@@ -361,7 +359,7 @@ class RequestDecoder:
     async def opendir(self, head: Head, _body: memoryview) -> Buffer:
         """The answer is a handle."""
         handle = await self._operations.opendir(head[3], _caller(head))
-        return wire.OPEN_OUT.pack(handle, _KEEPS[self._operations.keeps(handle)])
+        return wire.OPEN_OUT.pack(handle, _LISTING_FLAGS[self._operations.listing_cache(handle)])
 
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
         """A handle, cookie and length; the answer is entries."""
@@ -374,19 +372,19 @@ class RequestDecoder:
         """A handle."""
         handle, flags = wire.FSYNC_IN.unpack_from(body)
         await self._operations.fsyncdir(handle, bool(flags & wire.FSYNC_DATA))
-        return _DONE
+        return _EMPTY
 
     async def releasedir(self, _head: Head, body: memoryview) -> Buffer:
         """A handle."""
-        await self._operations.releasedir(_SMALL(body)[0])
-        return _DONE
+        await self._operations.releasedir(wire.HANDLE_IN.unpack_from(body)[0])
+        return _EMPTY
 
     # ------------------------------------------------------------------ locks
 
-    async def _asked(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _call_locks(self, work: Coroutine[Any, Any, T]) -> T:
         """Wait for the table of locks; its errors are raised as those of other handlers."""
         try:
-            answer: T = await first_wait(work, self._operations.waits)
+            answer: T = await first_wait(work, self._operations.before_wait)
         except DfsError as e:
             if e.errno == errno.EIO:
                 log.warning("lock request: %s", e)
@@ -398,7 +396,7 @@ class RequestDecoder:
         handle, owner, *wanted, _, _ = wire.LOCK_IN.unpack_from(body)
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
-        other = await self._asked(locks.test(head[3], handle, owner, KernelLock(*wanted)))
+        other = await self._call_locks(locks.test(head[3], handle, owner, KernelLock(*wanted)))
         return wire.LOCK_OUT.pack(*(other or KernelLock(0, 0, fcntl.F_UNLCK, 0)))
 
     async def setlk(self, head: Head, body: memoryview) -> Buffer:
@@ -418,8 +416,8 @@ class RequestDecoder:
         def attempt() -> Coroutine[Any, Any, None]:
             return locks.set(head[3], handle, owner, KernelLock(*lock), flock=flock, wait=wait)
 
-        await self._asked(wait_for_lock(attempt, head[6]) if wait else attempt())
-        return _DONE
+        await self._call_locks(wait_for_lock(attempt, head[6]) if wait else attempt())
+        return _EMPTY
 
 
 INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # may take for ever, and a signal ends them

@@ -2,19 +2,16 @@
 
 import os
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from dfs.base.codec import Buffer
 from dfs.fuse import notifications
 from dfs.fuse import protocol as wire
+from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import mounting, replies
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.transport import FuseTransport
-
-if TYPE_CHECKING:
-    from dfs.fuse.handlers.operations import Operations
 
 
 class KernelTransport(FuseTransport):
@@ -28,11 +25,11 @@ class KernelTransport(FuseTransport):
         """`desk`: where requests lie, if that is no matter of this process alone."""
         self._desk = desk
 
-    def mount(self, operations: "Operations", mountpoint: str, options: Collection[str]) -> None:
+    def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
         """Mount; the kernel's first request waits until `serve`."""
         self.adopt(operations, mountpoint, mounting.mount(mountpoint, options))
 
-    def adopt(self, operations: "Operations", mountpoint: str, device: int) -> None:
+    def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
         """Serve what is mounted already."""
         requests = RequestDecoder(operations)
         self.device, self._mountpoint = device, mountpoint
@@ -40,14 +37,14 @@ class KernelTransport(FuseTransport):
             device,
             requests.table(),
             requests.wanted(),
-            beginners=requests.beginners(),
+            beginners=requests.callback_handlers(),
             desk=self._desk,
+            after_reply=operations.after_reply,
         )
 
     async def serve(self) -> None:
         """Run the loop; raises `ConfigError` if the kernel is too old."""
         assert self._loop is not None  # noqa: S101 - `mount` comes first
-        self._loop.answered = self.answered
         await self._loop.serve()
 
     def hand_over_listener(self) -> None:
@@ -85,8 +82,7 @@ class KernelTransport(FuseTransport):
         """FUSE_NOTIFY_INVAL_ENTRY."""
         notifications.invalidate_entry(self.device, parent, name)
 
-    @property
-    def expires(self) -> bool:
+    def can_expire(self) -> bool:
         """Linux 6.2 does that."""
         return self._loop is not None and self._loop.agreement.minor >= wire.EXPIRES
 

@@ -5,6 +5,7 @@ is granted, and the kernel has to catch up before the program goes on (`dfs.fuse
 """
 
 import fcntl
+from typing import NamedTuple
 
 import trio
 
@@ -12,10 +13,18 @@ from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
-from dfs.fuse.locking.kernel_lock import KernelLock
 from dfs.volume.locks import SHARED
 
 MAX_PIDS = 4096  # processes whose numbers are remembered
+
+
+class KernelLock(NamedTuple):
+    """A lock on a range of bytes as fcntl(2) has it, or a flock(2) on all of a file."""
+
+    start: int
+    end: int  # the last byte; 2**63 - 1 is the end of the file, wherever that is
+    kind: int  # fcntl.F_RDLCK, F_WRLCK or F_UNLCK
+    pid: int  # of who has it, by the numbers of this machine
 
 
 class MountLocks:

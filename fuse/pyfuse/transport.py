@@ -1,66 +1,99 @@
 """The transport that has libfuse speak with the kernel, by pyfuse3."""
 
-from collections.abc import Collection
-from typing import TYPE_CHECKING
+import inspect
+import select
+from collections.abc import Awaitable, Callable, Collection
+from pathlib import Path
+from typing import Any
 
 import pyfuse3
+import trio
 
 from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
 from dfs.fuse import notifications
 from dfs.fuse.forms import ReplyForms
-from dfs.fuse.pyfuse import bare
-from dfs.fuse.pyfuse.listen import Listener, devices, listening
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.pyfuse.alarm import read_alarm
 from dfs.fuse.transport import FuseTransport
 
-if TYPE_CHECKING:
-    from dfs.fuse.handlers.operations import Operations
+MIN_TASKS, MAX_TASKS = 4, 64  # idle and total workers; each has a 1 MiB buffer
+IDLE_POLL = 0.001  # seconds between the checks of `wait_idle`
+FORMS = ReplyForms(pyfuse3.EntryAttributes, pyfuse3.readdir_reply, add_name=None)
 
-# Workers.  Each keeps a 1 MiB buffer once it has received a request; which of them do, and that
-# they stay, is up to the listener: with it pyfuse3 starts all and ends none.
-MIN_TASKS, MAX_TASKS = 16, 64
-FORMS = ReplyForms(
-    pyfuse3.EntryAttributes, pyfuse3.readdir_reply, bare.BareEntry if bare.SUPPORTED else None
-)
+
+def devices() -> set[int]:
+    """Descriptors of FUSE devices that this process has open."""
+    found = set()
+    for entry in Path("/proc/self/fd").iterdir():
+        try:
+            if str(entry.readlink()) == "/dev/fuse":
+                found.add(int(entry.name))
+        except FileNotFoundError:  # the descriptor of this very listing
+            continue
+    return found
 
 
 class LibfuseTransport(FuseTransport):
     """There can be one in a process: pyfuse3 keeps its state in the module."""
 
     forms = FORMS
-    _listener: Listener | None = None
+    _running = 0  # handlers
 
-    def mount(self, operations: "Operations", mountpoint: str, options: Collection[str]) -> None:
+    def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
         """Mount; libfuse itself writes the reason of an error to stderr."""
         before = devices()
         try:
-            pyfuse3.init(operations, mountpoint, {*pyfuse3.default_options, *options})
+            pyfuse3.init(
+                self._counted(operations), mountpoint, {*pyfuse3.default_options, *options}
+            )
         except RuntimeError as e:
             raise ConfigError(
                 f"cannot mount on {mountpoint}: {e}; see the libfuse messages above"
             ) from e
         self.device = min(devices() - before)
 
+    def _counted(self, operations: Operations) -> pyfuse3.Operations:
+        """Return a proxy for the handlers that counts the running ones; pyfuse3 does not say."""
+
+        def counting(handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+            async def run(*args: Any) -> Any:
+                self._running += 1
+                try:
+                    return await handler(*args)
+                finally:
+                    self._running -= 1
+                    operations.after_reply()  # pyfuse3 sends the reply before any other task runs
+
+            return run
+
+        proxy = pyfuse3.Operations()
+        for name, member in vars(pyfuse3.Operations).items():
+            if not name.startswith("_"):
+                ours = getattr(operations, name)
+                setattr(
+                    proxy, name, counting(ours) if inspect.iscoroutinefunction(member) else ours
+                )
+        return proxy
+
     async def serve(self) -> None:
-        """Run pyfuse3's main loop, its workers waiting with a `Listener`."""
-        with listening(self.device) as self._listener:
-            self._listener.answered = self.answered
+        """Run pyfuse3's main loop."""
+        with read_alarm():
             await pyfuse3.main(min_tasks=MIN_TASKS, max_tasks=MAX_TASKS)
 
     def hand_over_listener(self) -> None:
-        """Another worker listens."""
-        if self._listener is not None:
-            self._listener.pass_on()
+        """Do nothing: pyfuse3 has another worker listen before it runs a handler."""
 
     async def wait_idle(self) -> None:
-        """Wait for the workers."""
-        if self._listener is not None:
-            await self._listener.wait_idle()
+        """Poll until the device is empty and no handler runs."""
+        device = select.poll()
+        device.register(self.device, select.POLLIN)
+        # An event would miss the requests that libfuse answers without a handler.
+        while self._running or device.poll(0) == [(self.device, select.POLLIN)]:  # noqa: ASYNC110
+            await trio.sleep(IDLE_POLL)
 
     def stop(self) -> None:
         """End the main loop."""
-        if self._listener is not None:
-            self._listener.close()
         pyfuse3.terminate()
 
     def close(self, *, unmount: bool) -> None:

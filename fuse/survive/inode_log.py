@@ -9,8 +9,8 @@ from dfs.base.codec import pack, unpack
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
+from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.lingering import LingeringFiles
-from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.survive.handle_log import decode_place, encode_place
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_records import InodeRecords
@@ -34,9 +34,11 @@ class LoggedInodes:
         self._removed = InodeRecords(slate, REMOVED)
         self._lingering = InodeRecords(slate, LINGERING)
         self._left: list[OpenFile] = []
+        self._fs: FileSystem
 
     def reopen(self, fs: FileSystem) -> None:
         """Open the files that lingered (`dfs.fuse.cache.lingering`), before `fs` could purge them."""
+        self._fs = fs
         for ino, unnamed in self._lingering.items():
             file = fs.files.open(ino)
             file.unnamed = file.unnamed or bool(unnamed)
@@ -44,7 +46,6 @@ class LoggedInodes:
 
     async def linger(self, fs: FileSystem, lingering: LingeringFiles) -> None:
         """Hand them to `lingering`, once the volume has all that the previous process did."""
-        lingering.on_pin = self._note_lingering
         for file in self._left:
             lingering.pin(file.ino)
             await fs.files.check_unlinked(file.ino)  # perhaps
@@ -52,33 +53,34 @@ class LoggedInodes:
             await fs.files.close(file)
         self._left.clear()
 
-    def _note_lingering(self, ino: int, file: OpenFile | None) -> None:
+    def note_lingering(self, ino: int, file: OpenFile | None) -> None:
+        """Log that a file lingers, or with None that it was released."""
         if file is None:
             self._lingering.drop(ino)
         else:
             self._lingering.put(ino, b"unnamed" if file.unnamed else b"")
 
-    def restore(self, fs: FileSystem, operations: Operations) -> None:
+    def restore(self, fs: FileSystem, cache: KernelCache) -> None:
         """Take over what the previous process has left, and keep what comes."""
-        for ino, data in self._removed.items():
-            operations.removed.add(Attr(ino, Inode(*unpack(data))), 0)
-        operations.removed.on_change = self._note_removed
+        for ino, data in list(self._removed.items()):  # adding rewrites the record
+            cache.removed.add(Attr(ino, Inode(*unpack(data))), 0)
         if not isinstance(fs, BrowsingFileSystem):
             return
-        numbers, inodes, past = fs.numbers, operations.inodes, self._past
+        numbers, inodes, past = fs.numbers, cache.inodes, self._past
         for ino, data in past.items():
             numbers.resume(ino, decode_place(data))
-
-        def note(ino: int, held: bool) -> None:
-            if not held:
-                past.drop(ino)
-            elif ino not in past and len(past) < MOST:
-                past.put(ino, encode_place(numbers.resolve(ino)))
-
-        inodes.on_past = note
         numbers.held = lambda ino: ino in past or inodes.name_of(ino) is not None
 
-    def _note_removed(self, ino: int, attr: Attr | None) -> None:
+    def note_history_inode(self, ino: int, cached: bool) -> None:
+        """Log that the kernel has received or forgotten an inode of `.snapshots`."""
+        past = self._past
+        if not cached:
+            past.drop(ino)
+        elif ino not in past and len(past) < MOST and isinstance(self._fs, BrowsingFileSystem):
+            past.put(ino, encode_place(self._fs.numbers.resolve(ino)))
+
+    def note_removed(self, ino: int, attr: Attr | None) -> None:
+        """Log the attributes of a removed inode, or with None that the kernel forgot it."""
         if attr is None:
             self._removed.drop(ino)
         elif not attr.is_file:  # a file stays in the volume while the kernel holds it

@@ -10,8 +10,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.locking.barrier import LockBarrier
-from dfs.fuse.locking.kernel_lock import KernelLock
-from dfs.fuse.locking.mount_locks import MountLocks
+from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.volume import locks as table
 from dfs.volume.locks import LockTarget

@@ -29,8 +29,8 @@ from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.coherence import RecoveryHooks
 from dfs.fuse.handlers.operations import Operations
-from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import Handler, Head
 from dfs.fuse.kernel.transport import KernelTransport
@@ -216,8 +216,7 @@ class LoggedRequestBuffer(RequestBuffer):
 
     async def hold_again(self, files: Iterable["OpenFile"], fs: FileSystem) -> None:
         """Hold what is `awaited` for another moment."""
-        contention = self.operations.contention
-        contention.on_pin = self.awaits
+        contention = self.operations.cache.pins
         for file in files:
             contention.pin(file.ino)
             await fs.files.check_unlinked(file.ino)  # perhaps
@@ -338,7 +337,7 @@ class _Changes(LoggedChanges):
         return self.desk.trace()
 
     def data_written(self, ino: int, offset: int, data: Buffer) -> None:
-        if not self.desk.operations.appends:
+        if not self.desk.operations.cache.appends:
             super().data_written(ino, offset, data)
             return
         self.desk.appends(KEEPING, self.position() + 1)
@@ -422,6 +421,16 @@ class MountRecovery:
         self._transport = KernelTransport(self.requests)
         return self._transport
 
+    def hooks(self) -> RecoveryHooks:
+        """Return the callbacks that log the state of the kernel's caches."""
+        return RecoveryHooks(
+            on_retry=self.requests.gone,
+            on_pin=self.requests.awaits,
+            on_linger=self._references.note_lingering,
+            on_removed=self._references.note_removed,
+            on_history_inode=self._references.note_history_inode,
+        )
+
     def adopt(self, operations: Operations, mountpoint: str) -> str:
         """Serve what is mounted already; returns its device, as in /proc/self/mountinfo."""
         self._transport.adopt(operations, mountpoint, self.device)
@@ -440,27 +449,27 @@ class MountRecovery:
     async def restore(self, fs: FileSystem, operations: Operations) -> None:
         """Go on where the process before has stopped; raises `FsError` if that cannot be."""
         self.requests.operations = operations
-        operations.expect(self.requests.astray, self.requests.gone)
-        if not isinstance(operations, SquashedOperations):  # they ask first, and are too late
-            operations.meant = self.requests.minted
+        cache = operations.cache
+        for thread in self.requests.astray:
+            cache.sizes.trust(thread)
         if self.device >= 0 and fs.session.exclusive and not self._heir.outcome:
             self._socket.send(END)
             raise FsError("the exclusive session was lost with its process: mount again")
         await self.handles.reopen_past()
-        self._references.restore(fs, operations)
+        self._references.restore(fs, cache)
         if self._locks is not None:
             self._locks.restore({left.number: left.ino for left in self.handles.inherited})
         await self.changes.restore(fs, self._heir.outcome, self._own)
         self._heir.settle()
         fs.session.locks.wake()
         if self.device >= 0:
-            operations.succeed()
+            cache.inherit()
         for left in self.handles.inherited:
-            operations.reopened(left.number, left.ino, left.flags)
+            cache.inherit_handle(left.number, left.ino, left.flags)
             if left.number < HISTORY_INO and not left.flags & os.O_DIRECTORY:
                 await fs.files.check_unlinked(left.ino)  # perhaps
         self.handles.inherited.clear()
-        await self._references.linger(fs, operations.lingering)
+        await self._references.linger(fs, cache.lingering)
         await self.requests.hold_again(self._awaited, fs)
         self._awaited.clear()
         self._restored.set()

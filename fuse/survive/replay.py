@@ -122,9 +122,9 @@ async def _made_for_sure(
     opcode = head[1]
     name = bytes(body[_CREATES[Opcode(opcode)] :]).split(b"\0")[0]
     if opcode == Opcode.CREATE:
-        operations.contention.pin(ino)
+        operations.cache.pins.pin(ino)
     try:
-        found = await operations.made_before(head[3], name, ino)
+        found = await operations.replayed_entry(head[3], name, ino)
         if opcode != Opcode.CREATE:
             return replies.entry(found)
         return replies.entry(found) + await _opened(operations, head, body, ino)
@@ -137,7 +137,7 @@ async def _made_for_sure(
 async def _opened(operations: "Operations", head: "Head", body: memoryview, ino: int) -> bytes:
     """Open what CREATE has made."""
     who = _caller(head)
-    operations.has_looked(who)  # it would not find a new name a second time
+    operations.cache.sizes.trust(who.pid)  # it would not find a new name a second time
     flags = wire.CREATE_IN.unpack_from(body)[0] & ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)
     return replies.opened(await operations.open(ino, flags, who))
 

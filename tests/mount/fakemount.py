@@ -21,6 +21,7 @@ import subprocess
 import sys
 from functools import partial
 
+import pyfuse3
 import trio
 
 from dfs.base.idmap import IdMap
@@ -31,13 +32,12 @@ from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.fuse import mount
-from dfs.fuse.cache import invalidator
+from dfs.fuse.cache import coherence, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.mount import MountOptions, serve
-from dfs.fuse.pyfuse.listen import Listener
 from dfs.fuse.pyfuse.transport import LibfuseTransport
 from dfs.testing.client.fake_cluster import FakeLeader
 
@@ -48,9 +48,9 @@ lookups = [0]
 victims = []  # commands to kill who asks next
 
 
-def few(prune):
+def few(prune, **more):
     """A table of inodes with a small budget, to be asked about later."""
-    tables.append((InodeTable(FEW, prune), prune.__self__))
+    tables.append((InodeTable(FEW, prune, **more), prune.__self__))
     return tables[-1][0]
 
 
@@ -73,15 +73,15 @@ def killing(mountpoint):
     """Have both transports carry out what is in `victims` when a request is there."""
 
     def killing(wait):
-        async def waits(self):
-            there = await wait(self)
+        async def waits(*args):
+            there = await wait(*args)
             if victims:
                 kill(mountpoint, *victims.pop())
             return there
 
         return waits
 
-    Listener.wait = killing(Listener.wait)
+    pyfuse3._wait_fuse_readable = killing(pyfuse3._wait_fuse_readable)
     RequestLoop.wait_request = killing(RequestLoop.wait_request)
 
 
@@ -197,7 +197,7 @@ async def main(mountpoint, *flags):
     if "quota" in flags:
         params["quota_bytes"] = 1 << 20
     if "few" in flags:
-        operations.InodeTable = few
+        coherence.InodeTable = few
     if "deaf" in flags:
         invalidator.Invalidator.__init__.__kwdefaults__["prune"] = deaf
     if "large" in flags:

@@ -9,6 +9,7 @@ from localcluster import wait_until
 from tests.mount.kernelcaches import caches_kept
 
 pytestmark = pytest.mark.mount
+NAME_ONLY = pytest.mark.kernel_transport("pyfuse3 cannot list names without attributes")
 COUNT = 3000  # the kernel asks for some 800 at a time
 WANTED = {f"f{n}" for n in range(COUNT)}
 
@@ -27,6 +28,7 @@ def lookups(m):
     return int(m.other("lookups"))
 
 
+@NAME_ONLY
 @caches_kept()
 def test_who_wants_names_gets_names_numbers_and_types(large):
     os.mkdir(large.path / "sub")
@@ -43,6 +45,7 @@ def test_who_wants_names_gets_names_numbers_and_types(large):
 
 
 @pytest.mark.full
+@NAME_ONLY
 @caches_kept()
 def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
     before = lookups(large)

@@ -15,7 +15,7 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import RequestDecoder
-from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.protocol import InitFeature, Opcode
 
 u16, u32, u64, s32, s64 = c_uint16, c_uint32, c_uint64, c_int32, c_int64
@@ -172,10 +172,10 @@ class Operations:
 
     enable_acl = enable_writeback_cache = xattrs = False
     locks = None
-    appends = SimpleNamespace(mark=lambda *_: None)
+    cache = SimpleNamespace(appends=SimpleNamespace(set_flags=lambda *_: None))
     listings = ListingCache.NOTHING
 
-    def keeps(self, handle):
+    def listing_cache(self, handle):
         return self.listings
 
     def __init__(self):
@@ -309,11 +309,12 @@ def test_attributes_are_what_the_kernel_reads(kind, data):
 )
 def test_a_page_of_a_listing_has_what_fits(entries, room):
     page, taken = replies.DirectoryPage(room), 0
-    bare = replies.NameOnlyEntry()
     for n, (name, is_bare) in enumerate(entries):
-        if not replies.add_entry(
-            page, name, bare.fill(n + 1, 8) if is_bare else node(n + 1), n + 10
-        ):
+        if is_bare:
+            added = replies.add_name(page, name, n + 1, 8, n + 10)
+        else:
+            added = replies.add_entry(page, name, node(n + 1), n + 10)
+        if not added:
             break
         taken += 1
     data = b"".join(page.parts)
@@ -411,7 +412,7 @@ class Table:
     async def closed(self, *args):
         self.asked.append(("closed", *args))
 
-    def idle(self, _handle):
+    def has_no_locks(self, _handle):
         return False
 
     async def released(self, *args):
@@ -426,7 +427,7 @@ def test_locks_are_asked_of_who_keeps_them(data):
         InitFeature.POSIX_LOCKS | InitFeature.FLOCK_LOCKS
     )
     operations.locks = table
-    operations.waits = lambda: None
+    operations.before_wait = lambda: None
     assert RequestDecoder(operations).wanted() & InitFeature.POSIX_LOCKS
     lock = KernelLock(body.start, body.end, body.type, body.pid)
     who = (7, body.fh, body.owner)

@@ -18,7 +18,7 @@ class File:
     def __init__(self, data):
         self.data, self.invalidated, self.more = bytearray(data), 0, []
         self.files = SimpleNamespace(commits=SimpleNamespace(moved=None))
-        self.session = SimpleNamespace(company=True, exclusive=False)
+        self.session = SimpleNamespace(has_peers=True, exclusive=False)
 
     async def append(self, handle, data, *, at, more):
         assert at == -1
@@ -30,7 +30,7 @@ class File:
         self.data[offset : offset + len(data)] = data
         return len(data)
 
-    def inode(self, _ino):
+    def queue_inode(self, _ino):
         self.invalidated += 1
 
 
@@ -141,8 +141,8 @@ def test_who_opens_what_is_appended_to_here_and_elsewhere_reads_past_the_kernels
     assert not appends.contested(INO)
     appends.opened(HANDLE, INO)
     assert appends.contested(INO)
-    file.session.company = False
+    file.session.has_peers = False
     assert not appends.contested(INO)
-    file.session.company = True
+    file.session.has_peers = True
     appends.released(HANDLE)
     assert not appends.contested(INO)

@@ -9,9 +9,8 @@ import pytest
 import trio
 
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
 
@@ -20,10 +19,10 @@ CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
 async def mounted(home, *, prunes=True):
     """(file system, handlers, inode) where the kernel has looked up the file `f`."""
     kernel = Told()
-    kernel.prunes = prunes
+    kernel.can_prune = prunes
     async with filesystem(home) as fs, trio.open_nursery() as nursery:
-        operations = Operations(fs, kernel)
-        nursery.start_soon(operations.lingering.run)
+        operations = handlers(fs, kernel)
+        nursery.start_soon(operations.cache.lingering.run)
         await write_file(fs, 1, b"f", b"x" * 1000)
         yield fs, operations, (await operations.lookup(1, b"f", CALLER)).st_ino
         nursery.cancel_scope.cancel()
@@ -65,7 +64,7 @@ async def test_what_lingers_is_purged_when_the_mount_ends():
     async with mounted(new_home()) as (fs, operations, _):
         await operations.unlink(1, b"f", CALLER)
         assert await used(fs) == 1000
-        await operations.lingering.release_all()
+        await operations.cache.lingering.release_all()
         assert await used(fs) == 0
 
 

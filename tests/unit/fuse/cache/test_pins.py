@@ -12,10 +12,9 @@ import pytest
 import trio
 
 from dfs.fuse.cache import pins, stale_sizes
-from dfs.fuse.handlers.operations import Operations
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 
 class Root:
@@ -27,11 +26,11 @@ class Root:
 async def mount(home, **options):
     """Operations whose holds are let go in the background."""
     async with filesystem(home, **options) as fs, trio.open_nursery() as nursery:
-        ops = Operations(fs, Told())
-        nursery.start_soon(ops.contention.run)
+        ops = handlers(fs, Told())
+        nursery.start_soon(ops.cache.pins.run)
         yield ops
         nursery.cancel_scope.cancel()
-        await ops.contention.unpin_all()
+        await ops.cache.pins.unpin_all()
 
 
 async def make(ops, name, data):
@@ -77,7 +76,7 @@ async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_ag
         await trio.sleep(3 * pins.PIN_SECONDS)
         # What was held is let go: the one that nobody opened is gone, and nothing is held any more.
         assert await opened(ops, second) == "ESTALE"
-        assert not ops.contention._held
+        assert not ops.cache.pins._held
         await ops.release(handle)
 
 
@@ -87,7 +86,7 @@ async def test_nothing_is_held_while_no_open_fails():
         await make(ops, b"f", b"first")
         await look_up(ops, b"f")
         assert not ops._fs.files._files
-        ops.contention.open_failed()
+        ops.cache.pins.open_failed()
         ino = await look_up(ops, b"f")
         assert ops._fs.files.is_open(ino)
         await trio.sleep(2 * pins.PIN_SECONDS)
@@ -100,7 +99,7 @@ async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
-        ops.contention.open_failed()
+        ops.cache.pins.open_failed()
         ino = await look_up(ops, b"f")
         await trio.sleep(pins.PIN_SECONDS / 2)
         trio.lowlevel.current_clock().jump(5)
@@ -117,14 +116,14 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
     monkeypatch.setattr(pins, "MAX_PINS", 3)
     home = new_home()
     async with mount(home) as ops:
-        ops.contention.open_failed()
+        ops.cache.pins.open_failed()
         for i in range(10):
             name = b"f%d" % i
             await make(ops, name, b"x")
             ino = await look_up(ops, name)
             await ops._fs.unlink(1, name)
         await trio.sleep(pins.PIN_SECONDS / 2)
-        assert len(ops.contention._held) <= 3
+        assert len(ops.cache.pins._held) <= 3
         assert isinstance(await opened(ops, ino), int)
         await trio.sleep(2 * pins.PIN_SECONDS)
         left = await ops._fs.session.read(
@@ -141,7 +140,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         await make(ops, b"f", b"first")
         ino = await look_up(ops, b"f")
         if held:
-            ops.contention.open_failed()
+            ops.cache.pins.open_failed()
         done = {}
 
         async def open_it():
@@ -257,12 +256,12 @@ async def test_what_another_process_made_is_opened_at_once_for_who_has_looked():
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
-        ops.succeed()
-        ops.reopened(0, await look_up(ops, b"f"), os.O_RDONLY)
+        ops.cache.inherit()
+        ops.cache.inherit_handle(0, await look_up(ops, b"f"), os.O_RDONLY)
         await make(ops, b"g", b"second")
         ino = await look_up(ops, b"g")
         assert await opened(ops, ino) == "ESTALE"  # others may have changed it meanwhile
-        ops.has_looked(Root)
+        ops.cache.sizes.trust(Root.pid)
         assert isinstance(await opened(ops, ino), int)
 
 
@@ -280,7 +279,7 @@ async def test_who_was_told_to_look_again_on_his_way_to_a_file_opens_it():
             await ops.getattr(removed, Root)
         assert e.value.errno == errno.ESTALE
         ino = await look_up(ops, b"f")
-        ops._sizes.changed(ino)  # by somebody else
+        ops.cache.sizes.changed(ino)  # by somebody else
         handle = await opened(ops, ino)
         assert bytes(await ops.read(handle, 0, 100)) == b"first"
         await ops.release(handle)
@@ -295,5 +294,5 @@ async def test_who_was_told_to_look_again_elsewhere_finds_a_file_as_others_left_
         handle = await other.open(ino, writable=True)
         await other.write(handle, 0, b"other")
         await other.release(handle)
-        ops._sizes.expect_retry(Root.pid)
+        ops.cache.sizes.expect_retry(Root.pid)
         assert bytes(await ops.read(await opened(ops, ino), 0, 99)) == b"other"

@@ -7,9 +7,8 @@ import pyfuse3
 import pytest
 
 from dfs.fuse.cache.prefill import LIMIT
-from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 
 class Ctx:
@@ -30,9 +29,7 @@ class Kernel:
 
 
 def mounted(fs, kernel):
-    operations = Operations(fs, Told())
-    operations.push.store = kernel
-    return operations
+    return handlers(fs, Told(), cache={"store": kernel})
 
 
 async def read_only(operations, ino, flags=os.O_RDONLY):

@@ -11,9 +11,8 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
-from dfs.fuse.handlers.operations import Operations
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 pytestmark = pytest.mark.realtime
 
@@ -32,10 +31,9 @@ async def delegated(expire, expires=True):
         for n in range(5):
             await write_file(fs, ROOT_INO, b"f%d" % n, b"x")
         with trio.fail_after(5):
-            while not fs.session.here:
+            while not fs.session.commits_locally:
                 await fs.session.refresh()
-        known = CacheValidity(fs.session, expire)
-        known.expires = lambda: expires
+        known = CacheValidity(fs.session, expire, lambda: expires)
         nursery.start_soon(known.run)
         await trio.lowlevel.checkpoint()
         yield home, fs, known
@@ -105,22 +103,24 @@ async def test_what_is_valid_for_a_second_only(monkeypatch):
 
 async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
     async with delegated(lambda names: None) as (home, _, known):
-        assert known.keeps(5) == ListingCache.NEXT
-        known.listing(5, known.for_listing(5, entries(b"a")))
-        assert (known.keeps(5), known.keeps(6)) == (ListingCache.OLD, ListingCache.NEXT)
-        known.listing(5, 1.001)
+        assert known.listing_cache(5) == ListingCache.NEXT
+        known.listing_started(5, known.for_listing(5, entries(b"a")))
+        assert (known.listing_cache(5), known.listing_cache(6)) == (
+            ListingCache.OLD,
+            ListingCache.NEXT,
+        )
+        known.listing_started(5, 1.001)
         await trio.sleep(0.01)
-        assert known.keeps(5) == ListingCache.NEXT
-        known.listing(5, 10.0)
+        assert known.listing_cache(5) == ListingCache.NEXT
+        known.listing_started(5, 10.0)
         home.recall(b"v" * 16)
         await trio.sleep(0.7)
-        assert known.keeps(5) == ListingCache.NOTHING
+        assert known.listing_cache(5) == ListingCache.NOTHING
 
 
 async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed():
     async with delegated(lambda names: None) as (_, fs, known):
-        operations = Operations(fs, Told())
-        operations.validity.expires = known.expires
+        operations = handlers(fs, Told(), cache={"can_expire": known.can_expire})
         attr, handle = await fs.create(ROOT_INO, b"sparse", 0o644)
         await fs.write(handle, 1 << 20, b"x" * 50_000)
         assert (await operations.getattr(attr.ino, None)).attr_timeout == SHORT

@@ -8,10 +8,9 @@ from click.testing import CliRunner
 
 from dfs.base.ids import ROOT_INO
 from dfs.cli.mount_cmd import mount
-from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.program import parse
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 CONTEXT = SimpleNamespace(uid=0, gid=0)
 
@@ -19,14 +18,14 @@ CONTEXT = SimpleNamespace(uid=0, gid=0)
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_only_an_exclusive_mount_has_the_writeback_cache(mode):
     async with filesystem(new_home(), mode=mode) as fs:
-        assert Operations(fs, Told()).enable_writeback_cache == (mode == "rwx")
+        assert handlers(fs, Told()).enable_writeback_cache == (mode == "rwx")
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_pages(mode):
     async with filesystem(new_home(), mode=mode) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"content")
-        operations = Operations(fs, Told())
+        operations = handlers(fs, Told())
         info = await operations.open(ino, os.O_WRONLY, CONTEXT)
         handle = fs.handles.file(info.fh)
         assert (handle.readable, handle.writable) == (mode == "rwx", True)
@@ -37,7 +36,7 @@ async def test_an_exclusive_mount_invalidates_nothing():
     home = new_home()
     async with filesystem(home, mode="rwx") as fs:
         told = Told()
-        operations = Operations(fs, told)
+        operations = handlers(fs, told)
         await write_file(fs, ROOT_INO, b"f", b"content")
         await operations.lookup(ROOT_INO, b"f", CONTEXT)
         for fn in fs.session._standing.on_change:

@@ -1,12 +1,8 @@
 """Whether a page of a large directory has attributes depends on who looked at the page before."""
 
-import ctypes
-
-import pyfuse3
 import pytest
 
 from dfs.fuse.handlers.listing import LARGE, SHARE, LargeListing, LargeListings
-from dfs.fuse.pyfuse import bare
 from tests.pinned import violates
 
 
@@ -77,9 +73,9 @@ class Deaf(LargeListing):
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
-        (AnyLookup, "names_only: assert listing.turn()"),
-        (FirstLookup, "follow_who_looks: assert listing.turn()"),
-        (Deaf, "follow_who_looks: assert not listing.turn()"),
+        (AnyLookup, "names_only: assert listing.next_page()"),
+        (FirstLookup, "follow_who_looks: assert listing.next_page()"),
+        (Deaf, "follow_who_looks: assert not listing.next_page()"),
     ],
 )
 def test_broken_judgements_are_seen(mutant, violation):
@@ -106,13 +102,3 @@ def test_readers_of_large_directories_are_told_apart():
     for fh in (1, 2, 3, 4):
         listings.end(fh)
     assert (len(listings), listings._by_ino) == (0, {})
-
-
-def test_a_bare_entry_has_an_inode_and_a_type_and_no_node():
-    assert bare.SUPPORTED, "this version of pyfuse3 lays out its entries in another way"
-    entry = bare.BareEntry()
-    filled = entry.fill(0x1234_5678_9ABC_DEF0, 8)
-    assert filled is entry.fill(0x1234_5678_9ABC_DEF0, 8)
-    assert (filled.st_ino, filled.st_mode) == (0, 0o100000)  # the node's number, which is read
-    memory = ctypes.string_at(id(filled), pyfuse3.EntryAttributes.__basicsize__)
-    assert memory.count((0x1234_5678_9ABC_DEF0).to_bytes(8, "little")) == 1

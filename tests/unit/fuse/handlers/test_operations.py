@@ -1,6 +1,7 @@
 """The parts of the FUSE adapter that need no kernel: errors, lookup counts, invalidation."""
 
 import errno
+import inspect
 import logging
 import os
 import threading
@@ -15,11 +16,14 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.errors import ConfigError, FsError, NoQuorum
 from dfs.fuse import protocol as wire
+from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.validity import SHORT
-from dfs.fuse.handlers.operations import HANDLERS, Operations
+from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.ids.grouped import GroupedOperations
+from dfs.fuse.ids.mapped import MappedOperations
+from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import _Fields
 from dfs.fuse.mount import MountOptions, check_system
@@ -31,15 +35,15 @@ from tests.unit.client.support import filesystem, new_home, write_file
 class Told:
     """An `Invalidator` that only notes."""
 
-    prunes = False
+    can_prune = False
 
     def __init__(self):
         self.inodes, self.entries = [], []
 
-    def inode(self, ino):
+    def queue_inode(self, ino):
         self.inodes.append(ino)
 
-    def entry(self, parent, name):
+    def queue_entry(self, parent, name):
         self.entries.append((parent, name))
 
     def prune(self, inos):
@@ -48,10 +52,10 @@ class Told:
     def forget(self, ino):
         pass
 
-    def attributes(self, ino):
+    def expire_attributes(self, ino):
         self.inodes.append(ino)
 
-    def knows(self, ino):
+    def is_current(self, ino):
         return True
 
     async def wait_inode(self, ino):
@@ -63,11 +67,17 @@ class Told:
     async def write_back(self, ino, timeout):
         return True
 
-    async def forgotten(self, ino, timeout=1.0):
+    async def wait_current(self, ino, timeout=1.0):
         return True
 
     def expire(self, names):
         self.entries += names
+
+
+def handlers(fs, invalidator, kind=Operations, *, cache=(), **options):
+    """Return handlers without a transport; `cache` has the options of the `KernelCache`."""
+    kernel_cache = KernelCache(fs, invalidator, **dict(cache))
+    return kind(fs, kernel_cache, replies.FORMS, lambda: None, **options)
 
 
 async def answer(error):
@@ -76,7 +86,7 @@ async def answer(error):
         raise error
 
     with pytest.raises(pyfuse3.FUSEError) as caught:
-        await handler(SimpleNamespace(waits=lambda: None))
+        await handler(SimpleNamespace(before_wait=lambda: None))
     return caught.value.errno
 
 
@@ -98,24 +108,26 @@ async def test_a_cancelled_handler_answers():
     with trio.CancelScope() as scope:
         scope.cancel()
         with pytest.raises(pyfuse3.FUSEError) as caught:
-            await handler(SimpleNamespace(waits=lambda: None))
+            await handler(SimpleNamespace(before_wait=lambda: None))
         assert caught.value.errno == errno.EIO
 
 
-def test_every_handler_is_wrapped():
-    assert {"lookup", "open", "read", "write", "rename", "readdir", "setattr"} <= set(HANDLERS)
-    for name in HANDLERS:
-        assert hasattr(getattr(Operations, name), "__wrapped__"), name
-    fuse = {n for n in vars(pyfuse3.Operations) if not n.startswith("_")}
-    ours = set(HANDLERS) | {"forget", "init", "poll", "stacktrace"}
-    assert {n for n in fuse if callable(getattr(pyfuse3.Operations, n))} <= ours
+@pytest.mark.parametrize(
+    "kind", [Operations, MappedOperations, GroupedOperations, SquashedOperations]
+)
+def test_every_handler_is_wrapped(kind):
+    found = inspect.getmembers(kind, inspect.iscoroutinefunction)
+    public = {name: handler for name, handler in found if not name.startswith("_")}
+    bare = {name for name, handler in public.items() if not hasattr(handler, "__wrapped__")}
+    assert {"lookup", "open", "read", "write", "rename", "readdir", "statx"} <= public.keys()
+    assert bare == {"forget", "poll"}  # FORGET has no reply, and `poll` is pyfuse3's
 
 
 async def test_changes_of_others_are_invalidated_and_our_own_are_not():
     home = new_home()
     told = Told()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, told)
+        operations = handlers(fs, told)
         ino = await write_file(fs, 1, b"f", b"x")
         entry = await operations.lookup(1, b"f", None)
         assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (ino, SHORT, SHORT)
@@ -140,7 +152,7 @@ async def test_the_kernel_looks_again_before_it_moves_something_else(flags):
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         kernel, ctx = Told(), SimpleNamespace(uid=0, gid=0, pid=0)
-        operations = Operations(fs, kernel)
+        operations = handlers(fs, kernel)
         for name in (b"a", b"b", b"c"):
             await write_file(fs, 1, name, name)
             await operations.lookup(1, name, ctx)
@@ -160,11 +172,11 @@ async def test_the_kernel_looks_again_before_it_moves_something_else(flags):
 async def test_a_name_that_is_absent_is_inode_0_and_not_cached():
     home = new_home()
     async with filesystem(home) as fs:
-        operations = Operations(fs, Told())
+        operations = handlers(fs, Told())
         ino = await write_file(fs, 1, b"f", b"x")
         entry = await operations.lookup(1, b"none", None)
         assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (0, 0, 0)
-        assert ino not in operations.inodes
+        assert ino not in operations.cache.inodes
         with pytest.raises(pyfuse3.FUSEError) as caught:
             await operations.lookup(ino, b"none", None)
         assert caught.value.errno == errno.ENOTDIR
@@ -176,7 +188,7 @@ async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
     """The handle is there already: failing would leave it open for ever."""
     home = new_home()
     async with filesystem(home) as fs:
-        operations = Operations(fs, Told(), atimes=AccessTimes(fs.session))
+        operations = handlers(fs, Told(), atimes=AccessTimes(fs.session))
         ino = await write_file(fs, 1, b"f", b"x")
 
         async def gone(_ino):
@@ -200,7 +212,7 @@ async def test_an_open_waits_until_the_kernel_dropped_what_changed():
 
     loop = Invalidator(invalidate_inode=slow, invalidate_entry=lambda *_: None)
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, loop)
+        operations = handlers(fs, loop)
         ino = await write_file(fs, 1, b"f", b"x")
         await operations.lookup(1, b"f", None)
         fh = await other.open(ino, writable=True)
@@ -247,7 +259,7 @@ async def test_xattrs_are_served_only_on_request():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"f", b"")
-        off, on = Operations(fs, Told()), Operations(fs, Told(), xattrs=True)
+        off, on = handlers(fs, Told()), handlers(fs, Told(), xattrs=True)
         for call in (off.getxattr(ino, b"user.a", None), off.listxattr(ino, None)):
             with pytest.raises(pyfuse3.FUSEError) as caught:
                 await call
@@ -263,7 +275,7 @@ async def test_the_caller_owns_what_it_makes():
         uid, gid = 12, 34
 
     async with filesystem(home) as fs:
-        made = await Operations(fs, Told()).mkdir(1, b"d", 0o40755, Ctx)
+        made = await handlers(fs, Told()).mkdir(1, b"d", 0o40755, Ctx)
         assert (made.st_uid, made.st_gid, made.st_mode) == (*Caller(12, 34), 0o40755)
 
 
@@ -316,7 +328,7 @@ async def test_a_file_that_another_client_made_first_is_not_opened_without_a_loo
     """The kernel has found nothing and so checked nothing: it must look, and check, again."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, Told())
+        operations = handlers(fs, Told())
         ino = await write_file(other, 1, b"f", b"theirs")
         for flags, code in (
             (os.O_CREAT | os.O_RDWR, errno.ESTALE),
@@ -336,7 +348,7 @@ async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_a
     """ESTALE: the kernel will find the other directory of that name; ENOENT if there is none."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, Told())
+        operations = handlers(fs, Told())
         above = (await other.mkdir(1, b"above", 0o755)).ino
         gone = (await other.mkdir(above, b"d", 0o755)).ino
         ino = await write_file(fs, 1, b"f", b"x")
@@ -372,7 +384,7 @@ async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_a
 @pytest.mark.parametrize(("change", "left"), [(wire.SET_MODE, 1), (wire.SET_UID, 0)])
 async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does_not(change, left):
     async with filesystem(new_home(), clear_privileges=False) as fs:
-        operations = GroupedOperations(fs, Told())
+        operations = handlers(fs, Told(), GroupedOperations, group=0)
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.setxattr(ino, b"security.capability", b"all")
         new = replies.ReplyAttributes()
@@ -383,7 +395,7 @@ async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does
 
 async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
     class Busy(Told):
-        async def forgotten(self, ino):
+        async def wait_current(self, ino):
             return True
 
         async def extend(self, ino, size):
@@ -392,10 +404,10 @@ async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
 
     async with filesystem(new_home()) as fs:
         told, who = Busy(), SimpleNamespace(pid=7, uid=0)
-        operations = Operations(fs, told)
+        operations = handlers(fs, told)
         ino = await write_file(fs, 1, b"f", b"abc")
-        operations.sizes.changed(ino)
-        operations.has_looked(who)
+        operations.cache.sizes.changed(ino)
+        operations.cache.sizes.trust(who.pid)
         with trio.fail_after(10):
             await operations.release((await operations.open(ino, os.O_RDONLY, who)).fh)
         assert told.size == 3

@@ -12,9 +12,9 @@ from pyfuse3 import FUSEError
 
 from dfs.errors import ConfigError
 from dfs.fuse import protocol as wire
+from dfs.fuse.handlers.wrapper import first_wait
 from dfs.fuse.kernel.loop import STREAK, RequestLoop
 from dfs.fuse.protocol import InitFeature, Opcode
-from dfs.fuse.pyfuse.listen import first_wait
 
 pytestmark = pytest.mark.realtime
 READ, LOCK = Opcode.READ, Opcode.SETLKW
@@ -113,8 +113,8 @@ async def test_requests_are_answered_until_the_end(kernel, caplog):
         ]
         assert b"forget" in k.seen
         assert [r.getMessage() for r in caplog.records if r.levelname == "ERROR"] == [
-            "request Head(length=43, opcode=15, unique=4, node=1, uid=0, gid=0, pid=0, extensions=0)"
-            " failed"
+            "request RequestHeader(length=43, opcode=15, unique=4, node=1, uid=0, gid=0, pid=0,"
+            " extensions=0) failed"
         ]
         k.socket.shutdown(socket.SHUT_WR)  # which ends `serve`
 

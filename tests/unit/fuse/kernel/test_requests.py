@@ -9,12 +9,10 @@ import pytest
 
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel.requests import RequestDecoder
-from dfs.fuse.locking.kernel_lock import KernelLock
-from dfs.fuse.locking.mount_locks import MountLocks
+from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 CALLER = SimpleNamespace(pid=1, uid=0, gid=0, umask=0)
 
@@ -32,8 +30,8 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
     """By its path it is looked up again, so there it is ESTALE."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, Told())
-        operations.locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
+        locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
+        operations = handlers(fs, Told(), locks=locks)
         requests = RequestDecoder(operations)
         ino = await write_file(fs, 1, b"f", b"x")
         here = await write_file(fs, 1, b"here", b"x")
@@ -68,7 +66,7 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
         ]:
             await fs.write(fh, 0, b"z")
             assert await told(requests, kind, body, ino) == errno.EIO, kind
-        sizes = operations._sizes  # who only comes by his handle does not look again
+        sizes = operations.cache.sizes  # who only comes by his handle does not look again
         assert not sizes.expects(CALLER.pid)
         by_path = wire.GETATTR_IN.pack(0, 0)
         assert await told(requests, "getattr", by_path, ino) == errno.ESTALE
@@ -97,7 +95,7 @@ async def test_the_flags_of_setxattr_are_judged_by_the_commit(flag, refusal):
     """Another client creates or removes the attribute while this request is under way."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        requests = RequestDecoder(Operations(fs, Told(), xattrs=True))
+        requests = RequestDecoder(handlers(fs, Told(), xattrs=True))
         ino = await write_file(fs, 1, b"f", b"x")
         if flag == os.XATTR_REPLACE:
             await fs.setxattr(ino, b"user.a", b"old")

@@ -13,8 +13,7 @@ from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.locking.barrier import LockBarrier
-from dfs.fuse.locking.kernel_lock import KernelLock
-from dfs.fuse.locking.mount_locks import MountLocks
+from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
 
@@ -26,7 +25,7 @@ class Kernel:
         self.asked = []
         self.free = trio.Event()
 
-    def settled(self, _ino):
+    def is_drained(self, _ino):
         return True
 
     async def drain(self, _ino):

@@ -1,14 +1,13 @@
-"""The alarm that ends a read in which nothing comes, and is off when nobody reads."""
+"""The alarm that ends a read in which no request comes."""
 
 import ctypes
 import errno
 import os
 import signal
-import time
 
 import pytest
 
-from dfs.fuse.pyfuse.alarm import PERIOD, ReadAlarm
+from dfs.fuse.pyfuse.alarm import read_alarm
 
 
 @pytest.fixture
@@ -27,37 +26,16 @@ def read(fd):
     return ctypes.get_errno()
 
 
-def interval():
-    return signal.getitimer(signal.ITIMER_REAL)[1]
-
-
-def test_it_ends_every_read(empty):
-    with ReadAlarm() as alarm:
-        for _ in range(5):
-            alarm.before_read()
+def test_it_ends_every_read_and_stops_with_the_block(empty):
+    with read_alarm():
+        for _ in range(3):
             assert read(empty) == errno.EINTR
-
-
-def test_it_is_off_soon_after_the_last_read():
-    with ReadAlarm() as alarm:
-        alarm.before_read()
-        end = time.monotonic() + 5 * PERIOD
-        while time.monotonic() < end:  # a request is handled: the next read may come at any time
-            assert interval() == PERIOD
-        alarm.asleep = True
-        end = time.monotonic() + 10
-        while interval() and time.monotonic() < end:
-            pass  # until it rings
-        assert interval() == 0
-        alarm.before_read()
-        assert interval() == PERIOD
-    assert interval() == 0
+    assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)
 
 
 def test_it_works_where_the_signal_was_blocked_and_gives_it_back(empty):
     before = signal.getsignal(signal.SIGALRM)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
-    with ReadAlarm() as alarm:
-        alarm.before_read()
+    with read_alarm():
         assert read(empty) == errno.EINTR
     assert signal.getsignal(signal.SIGALRM) == before

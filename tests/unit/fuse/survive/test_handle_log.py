@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from dfs.errors import FsError
-from dfs.fuse.locking.kernel_lock import KernelLock
+from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_records import InodeRecords

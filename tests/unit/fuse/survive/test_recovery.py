@@ -11,14 +11,14 @@ import trio
 from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
-from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.cache.coherence import RecoveryHooks
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive import recovery
 from dfs.fuse.survive.change_log import WRITTEN
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 
 @pytest.fixture
@@ -96,8 +96,9 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
         async def process():
             """Serve, and find that the file was changed elsewhere."""
             desk = recovery.LoggedRequestBuffer(HandoffLog(file))
-            operations = Operations(fs, Told())
-            operations.expect(desk.astray, desk.gone)
+            operations = handlers(fs, Told(), cache={"hooks": RecoveryHooks(on_retry=desk.gone)})
+            for thread in desk.astray:
+                operations.cache.sizes.trust(thread)
             await operations.lookup(1, b"f", caller)
             await other.setattr(ino, mode=0o600)
             await fs.session.refresh()
@@ -144,8 +145,8 @@ async def process(home, file, seed, *, delegate=False):
         desk, changes = recovery.LoggedRequestBuffer(slate), recovery._Changes(slate)
         changes.desk, fs.files.dirty.unsaved = desk, changes
         fs.session.keep(changes)
-        desk.operations = Operations(fs, Told())
-        desk.operations.meant = desk.minted
+        hooks = RecoveryHooks(on_pin=desk.awaits)
+        desk.operations = handlers(fs, Told(), cache={"hooks": hooks}, on_target=desk.minted)
         awaited = desk.awaited(fs)
 
         def own(known):
@@ -274,7 +275,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
     home = new_home()
     async with process(home, file, 1) as (_, operations):
         await write_file(operations._fs, 1, b"f", b"content")
-        operations.contention.open_failed()  # somebody's open
+        operations.cache.pins.open_failed()  # somebody's open
         ino = (await operations.lookup(1, b"f", CALLER)).st_ino
     async with process(home, file, 2) as (_, operations):  # the first one was killed
         async with filesystem(home, seed=9) as other:
@@ -282,7 +283,7 @@ async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file
         await operations._fs.session.refresh()
         info = await operations.open(ino, os.O_RDONLY, CALLER)
         assert bytes(await operations.read(info.fh, 0, 100)) == b"content"
-        await operations.contention.unpin_all()
+        await operations.cache.pins.unpin_all()
         assert not [*HandoffLog(file).records(recovery.AWAITED)]
 
 

@@ -9,12 +9,11 @@ import trio
 from pyfuse3 import FUSEError
 
 from dfs.fuse import protocol as wire
-from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.replay import replay_request
 from tests.unit.client.support import filesystem, new_home
-from tests.unit.fuse.handlers.test_operations import Told
+from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 PARENT, MINE, OTHER = 1, 7, 8
 
@@ -24,6 +23,7 @@ class Names:
 
     def __init__(self, **names):
         self.names = names
+        self.cache = SimpleNamespace(sizes=self)
 
     async def lookup(self, parent, name, _who):
         assert parent == PARENT
@@ -33,11 +33,11 @@ class Names:
         found.st_ino = self.names.get(name.decode(), 0)
         return found
 
-    def has_looked(self, who):
-        self.expected = who
+    def trust(self, thread):
+        self.expected = thread
 
     async def open(self, ino, flags, who):
-        assert self.expected == who
+        assert self.expected == who.pid
         assert not flags
         return SimpleNamespace(fh=ino * 10, keep_cache=False, direct_io=False, nonseekable=False)
 
@@ -119,7 +119,7 @@ async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
     head = wire.RequestHeader(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
     body = memoryview(wire.CREATE_IN.pack(os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o644, 0, 0) + b"f\0")
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = Operations(fs, Told())
+        operations = handlers(fs, Told())
         info, entry = await operations.create(PARENT, b"f", 0o644, os.O_RDWR, who)
         await operations.release(info.fh)
         await other.unlink(PARENT, b"f")
@@ -128,9 +128,9 @@ async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
         handle = wire.OPEN_OUT.unpack_from(answer, wire.ENTRY_OUT.size)[0]
         assert await operations.write(handle, 0, b"x") == 1
         await operations.release(handle)
-        await operations.contention.unpin_all()
+        await operations.cache.pins.unpin_all()
         await trio.sleep(60)  # now it is purged
         with pytest.raises(FUSEError) as e:
             await replay_request(operations, None, head, body, entry.st_ino, done=True)
         assert e.value.errno == errno.EIO
-        await operations.contention.unpin_all()
+        await operations.cache.pins.unpin_all()

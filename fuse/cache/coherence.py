@@ -1,0 +1,220 @@
+"""Coherence between the kernel's caches and the volume.
+
+`KernelCache` combines the other modules of this package. It receives the events that concern
+several of them: a commit by another client, a FORGET, an open or release, and the takeover of a
+mount from a process that died.
+"""
+
+import errno
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.openfile import OpenFile
+from dfs.client.filesystem import Attr, FileSystem
+from dfs.errors import FsError
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.appends import AppendTracker
+from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.cache.lingering import LingeringFiles
+from dfs.fuse.cache.pins import OpenRetryPins
+from dfs.fuse.cache.prefill import PagePrefill, Store
+from dfs.fuse.cache.removed import RemovedInodes
+from dfs.fuse.cache.replaced import ReplacedDirectories
+from dfs.fuse.cache.stale_sizes import StaleSizes
+from dfs.fuse.cache.validity import SHORT, CacheValidity
+from dfs.fuse.handles import OpenInodes
+from dfs.volume import items
+
+EXTEND_WAIT = 1.0  # seconds that an open waits for the kernel to accept a larger size
+MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
+DROP_WAIT = 10.0  # seconds that an unmount waits for the pages of one file
+
+
+class RecoveryHooks(NamedTuple):
+    """Callbacks through which `dfs.fuse.survive` logs the state that the next process needs."""
+
+    on_retry: Callable[[int, bool], None] | None = None  # see `StaleSizes`
+    on_pin: Callable[[int, bool], None] | None = None  # see `OpenRetryPins`
+    on_linger: Callable[[int, OpenFile | None], None] | None = None  # see `LingeringFiles`
+    on_removed: Callable[[int, Attr | None], None] | None = None  # see `RemovedInodes`
+    on_history_inode: Callable[[int, bool], None] | None = None  # see `InodeTable`
+
+
+class KernelCache:
+    """The mount's record of what the kernel has cached, and the means to keep that up to date."""
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        invalidator: Invalidator,
+        *,
+        root: int = ROOT_INO,
+        open_inodes: OpenInodes | None = None,
+        store: Store | None = None,
+        can_expire: Callable[[], bool] | None = None,
+        brief: bool = False,
+        hooks: RecoveryHooks | None = None,
+    ) -> None:
+        """Subscribe to the changes of other clients; `root` is the inode that is mounted.
+
+        `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
+        """
+        hooks = hooks or RecoveryHooks()
+        self._fs = fs
+        self._exclusive = exclusive = fs.session.exclusive
+        self.invalidator = invalidator
+        self.inodes = InodeTable(
+            prune=invalidator.prune,
+            root=root,
+            on_displaced=None if exclusive else self._name_displaced,
+            on_history_inode=hooks.on_history_inode,
+        )
+        self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
+        self.validity = CacheValidity(fs.session, invalidator.expire, can_expire, brief=brief)
+        self.removed = RemovedInodes(hooks.on_removed)
+        self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
+        self.sizes = StaleSizes(hooks.on_retry)
+        self.appends = AppendTracker(fs, self.open_inodes, self.sizes, invalidator)
+        self.pins = OpenRetryPins(fs, hooks.on_pin)
+        self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
+        # With the writeback cache, the kernel's pages may be newer than the file system's content.
+        self.prefill = PagePrefill(fs, None if exclusive else store)
+        self._mappable: dict[int, int] = {}  # handle that allows a writable mapping -> inode
+        self._inherited_until = 0.0  # when the replies of the previous process have expired
+        if not exclusive:
+            fs.session.on_change(self._changed_elsewhere)
+            fs.files.dirty.dropped = invalidator.queue_inode
+
+    def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
+        """Invalidate the items that another session has changed; None stands for all items."""
+        inodes, invalidator = self.inodes, self.invalidator
+        if keys is None:
+            for parent, name in inodes.all_names():
+                invalidator.queue_entry(parent, name)
+            cached = inodes.all()
+            for ino in cached:
+                invalidator.queue_inode(ino)
+            self.sizes.changed(*cached)
+            self.prefill.forget_all()
+            return
+        for key in keys:
+            ino, kind, _ = items.split_key(key)
+            if kind == items.ENTRY:
+                for name in inodes.names(key):
+                    invalidator.queue_entry(ino, name)
+            elif kind == items.ORPHAN:
+                self.lingering.removed_elsewhere(items.suffix_u64(key))
+            elif kind in (items.INODE, items.EXTENT) and ino in inodes:
+                invalidator.queue_inode(ino)
+                self.sizes.changed(ino)
+                self.prefill.forget(ino)
+
+    def _name_displaced(self, parent: int, name: bytes) -> None:
+        """Expire a name that the inode table has dropped, since its changes would go unnoticed."""
+        if not self._fs.session.view_is_current and self.validity.can_expire():
+            self.invalidator.queue_entry(parent, name)
+
+    def evicted(self, ino: int) -> None:
+        """Drop all state of an inode that the kernel has forgotten."""
+        self.removed.forget(ino)
+        self.lingering.release(ino)
+        self.sizes.evicted(ino)
+        self.prefill.forget(ino)
+        self.invalidator.forget(ino)
+
+    # ------------------------------------------------------------------ open files
+
+    def opened(self, handle: int, ino: int, flags: int) -> None:
+        """Register a file handle with the flags of its open(2)."""
+        self.open_inodes.opened(handle, ino, flags)
+        if self._exclusive:
+            return
+        if flags & os.O_APPEND:
+            self.appends.opened(handle, ino)
+        if flags & os.O_ACCMODE == os.O_RDWR:
+            self._mappable[handle] = ino
+
+    def released(self, handle: int) -> None:
+        """Unregister a file handle."""
+        self.appends.released(handle)
+        self._mappable.pop(handle, None)
+        self.open_inodes.released(handle)
+
+    def reject_open(self, thread: int, ino: int) -> FUSEError:
+        """Return the ESTALE that makes the kernel look up a changed file again; note the retry."""
+        self.sizes.expect_retry(thread)  # the name may refer to another file by now
+        self.sizes.expect_reopen(thread, ino)
+        return FUSEError(errno.ESTALE)
+
+    async def revalidate(
+        self, handle: int, ino: int, flags: int, thread: int, *, is_retry: bool
+    ) -> bool:
+        """Give close-to-open consistency to a new handle of a file that another client changed.
+
+        Return whether the kernel has dropped its old pages. If the kernel must first fetch the new
+        size, release the handle and raise ESTALE.
+        """
+        current = await self.invalidator.wait_current(ino)
+        if flags & os.O_TRUNC:
+            self.sizes.forget(ino)  # the kernel sets its size to 0
+        elif not is_retry:
+            await self._fs.release(handle)
+            raise self.reject_open(thread, ino)
+        else:  # the file has changed again, or the retry came without a lookup
+            self.sizes.behind.add(ino)
+            with suppress(FsError):  # the handle is open, even if the file is gone by now
+                if size := (await self._fs.getattr(ino)).size:
+                    self.appends.size_reported(ino, size)
+                    # The kernel sets the size, then waits for the last page. The READ of that page
+                    # may get no worker while all workers are waiting here.
+                    with trio.move_on_after(EXTEND_WAIT):
+                        await self.invalidator.extend(ino, size)
+        return current
+
+    async def write_back_mappings(self, ino: int) -> None:
+        """Make the kernel write the dirty pages of a file, if it may have a writable mapping."""
+        if ino in self._mappable.values():
+            await self.invalidator.write_back(ino, MAPPED_WAIT)
+
+    async def drop_open_pages(self) -> None:
+        """Make the kernel write and drop the pages of all open files."""
+        for ino in self.open_inodes.all():
+            await self.invalidator.wait_inode(ino, DROP_WAIT)
+
+    # ------------------------------------------------------------------ takeover with --survive
+
+    def inherit(self) -> None:
+        """Note that the kernel still has replies from a previous process of this mount."""
+        self.inodes.partial = True
+        self._inherited_until = trio.current_time() + 2 * SHORT
+
+    def inherit_handle(self, handle: int, ino: int, flags: int) -> None:
+        """Register a handle that the previous process gave to the kernel."""
+        self.opened(handle, ino, flags)
+        if not flags & os.O_DIRECTORY:
+            self._assume_changed(ino)
+
+    def check_inherited(self, ino: int) -> None:
+        """Distrust the cache of a file that is opened while inherited replies are still valid."""
+        if trio.current_time() < self._inherited_until:
+            self._assume_changed(ino)
+
+    async def find_inherited(self, parent: int, name: bytes) -> int:
+        """Return the inode of a name that a previous process may have given to the kernel, or 0."""
+        if not self.inodes.partial:
+            return 0
+        find = self._fs.namespace.find
+        record = await self._fs.session.read(lambda txn: find(txn, parent, name))
+        return 0 if record is None else record[1]
+
+    def _assume_changed(self, ino: int) -> None:
+        """Invalidate a file, which another client may have changed while no process served."""
+        if not self._exclusive and ino not in self.sizes:
+            self.invalidator.queue_inode(ino)
+            self.sizes.changed(ino)
