@@ -6,8 +6,8 @@ reference. It only sees that the kernel has not sent FORGET. So a file that lose
 counts as open until FORGET, which normally follows at once, and is purged then.
 
 When another client removes the name, the kernel keeps the inode in its cache although nothing uses
-it. FUSE_NOTIFY_PRUNE makes it drop exactly such inodes. Before Linux 6.18 no notification does
-that without harm (see `dfs.fuse.cache.invalidator`), so there only this mount's own removals linger.
+it. FUSE_NOTIFY_PRUNE makes it drop exactly such inodes. Before Linux 6.18 no notification does that
+without harm (see `dfs.fuse.cache.invalidator`), so there only this mount's own removals linger.
 """
 
 import logging

@@ -1,14 +1,14 @@
 """Names that are replaced or removed while somebody opens them.
 
-open(2) is two requests: LOOKUP answers with an inode, OPEN opens that inode.  If a rename over the
-name or an unlink comes in between, the inode is gone.  The answer is ESTALE then, upon which the
+open(2) is two requests: LOOKUP answers with an inode, OPEN opens that inode. If a rename over the
+name or an unlink comes in between, the inode is gone. The answer is ESTALE then, upon which the
 kernel looks the name up once more and opens what it finds; if that is gone, too, it hands ESTALE to
 the program, which has never heard of it.
 
 So after an open has failed like that, what is looked up is *held* for a moment: as if it were open,
-it outlives the removal of its name, and the second attempt succeeds.  So is what is looked up by
-who was sent back for another reason (`dfs.fuse.cache.stale_sizes`).  Nobody else pays for that as long as no
-open fails.
+it outlives the removal of its name, and the second attempt succeeds. So is what is looked up by who
+was sent back for another reason (`dfs.fuse.cache.stale_sizes`). Nobody else pays for that as long
+as no open fails.
 """
 
 import errno

@@ -1,17 +1,17 @@
 """Small files are handed to the kernel when they are opened: that saves it the request to read.
 
-FUSE_NOTIFY_STORE puts bytes into the kernel's page cache, and marks whole pages as good.  It is a
-fifth of what reading a small file for the first time costs.  Why it is safe in a handler of `open`:
+FUSE_NOTIFY_STORE puts bytes into the kernel's page cache, and marks whole pages as good. It is a
+fifth of what reading a small file for the first time costs. Why it is safe in a handler of `open`:
 
-- The handle that is being opened is the only one (`FileSystem.read_whole_nowait`), so the kernel has no
-  read, write or mapping of the file under way: none of its pages is locked until we answer, which
-  would be a deadlock, and none is newer than what we have.  Mounts whose kernel keeps writes back
-  are another matter; nothing is pushed there.
+- The handle that is being opened is the only one (`FileSystem.read_whole_nowait`), so the kernel
+  has no read, write or mapping of the file under way: none of its pages is locked until we answer,
+  which would be a deadlock, and none is newer than what we have. Mounts whose kernel keeps writes
+  back are another matter; nothing is pushed there.
 - What is pushed is the view's content after `open` brought it up to date, and after the kernel was
-  told of older changes.  It is told of later ones as of any page.
+  told of older changes. It is told of later ones as of any page.
 
-A file is pushed once, until the kernel forgets the inode or somebody else changes it.  When only
-its pages went the kernel asks, as it does for everything else.
+A file is pushed once, until the kernel forgets the inode or somebody else changes it. When only its
+pages went the kernel asks, as it does for everything else.
 """
 
 import errno

@@ -43,7 +43,8 @@ class _Sent:
 class StaleSizes:
     """Inodes of whose size the kernel is not sure; call from the loop.
 
-    Threads outside our PID namespace all have the number 0: `dfs.fuse.cache.pidless` has their rules.
+    Threads outside our PID namespace all have the number 0: `dfs.fuse.cache.pidless` has their
+    rules.
     """
 
     __slots__ = (

@@ -1,11 +1,11 @@
-"""FUSE requests to `FileSystem` calls: decode, call, encode.  No rule of the file system is here.
+"""FUSE requests to `FileSystem` calls: decode, call, encode. No rule of the file system is here.
 
-Every handler is wrapped once, in `dfs.fuse.handlers.wrapper`, so that only `FUSEError` can leave it:
-anything else would end pyfuse3's main loop and with it the mount.  A cancelled handler answers too,
-or its caller would hang in the kernel for ever.
+Every handler is wrapped once, in `dfs.fuse.handlers.wrapper`, so that only `FUSEError` can leave
+it: anything else would end pyfuse3's main loop and with it the mount. A cancelled handler answers
+too, or its caller would hang in the kernel for ever.
 
-`dfs.fuse.cache.validity` says for how long the kernel may rely on attributes and entries; what other clients
-change is invalidated as soon as the watch tells (`dfs.fuse.cache.invalidator`).
+`dfs.fuse.cache.validity` says for how long the kernel may rely on attributes and entries; what
+other clients change is invalidated as soon as the watch tells (`dfs.fuse.cache.invalidator`).
 
 It is long because there is a method for each request; what those have to know of one another stands
 in modules of its own.
@@ -647,7 +647,7 @@ class Operations(binding.Operations):
             await self._appends.drop_misplaced_pages(fh)
 
     def fsync_with_callback(self, fh: int, then: Callable[[bool], None]) -> bool:
-        """`fsync` without a task that waits, see `FileSystem.fsync_with_callback`; raises nothing."""
+        """The fast path of `fsync`; see `FileSystem.fsync_with_callback`."""
 
         def settled(done: bool) -> None:
             then(done and not self._appends.has_misplaced_pages(fh))

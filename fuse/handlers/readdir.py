@@ -1,7 +1,7 @@
 """READDIRPLUS: filling the kernel's buffer with a directory's entries, or with their names only.
 
-`dfs.fuse.handlers.listing` says which, `dfs.fuse.pyfuse.bare` how.  The kernel counts each entry with attributes as looked
-up if it took it, but neither `.` and `..` nor bare names.
+`dfs.fuse.handlers.listing` says which, `dfs.fuse.pyfuse.bare` how. The kernel counts each entry
+with attributes as looked up if it took it, but neither `.` and `..` nor bare names.
 """
 
 from collections.abc import Callable, Sequence

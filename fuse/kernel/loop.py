@@ -3,22 +3,22 @@
 The device is read without blocking, so a request that the kernel takes back, because its sender was
 killed, costs nothing: there is none to read then.
 
-One worker at a time listens: it reads a request and runs its handler.  Most are answered without
-waiting, and then it reads the next one, without a pass of the scheduler.  A handler that does wait
-says so first (`pass_on`, called by `dfs.fuse.pyfuse.listen.first_wait`), and another worker listens from
-then on: one that rests, or a new one as long as there are fewer than `WORKERS`.  When all of them
-wait no request is taken: programs wait then, and their data in their own memory.  A handler that
-may wait for other requests (`NESTING`) always gets a successor, or it could wait for ever.  Between
-a read and a handler's first wait nothing else runs, so all workers share one buffer.  While the
-listener waits for a request it also takes the answers of the cluster (`dfs.system.poller`).
+One worker at a time listens: it reads a request and runs its handler. Most are answered without
+waiting, and then it reads the next one, without a pass of the scheduler. A handler that does wait
+says so first (`pass_on`, called by `dfs.fuse.pyfuse.listen.first_wait`), and another worker listens
+from then on: one that rests, or a new one as long as there are fewer than `WORKERS`. When all of
+them wait no request is taken: programs wait then, and their data in their own memory. A handler
+that may wait for other requests (`NESTING`) always gets a successor, or it could wait for ever.
+Between a read and a handler's first wait nothing else runs, so all workers share one buffer. While
+the listener waits for a request it also takes the answers of the cluster (`dfs.system.poller`).
 
 A request that only waits for a commit (`beginners`) needs no worker at all: whoever learns that the
-commit has taken place answers it, in the same step.  Only if that is not the outcome it is handled.
+commit has taken place answers it, in the same step. Only if that is not the outcome it is handled.
 
-Requests that may take for ever (`INTERRUPTIBLE`, for a lock) are none of the workers' business: each
-waits in a task of its own, until a signal to who asked cancels it.  The kernel tells of any signal,
-also of those that a program handles and goes on, so nothing else is cancelled by them: a `write`
-that fails with EINTR is none that programs expect.
+Requests that may take for ever (`INTERRUPTIBLE`, for a lock) are none of the workers' business:
+each waits in a task of its own, until a signal to who asked cancels it. The kernel tells of any
+signal, also of those that a program handles and goes on, so nothing else is cancelled by them: a
+`write` that fails with EINTR is none that programs expect.
 """
 
 import errno

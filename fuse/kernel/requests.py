@@ -115,7 +115,7 @@ class RequestDecoder:
             | InitFeature.PARALLEL_DIROPS
             | InitFeature.MAX_PAGES
             | InitFeature.INIT_EXT
-            | InitFeature.DIRECT_IO_ALLOW_MMAP  # else what `AppendTracker.contested` says cannot be mapped
+            | InitFeature.DIRECT_IO_ALLOW_MMAP  # for the handles of `AppendTracker.contested`
         )
         if self._operations.enable_acl:
             features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # lists are inherited instead
@@ -349,8 +349,9 @@ class RequestDecoder:
 
     async def copy_file_range(self, head: Head, body: memoryview) -> Buffer:
         """Two handles and offsets, and a length; the answer is how much was copied."""
+        source, start, handle, at, length = wire.COPY_IN.unpack_from(body)
         copy = self._operations.copy_file_range
-        return wire.COPIED_OUT.pack(await copy(*wire.COPY_IN.unpack_from(body), _caller(head)))
+        return wire.COPIED_OUT.pack(await copy(source, start, handle, at, length, _caller(head)))
 
     copy_file_range_64 = copy_file_range  # from Linux 6.18 on
 

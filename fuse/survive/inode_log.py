@@ -37,7 +37,7 @@ class LoggedInodes:
         self._fs: FileSystem
 
     def reopen(self, fs: FileSystem) -> None:
-        """Open the files that lingered (`dfs.fuse.cache.lingering`), before `fs` could purge them."""
+        """Open the files that lingered (`cache.lingering`), before `fs` could purge them."""
         self._fs = fs
         for ino, unnamed in self._lingering.items():
             file = fs.files.open(ino)

@@ -1,9 +1,9 @@
 """Held: a mount process whose mount outlives it, and what it leaves to the next one.
 
-The holder (`dfs.fuse.survive.supervisor`) started it and has the device too.  On the slate are the requests
-that were not answered, the open handles (`dfs.fuse.survive.handle_log`), inodes that the kernel holds
-(`dfs.fuse.survive.inode_log`), what is not committed (`dfs.fuse.survive.change_log`), and by which names the volume's
-home knows our sessions.
+The holder (`dfs.fuse.survive.supervisor`) started it and has the device too. On the slate are the
+requests that were not answered, the open handles (`dfs.fuse.survive.handle_log`), inodes that the
+kernel holds (`dfs.fuse.survive.inode_log`), what is not committed (`dfs.fuse.survive.change_log`),
+and by which names the volume's home knows our sessions.
 """
 
 import contextlib
@@ -184,7 +184,7 @@ class LoggedRequestBuffer(RequestBuffer):
 
     @property
     def astray(self) -> list[int]:
-        """Threads that were sent back, and have not been answered since: see `dfs.fuse.cache.stale_sizes`."""
+        """Threads that were sent back, and have not been answered since: see `StaleSizes`."""
         return [thread for thread, _ in self._slate.records(ASTRAY)]
 
     def gone(self, thread: int, gone: bool) -> None:

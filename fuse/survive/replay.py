@@ -1,10 +1,11 @@
 """Requests that a dead process had read: whether they were done is not always known.
 
-To do most of them again changes nothing.  Of an append the slate says whether its data is kept.
-Of those that change names the volume's home mostly says whether they were done (`dfs.fuse.survive.recovery`).
-Else, where it does not work a second time, what is there tells: the file has the inode number that
-was meant for it, or the name is gone.  Others may have given that name to another file since, which
-is left alone.  Changes of extended attributes are traced like those of names.
+To do most of them again changes nothing. Of an append the slate says whether its data is kept. Of
+those that change names the volume's home mostly says whether they were done
+(`dfs.fuse.survive.recovery`). Else, where it does not work a second time, what is there tells: the
+file has the inode number that was meant for it, or the name is gone. Others may have given that
+name to another file since, which is left alone. Changes of extended attributes are traced like
+those of names.
 """
 
 import errno
