@@ -96,8 +96,8 @@ def test_the_check_finds_another_hysteresis(mutant):
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
-        (NoHysteresis(), "floor + 1, Level.FULL) == Level.FULL"),
-        (NoFloor(), "3 * floor - 1) == Level.NEAR"),
+        (NoHysteresis(), "floor + 1, DiskLevel.FULL) == DiskLevel.FULL"),
+        (NoFloor(), "3 * floor - 1) == DiskLevel.NEAR"),
     ],
 )
 def test_the_check_finds_other_floors(mutant, violation):
