@@ -59,7 +59,7 @@ class _Thread(Generic[S]):
     def _run(self) -> None:
         try:
             trio.run(self._main)
-        except BaseException as e:  # raised where somebody waits for it
+        except BaseException as e:  # raised in the calling thread
             self._error = e
         self._entered.set()
 

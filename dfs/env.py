@@ -1,12 +1,11 @@
-"""What a node needs from the world, as protocols: disk, network, background processes.
+"""The protocols through which a daemon uses its disk, the network and background processes.
 
-Production binds them to the kernel (`dfs.rpc`), the simulator binds them to one seeded process
-(`dfs.testing`).  A node never imports socket, os, random or threading itself; it is given an `Env`.
-That is what lets whole clusters run deterministically with faults.
+A daemon receives an `Env` and never imports socket, os, random or threading itself. In production,
+`dfs.disk` and `dfs.rpc` implement the protocols. The simulator (`dfs.testing`) implements them
+inside one seeded process, so that whole clusters run deterministically with injected faults.
 
-Blocking discipline: every method of `DiskFile` may block and is called either inline, when it only
-touches the page cache and is small, or through `Disk.run`, which production runs on a small thread
-pool and the simulator runs inline after a virtual delay.
+Every method of `DiskFile` may block. Call it inline only for a small operation on the page cache,
+and otherwise through `Disk.run`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -35,25 +34,23 @@ class DiskFile(Protocol):
         ...
 
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
-        """Write all the buffers at the end of the file; return the offset where they start.
+        """Write the buffers at the end of the file, and return the offset where they start.
 
-        `cached=False`: nobody is expected to read them soon, so the kernel need not remember them.
-        On ENOSPC raises `DiskFull` and cuts the file back to its old length; on EIO raises
-        `StoreFailed`.
+        `cached=False` advises the kernel that the data will not be read soon. ENOSPC raises
+        `DiskFull` and restores the file's old length. EIO raises `StoreFailed`.
         """
         ...
 
     def append_pages(self, pages: memoryview) -> int:
-        """Write whole pages at the first multiple of a page at or after the end; return where.
+        """Write whole pages at the first page boundary at or after the end; return that offset.
 
-        `pages` is what `dfs.base.buffers.allocate_aligned` gave, a multiple of `PAGE` long.  The kernel
-        need not remember them; where it can, they do not go through its cache at all.  What lies
-        between reads as zeros.  Same errors as `append`.
+        `pages` comes from `allocate_aligned`, and its length is a multiple of `PAGE`. The write
+        bypasses the page cache where possible. The gap reads as zeros. Errors are as for `append`.
         """
         ...
 
     def write_pages(self, pages: memoryview, offset: int) -> None:
-        """Write pages, as of `append_pages`, at a multiple of a page; same errors."""
+        """Write aligned pages at a page boundary; see `append_pages`."""
         ...
 
     def pwrite(self, data: Buffer, offset: int) -> None:
@@ -61,9 +58,9 @@ class DiskFile(Protocol):
         ...
 
     def write_again(self, data: Buffer, offset: int) -> None:
-        """Write what was read at `offset` to the same place, whatever the cache says is there.
+        """Rewrite data that was read at `offset`, even if the page cache considers it clean.
 
-        For pages that somebody failed to sync; see `dfs.disk.resync`.  Same errors as `append`.
+        This repairs pages whose sync failed (`dfs.disk.resync`). Errors are as for `append`.
         """
         ...
 
@@ -84,7 +81,7 @@ class DiskFile(Protocol):
         ...
 
     def fdatasync(self) -> None:
-        """Make all writes so far survive power loss; after an error distrust the file."""
+        """Make all earlier writes durable. After an error, the file's content is uncertain."""
         ...
 
     def fileno(self) -> int:
@@ -108,7 +105,7 @@ class Disk(Protocol):
         ...
 
     def identity(self, name: str) -> bytes:
-        """What tells a file from a copy of it; it survives writes, renames and restarts."""
+        """A value that differs in a copy of the file; it survives writes, renames and restarts."""
         ...
 
     def listdir(self, name: str = "") -> list[str]:
@@ -136,11 +133,11 @@ class Disk(Protocol):
         ...
 
     def usage(self) -> tuple[int, int]:
-        """(bytes in the file system, bytes free for us)."""
+        """The size of the file system and the space available to this process, in bytes."""
         ...
 
     def read_only(self) -> bool:
-        """Whether the file system takes no writes, as after an error in its own data."""
+        """Whether the file system is read-only, as it is after an error in its metadata."""
         ...
 
     def path(self, name: str = "") -> str:
@@ -148,18 +145,18 @@ class Disk(Protocol):
         ...
 
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
-        """Run a blocking function of the caller off the loop; not cancelled half-way."""
+        """Run a blocking function outside the event loop; cancellation does not interrupt it."""
         ...
 
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
-        """Run a file's `fdatasync` as `run` does, or inline while that is quicker.
+        """Run a file's `fdatasync` like `run`, or inline while the device is fast.
 
-        `turn`: whether other tasks have a turn before it runs inline; without, this may not yield.
+        With `turn`, other tasks run before an inline sync. Without it, the call may not yield.
         """
         ...
 
     def sync_nowait(self, fdatasync: Callable[[], None]) -> bool:
-        """Run a file's `fdatasync` inline while that is quicker; False: it was not run."""
+        """Run a file's `fdatasync` inline if the device is fast; return whether it ran."""
         ...
 
 
@@ -167,7 +164,7 @@ class Disk(Protocol):
 
 
 class Priority(IntEnum):
-    """Order in which a connection sends; lower goes first."""
+    """The order in which a connection sends its frames; lower values go first."""
 
     HIGH = 0  # ping, journal, confirm
     NORMAL = 1  # metadata
@@ -177,29 +174,29 @@ class Priority(IntEnum):
 
 @dataclass(slots=True)
 class RequestContext:
-    """What a handler knows about a request besides its arguments."""
+    """The properties of a request that a handler receives besides its arguments."""
 
     peer: str  # address or name of the caller, for logs
     epoch: int  # map epoch the caller acted on; 0 = none
     deadline: float  # monotonic seconds
     priority: int
-    grants: Grants | None = None  # of a user who may not do everything
+    grants: Grants | None = None  # set if the caller is a user with restricted access
 
 
 Reply = tuple[Any, Buffers]  # (result, bulk data); `call` always hands the data back as one buffer
 
 
 class Deferred:
-    """An answer that comes later without a task: a handler returns one and somebody answers it.
+    """A reply that a handler returns now and that a callback completes later.
 
-    It saves the 20 us of a task where answers come from callbacks anyway.  Nothing else ends it:
-    whoever returned it must answer within the request's deadline, or the caller's slot stays taken.
+    It saves the 20 us of a task where the result comes from a callback anyway. The handler must
+    call `answer` before the request's deadline, because nothing else frees the request's slot.
     """
 
     __slots__ = ("_answer", "_sink")
 
     def __init__(self) -> None:
-        """Not answered, and nobody listens yet."""
+        """Start without an answer and without a sink."""
         self._sink: Callable[[Reply | Exception], None] | None = None
         self._answer: Reply | Exception | None = None
 
@@ -213,7 +210,7 @@ class Deferred:
                 sink(answer)
 
     def bind(self, sink: Callable[[Reply | Exception], None]) -> None:
-        """Have the answer given to `sink`, now if it is there already; for servers."""
+        """Pass the answer to `sink` as soon as it exists; servers call this."""
         if self._answer is None:
             self._sink = sink
         else:
@@ -230,7 +227,7 @@ Handler = Callable[
 
 
 class Rpc(Protocol):
-    """Requests to other nodes, addressed by strings such as `tcp://127.0.0.1:7401`."""
+    """A client for requests to other nodes, at addresses such as `tcp://127.0.0.1:7401`."""
 
     async def call(
         self,
@@ -277,19 +274,19 @@ class Rpc(Protocol):
         priority: int = Priority.HIGH,
         epoch: int = 0,
     ) -> None:
-        """Send without an answer, at most once, perhaps never."""
+        """Send a one-way message, which is delivered at most once."""
         ...
 
     def later(self, fn: Callable[[], None]) -> bool:
-        """Call `fn` once all messages that arrived together are handled and their answers sent.
+        """Call `fn` after the current batch of messages is handled and its replies are sent.
 
-        False: none is being handled now, and `fn` will not be called.  It must not raise.
+        Returns False, and never calls `fn`, if no batch is being handled. `fn` must not raise.
         """
         ...
 
 
 class Endpoint(Rpc, Protocol):
-    """An `Rpc` that also serves."""
+    """An `Rpc` client that also serves requests."""
 
     async def serve(
         self, address: str, handlers: dict[str, Handler], *, started: Callable[[str], None]
@@ -305,7 +302,7 @@ class Endpoint(Rpc, Protocol):
 
 
 class Processes(Protocol):
-    """Work that would hold the GIL for long, done by another process."""
+    """A runner for jobs that would hold the GIL for too long; each runs in another process."""
 
     async def run(self, function: str, *args: Any) -> Any:
         """Run `package.module:function(*args)`; arguments and result are `dfs.base.codec` values.
@@ -318,7 +315,7 @@ class Processes(Protocol):
 
 @dataclass(slots=True)
 class Env:
-    """Everything a node is given."""
+    """The interfaces through which a daemon reaches the outside world."""
 
     clock: Clock
     disk: Disk

@@ -1,7 +1,7 @@
-"""What Docker's HEALTHCHECK runs in a container: whether its daemon can do its work.
+"""The program behind Docker's HEALTHCHECK.
 
-It asks `/healthz` where the container's command line has the metrics, `--metrics`.  A container
-without them, such as one that runs a command, is healthy as long as it runs.
+It requests `/healthz` at the `--metrics` address on the container's command line. A container
+without that option, such as one that runs a single command, is always healthy.
 """
 
 import http.client
@@ -15,7 +15,7 @@ _ANY = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 
 
 
 def healthy(command_line: str) -> tuple[bool, str]:
-    """Whether the program with this command line can do its work, and what it says."""
+    """Return the health of the program with this command line, and its status text."""
     found = re.findall(r"(?<!\S)--metrics[ =](\S+)", command_line)
     if not found:
         return True, "the daemon was started without --metrics, so it has no health endpoint"

@@ -1,8 +1,7 @@
-"""Start a program of dfs: `python -m dfs.launch -m metadata ...` is `python -m dfs.metadata ...`.
+"""Starts a dfs program: `python -m dfs.launch -m metadata` runs `python -m dfs.metadata`.
 
-This is how `dfs` starts its processes.  Every version of `dfs`, and who looks with `pgrep`, knows
-them by `-m metadata` in their command line; a package of another project with that name is not
-taken for ours.
+Every release of `dfs`, like an operator's `pgrep`, recognises a daemon by `-m metadata` in its
+command line. This launcher keeps that text, but cannot run another project's `metadata` package.
 """
 
 import runpy

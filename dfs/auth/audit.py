@@ -1,11 +1,11 @@
-"""`AuditLog`: a line of JSON for whatever changes volumes, users, the map or the cluster's keys.
+"""The audit log: a JSON line for each request that changes volumes, users, the map or cluster keys.
 
     {"time": "2026-05-01T09:00:00.123Z", "who": "user alice", "from": "dfs@10.0.0.7:51234",
      "did": "vol.delete", "volume": "8c1f..."}
 
-`who` is proven: by a certificate, or by the kernel for connections of the same machine.  `from` has
-what the program says of itself.  No values are written, so no secrets.  Each daemon writes of what
-it was asked itself: what is passed on between nodes is written where it came in.
+`who` is authenticated by a certificate or by the kernel. `from` includes the name that the client
+gives itself. Values are never logged, so the log contains no secrets. A forwarded request is logged
+only by the daemon that received it first.
 """
 
 import datetime as dt
@@ -22,7 +22,7 @@ from dfs.errors import ConfigError, DfsError
 from dfs.volume import entries
 from dfs.wire.catalogue import METHODS
 
-AuditFields = dict[str, Any]  # what is written of the arguments
+AuditFields = dict[str, Any]  # the logged part of the arguments
 
 
 def _volume(args: tuple[Any, ...]) -> AuditFields:
@@ -66,7 +66,7 @@ def _opened(args: tuple[Any, ...]) -> AuditFields:
 
 
 _OPENS = {"vol.open": _opened, "vol.succeed": _opened}
-_HOPS = {  # position of the argument that counts who has passed a request on
+_HOPS = {  # the position of the argument that counts how often a request was forwarded
     name: len(method.takes) - 1
     for methods in METHODS.values()
     for name, method in methods.items()
@@ -75,12 +75,12 @@ _HOPS = {  # position of the argument that counts who has passed a request on
 
 
 class AuditLog:
-    """See the module's docstring."""
+    """Appends audit records to one file."""
 
     def __init__(self, path: Path, clock: Clock, *, opens: bool = False) -> None:
-        """Append to a file, and to a new one when that is moved away.
+        """Open the file, and reopen it whenever it is rotated; raises `ConfigError`.
 
-        `opens`: tell who opens volumes.  Raises `ConfigError`.
+        With `opens`, requests that open a volume are logged too.
         """
         self.methods = _CHANGES | _OPENS if opens else _CHANGES
         self._clock = clock
@@ -91,7 +91,7 @@ class AuditLog:
             raise ConfigError(f"the audit log {path} cannot be written: {e.strerror}") from e
 
     def note(self, who: str, source: str, method: str, args: tuple[Any, ...]) -> None:
-        """Somebody asks for one of `methods`, with arguments that are as the catalogue says."""
+        """Log a request for one of `methods`; `args` must be validated."""
         at = _HOPS.get(method)
         if at is not None and len(args) > at and args[at]:
             return
@@ -100,7 +100,7 @@ class AuditLog:
         self._write(who, source, {"did": method, **self.methods[method](args)})
 
     def refused(self, who: str, source: str, method: str) -> None:
-        """Somebody asked for what is not for him."""
+        """Log a request that was refused as unauthorized."""
         self._write(who, source, {"refused": method})
 
     def close(self) -> None:

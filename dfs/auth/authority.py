@@ -1,9 +1,8 @@
-"""A cluster's own authority: makes keys and certificates.  See `dfs.auth.credentials`.
+"""The cluster's certificate authority, which creates the files that `credentials.py` reads.
 
-Its file holds a private key and a certificate that signs itself.  Whoever has it can become
-anybody, so it is where everything is known anyway: with the metadata nodes, mode 0600.
-
-`cryptography` is imported where it is needed: most processes never sign anything.
+Its file holds a private key and a self-signed certificate. The key can impersonate any identity, so
+only metadata nodes, which see all data anyway, store it (mode 0600). `cryptography` is imported
+lazily, because most processes never sign anything.
 """
 
 import datetime as dt
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec
 
 FILE = "authority.pem"
-# Of a certificate that never ends (RFC 5280, 4.1.2.5): rights do, and the cluster knows those.
+# Certificates never expire (RFC 5280, 4.1.2.5). The cluster revokes access instead.
 _ALWAYS = (
     dt.datetime(2000, 1, 1, tzinfo=dt.UTC),
     dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC),
@@ -26,10 +25,10 @@ _ALWAYS = (
 
 
 class CertificateAuthority:
-    """Signs certificates of one cluster."""
+    """Signs the certificates of one cluster."""
 
     def __init__(self, pem: bytes) -> None:
-        """Of the content of its file; raises `ConfigError`."""
+        """Parse the content of the authority's file; raises `ConfigError`."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
         from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -48,7 +47,7 @@ class CertificateAuthority:
 
     @classmethod
     def create(cls, cluster_id: bytes) -> "CertificateAuthority":
-        """A new one."""
+        """Create an authority with a new key."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -76,18 +75,18 @@ class CertificateAuthority:
         return cls(_private(key) + _public(_signed(certificate, key)))
 
     def credential(self, uri: str) -> bytes:
-        """The content of a credential file for whom a URI names (`dfs.auth.credentials.PeerIdentity`)."""
+        """Create the content of a credential file for the identity in a `PeerIdentity` URI."""
 
         private, public = new_key()
         return private + self.certify(public, uri)
 
     @property
     def certificate(self) -> bytes:
-        """The authority's own, PEM."""
+        """The authority's own certificate, as PEM."""
         return _public(self._certificate)
 
     def certify(self, public: bytes, uri: str) -> bytes:
-        """The certificate of a public key (DER), and the authority's own; `InvalidArgument`."""
+        """Sign a DER public key and return the certificate chain; raises `InvalidArgument`."""
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
         from cryptography.hazmat.primitives.serialization import load_der_public_key

@@ -1,9 +1,9 @@
-"""Who somebody on another machine is, as the cluster's own authority certifies.
+"""Authentication between machines, with certificates from the cluster's own authority.
 
-A *credential* is a file of three PEM blocks: a private key, its certificate, and that of the
-cluster's authority (`dfs.auth.authority` makes them).  Both ends of a connection between machines show
-theirs.  The certificate says who somebody is, and never ends: what he may do, and whether he is
-still welcome, is known to the cluster.  So no date can stop a cluster, and clocks may be wrong.
+A *credential* is a file of three PEM blocks: a private key, its certificate, and the certificate of
+the authority (`dfs.auth.authority`). Both ends of a connection present theirs. A certificate states
+only an identity and never expires; the cluster stores rights and revocations. Neither an expiry
+date nor a wrong clock can therefore stop a cluster.
 """
 
 import logging
@@ -25,7 +25,7 @@ from dfs.wire.arguments import CallerRole
 log = logging.getLogger(__name__)
 
 FILE = "credential.pem"  # beside a cluster file, and in the data directory of a daemon
-LENIENT = "credential.lenient"  # beside it: plain connections go on for now
+LENIENT = "credential.lenient"  # while this file is beside it, plain connections are accepted
 VARIABLE = "DFS_CREDENTIAL"  # names another file
 NODE, OPERATOR, USER, STRANGER = "node", "operator", "user", "stranger"
 _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n", re.DOTALL)
@@ -34,25 +34,25 @@ _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE---
 _IGNORE_DATES = 0x200000
 OPERATORS = CallerRole.OPERATOR | CallerRole.PROGRAM
 _SENDERS = {
-    # A node keeps a part of everything, and is a client of the others for its own work.
+    # A node stores part of all data, and is also a client of the other nodes.
     NODE: CallerRole.ANYBODY,
     OPERATOR: OPERATORS,
-    USER: CallerRole.PROGRAM,  # but only what he was granted, see `dfs.auth.grants`
+    USER: CallerRole.PROGRAM,  # further restricted by `dfs.auth.grants`
     STRANGER: CallerRole.STRANGER,
 }
 
 
 class PeerIdentity(NamedTuple):
-    """Who is at the other end."""
+    """The authenticated identity of the other end of a connection."""
 
     kind: str
-    # Of a node: its id in hex, since that is what the cluster takes in and bans.
-    # Of a user: NAME/ID of his credential.
+    # For a node, its ID in hex, which is what the map admits and bans. For a user, NAME/ID, where
+    # ID identifies the credential.
     name: str
 
     @classmethod
     def of(cls, certificate: "ssl._PeerCertRetDictType | None") -> "PeerIdentity":
-        """Whom a certificate of the authority names, if there is one; raises `Forbidden`."""
+        """The identity in a verified certificate, or a stranger without one; raises `Forbidden`."""
         if not certificate:
             return cls(STRANGER, "")
         for names in certificate.get("subjectAltName", ()):
@@ -65,24 +65,24 @@ class PeerIdentity(NamedTuple):
         )
 
     def uri(self) -> str:
-        """As it stands in the certificate."""
+        """The URI that represents this identity in a certificate."""
         return f"dfs:{self.kind}:{quote(self.name, safe='')}"
 
     @property
     def senders(self) -> CallerRole:
-        """As whom he may send requests."""
+        """The roles in which this peer may send requests."""
         return _SENDERS[self.kind]
 
     def __str__(self) -> str:
-        """For people."""
+        """The kind and the name, for messages."""
         return f"{self.kind} {self.name}".strip()
 
 
-RevocationCheck = Callable[[PeerIdentity], str]  # why somebody is not welcome any more, "": he is
+RevocationCheck = Callable[[PeerIdentity], str]  # returns why the peer is revoked, or ""
 
 
 def never_revoked(_peer: PeerIdentity) -> str:
-    """Whoever has a certificate is welcome."""
+    """The revocation check that accepts every certificate."""
     return ""
 
 
@@ -101,21 +101,22 @@ def revocation_reason(cluster: ClusterMap, peer: PeerIdentity) -> str:
 
 
 class Credential:
-    """A credential file, for both ends of connections.
+    """A credential file and the TLS contexts made from it, for both ends of connections.
 
-    Programs that run for long connect with what the file has by then (`refresh`).
+    Long-running programs pick up a replaced file through `refresh`.
     """
 
     def __init__(self, path: Path, *, everywhere: bool = False) -> None:
-        """Read it; raises `ConfigError`.
+        """Read the file; raises `ConfigError`.
 
-        `everywhere`: show it on our own machine, too, where the kernel would say who we are.
+        With `everywhere`, local connections use TLS too, instead of relying on the kernel's user
+        ID.
         """
         self.path: Path | None = path
         self.everywhere = everywhere
-        self.stamp = _stamp(path)  # which one it is
-        # While a cluster is being switched (`dfs.daemon.credential_rollout`) plain connections are taken, and
-        # made to who does not encrypt yet.
+        self.stamp = _stamp(path)  # changes when the file is replaced
+        # While credentials are rolled out (`dfs.daemon.credential_rollout`), plain connections are
+        # accepted, and are made to peers that do not use TLS yet.
         self.lenient = (path.parent / LENIENT).exists()
         try:
             blocks = _CERTIFICATE.findall(read_pem(path).decode())
@@ -132,7 +133,7 @@ class Credential:
         self.is_user = PeerIdentity(USER, "").uri().encode() in ssl.PEM_cert_to_DER_cert(blocks[0])
 
     def refresh(self) -> None:
-        """Read the file again if another one is there now."""
+        """Reload the file if it has been replaced."""
         if self.path is None or _stamp(self.path) in (None, self.stamp):
             return
         try:
@@ -145,13 +146,13 @@ class Credential:
 
     @classmethod
     def of_environment(cls) -> "Credential | None":
-        """That which the variable `DFS_CREDENTIAL` names, if it is set."""
+        """The credential that `DFS_CREDENTIAL` names, if that variable is set."""
         path = variable(VARIABLE)
         return cls(Path(path)) if path else None
 
     @classmethod
     def beside(cls, file: Path) -> "Credential | None":
-        """That of the environment, else the one in the directory of a file, if we may read one."""
+        """The credential from the environment, or else a readable one beside `file`."""
         path = file.parent / FILE
         if (given := cls.of_environment()) is not None:
             return given
@@ -162,7 +163,7 @@ class Credential:
 
     @cached_property
     def client(self) -> ssl.SSLContext:
-        """For connecting."""
+        """The TLS context for outgoing connections."""
         context = self._context(ssl.PROTOCOL_TLS_CLIENT)
         # Nodes are known by their certificates, whatever their addresses are.
         context.check_hostname = False
@@ -178,9 +179,9 @@ class Credential:
 
     @cached_property
     def server(self) -> ssl.SSLContext:
-        """For being connected to."""
+        """The TLS context for incoming connections."""
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
-        context.verify_mode = ssl.CERT_OPTIONAL  # who is new has none, and may ask for one
+        context.verify_mode = ssl.CERT_OPTIONAL  # a joining node has no certificate yet
         context.num_tickets = 0  # connections stay; none is resumed
         return context
 
@@ -221,10 +222,10 @@ def _stamp(path: Path) -> tuple[int, int] | None:
 
 
 class GuestCredential(Credential):
-    """What somebody has who is yet to get a credential: the authority's certificate, or nothing."""
+    """The credential of a joining machine: no key, and at most the authority's certificate."""
 
     def __init__(self, authority: str = "") -> None:
-        """Without `authority` (PEM) any server is believed: ask for nothing but that."""
+        """Without `authority` (PEM), no server is verified; then request only that certificate."""
         self.path = self.stamp = None
         self.everywhere = self.lenient = self.is_user = False
         self._authority = authority

@@ -1,10 +1,10 @@
-"""What a user may ask for: the volumes and keys that an operator has granted him.
+"""Authorization: the volumes and KV keys that an operator has granted to a user.
 
-A user's record is a register of the cluster's own space, `user/NAME`; every daemon to which he is
-connected reads it.  His certificate says only who he is, and which of his credentials that is.
+A user's record is the KV entry `user/NAME` in the cluster's own namespace. Each daemon reads the
+records of its connected users. A certificate carries only the user name and a credential ID.
 
-Whoever knows the id of a chunk or a tree node may read it: ids are digests, and nothing lists them
-for users, so who knows one was granted the volume that names it.
+Any user may read a chunk or a tree node by its ID. IDs are digests and users cannot list them, so a
+user learns an ID only from a granted volume.
 """
 
 import re
@@ -20,7 +20,7 @@ FORMAT = 1
 PREFIX = b"user/"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 FOR_OPERATORS = "it requires operator access"
-_FREE = frozenset(
+_UNRESTRICTED = frozenset(
     [
         "ping",
         "map.get",
@@ -28,7 +28,7 @@ _FREE = frozenset(
         "gc.wanted",
         "auth.volumes",
         "blob.get",
-        "chunk.door",  # every reader asks; a user is answered that there is none
+        "chunk.door",  # every reader asks; the reply to a user names no socket
         "chunk.get",
         "chunk.report",
     ]
@@ -51,7 +51,7 @@ _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
-_TOLD = frozenset(
+_USER_STATUS_FIELDS = frozenset(
     [
         "role",
         "number",
@@ -72,28 +72,28 @@ _TOLD = frozenset(
         "lenient",
     ]
 )
-_OF_COPIES = {"chunk.put": 3, "chunk.touch": 2}  # first argument that only servers send
+_FIRST_SERVER_ARGUMENT = {"chunk.put": 3, "chunk.touch": 2}  # users may not send it
 
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """See the module's docstring."""
+    """One user's access rights."""
 
-    credential: bytes  # the id of the one that is good
-    admin: bool = False  # may do what operators may
+    credential: bytes  # the ID of the user's valid credential
+    admin: bool = False  # has operator access
     until: int = 0  # ns of wall time; 0: for ever
     volumes: Mapping[bytes, tuple[str, bool]] = field(default_factory=dict)  # id -> name, writes
     keys: tuple[bytes, ...] = ()  # prefixes
-    user: str = field(default="", compare=False)  # whose they are, where that is known
+    user: str = field(default="", compare=False)  # the user's name, if known
 
     def encode(self) -> bytes:
-        """The value of the register."""
+        """Encode the value of the KV entry."""
         volumes = tuple((name, volume, rw) for volume, (name, rw) in sorted(self.volumes.items()))
         return pack((FORMAT, self.credential, self.admin, self.until, volumes, self.keys))
 
     @classmethod
     def decode(cls, data: bytes) -> "Grants":
-        """Raises `Corrupt`."""
+        """Decode the value of the KV entry; raises `Corrupt`."""
         try:
             form, credential, admin, until, volumes, keys, *_ = unpack(data)
             if form != FORMAT:
@@ -104,14 +104,11 @@ class Grants:
             raise Corrupt(f"a user's record is damaged: {e}") from e
 
     def refuses(self, method: str, args: tuple[Any, ...]) -> str:
-        """Why a request is not for this user, "" if it is.
-
-        The arguments are as the catalogue says.
-        """
-        if method in _FREE:
+        """Return why the user may not send this request, or "". `args` must be validated."""
+        if method in _UNRESTRICTED:
             return ""
         if method in _STORES:
-            copies = any(args[_OF_COPIES.get(method, len(args)) :])
+            copies = any(args[_FIRST_SERVER_ARGUMENT.get(method, len(args)) :])
             writes = any(writes for _, writes in self.volumes.values())
             return "" if writes and not copies else "the user has no write grant for any volume"
         if method == "vol.usages":
@@ -142,7 +139,7 @@ class Grants:
 
 
 def check_name(name: str) -> None:
-    """Raise `InvalidArgument` unless a user can be called that."""
+    """Raise `InvalidArgument` unless `name` is a valid user name."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
             f"{name!r} is not a valid user name: use 1 to 63 letters (a to z), digits, dots,"
@@ -151,10 +148,7 @@ def check_name(name: str) -> None:
 
 
 def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
-    """What a register says; None if there is no such user.
-
-    Of values written at the same time only that counts which each of them grants.
-    """
+    """The rights that all siblings of a user's KV entry grant; None if there is no such user."""
     found = [Grants.decode(value) for value in values]
     if not found or len({grants.credential for grants in found}) > 1:
         return None
@@ -175,5 +169,7 @@ def merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
 
 
 def status_for(grants: Grants | None, status: dict[str, Any]) -> dict[str, Any]:
-    """What a daemon tells of itself: to users how full it is, no names and no errors of others."""
-    return status if grants is None else {k: v for k, v in status.items() if k in _TOLD}
+    """Filter a daemon's status: a user sees disk usage, but no errors or names of other clients."""
+    return (
+        status if grants is None else {k: v for k, v in status.items() if k in _USER_STATUS_FIELDS}
+    )

@@ -1,17 +1,16 @@
-"""Who is at the other end of a connection on this machine, as the kernel knows it.
+"""Authentication of local connections by the user ID that the kernel reports.
 
-A loopback port is open to every user of the machine.  So both ends ask the kernel, once for each
-connection, to whom the other end belongs, and nothing is paid for a message: root and our own user
-are trusted, who can read our memory and disks anyway; others only if an operator names them.
+Every user of a machine can connect to a loopback port. Both ends therefore ask the kernel, once per
+connection, which user owns the other end. Root and the process's own user are trusted, because they
+can read its memory and files anyway. An operator can name further users.
 
-TCP sockets are looked up by their exact four addresses and ports (sock_diag(7), 20 us, no
-privileges), or in /proc/net/tcp (milliseconds, on a thread) where a sandbox forbids that; for unix
-sockets the kernel keeps the answer (SO_PEERCRED).  The answer counts only for a socket that is
-established and belongs to a process: one that was closed at once, or that a server has not accepted
-yet, has no inode and shows uid 0.  So a client looks after it was greeted.
+A TCP socket is looked up by its addresses and ports with sock_diag(7), which takes 20 us and no
+privileges. Where a sandbox forbids that, a thread searches /proc/net/tcp. Unix sockets use
+SO_PEERCRED. A socket that is closed or not yet accepted has no inode and shows UID 0, so such a
+result is rejected, and a client checks only after the server's greeting.
 
-Connections between addresses that are not loopback are not looked at, since the other end may be on
-another machine.  Whoever forwards a loopback port (ssh, a proxy) lends his own rights.
+Other connections are not checked, because the peer may be remote. A program that forwards a
+loopback port, such as ssh, lends its own rights to its clients.
 """
 
 import errno
@@ -27,10 +26,10 @@ import trio
 
 from dfs.errors import ConfigError
 
-VARIABLE = "DFS_LOCAL_USERS"  # whom to trust besides root and ourselves, see `LocalTrust.of`
+VARIABLE = "DFS_LOCAL_USERS"  # further trusted users; see `LocalTrust.of`
 EVERYBODY = "any"
-ACCOUNT = "dfs"  # as which the units of `deploy/systemd` run daemons
-NOBODY = 65534  # also stands for whoever has no number in our user namespace
+ACCOUNT = "dfs"  # the user that runs the daemons in `deploy/systemd`
+NOBODY = 65534  # also stands for any user that is unmapped in this user namespace
 _ESTABLISHED = 1
 
 _SOCK_DIAG = 4  # netlink family
@@ -51,7 +50,7 @@ _reading = trio.CapacityLimiter(1)  # threads that read tables and user database
 
 @dataclass(frozen=True, slots=True)
 class LocalTrust:
-    """Which users of this machine may be at the other end of our connections."""
+    """The local users that may be at the other end of this process's connections."""
 
     users: frozenset[int]
     groups: frozenset[int] = frozenset()
@@ -59,9 +58,9 @@ class LocalTrust:
 
     @classmethod
     def of(cls, text: str) -> "LocalTrust":
-        """Root, ourselves, and whom `text` names: `alice,1001,@group`, or `any` for everybody.
+        """Trust root, the current user, and those in `text`: `alice,1001,@group`, or `any`.
 
-        Raises `ConfigError` for a name that this machine does not know.
+        Raises `ConfigError` for an unknown name.
         """
         users = {0, os.geteuid()}
         groups = set[int]()
@@ -87,28 +86,28 @@ class LocalTrust:
 
     @classmethod
     def of_servers(cls, owner: int) -> "LocalTrust":
-        """As a client of daemons has it: these may also be those of user `dfs`, or of `owner`."""
+        """The trust of a client, which also accepts daemons run by the user `dfs` or by `owner`."""
         try:
             daemons = pwd.getpwnam(ACCOUNT).pw_uid
-        except KeyError:  # the daemons of this machine, if there are any, are somebody else's
+        except KeyError:  # this machine has no such account
             daemons = 0
         return cls.of_environment().also(daemons, owner)
 
     def also(self, *users: int) -> "LocalTrust":
-        """This and more users."""
+        """Return a copy that also trusts these users."""
         return replace(self, users=self.users.union(users))
 
     async def find_untrusted(self, sock: socket.socket) -> str:
-        """Who is at the other end, for people, if that is nobody we trust; else "".
+        """Describe the user at the other end if that user is not trusted; otherwise return "".
 
-        Raises `ConnectionError` when nobody is there any more, or yet.
+        Raises `ConnectionError` if no process owns the other end.
         """
         if self.everybody or not is_loopback(sock):
             return ""
         try:
             uid = find_user(sock)
             if uid is None:
-                uid = await trio.to_thread.run_sync(_search, sock, limiter=_reading)
+                uid = await trio.to_thread.run_sync(_search_proc_net, sock, limiter=_reading)
         except ConnectionError:
             raise
         except OSError as e:
@@ -131,9 +130,9 @@ class LocalTrust:
 
 
 def find_user(sock: socket.socket) -> int | None:
-    """uid of the other end of a loopback or unix connection; None: the kernel must not be asked.
+    """The UID at the other end of a local connection; None if sock_diag is unavailable.
 
-    Raises `ConnectionError` when no process has the other end, or none has it yet.
+    Raises `ConnectionError` if no process owns the other end.
     """
     if sock.family == socket.AF_UNIX:
         credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -144,10 +143,10 @@ def find_user(sock: socket.socket) -> int | None:
             kernel.setblocking(False)  # the answer is there once the question was sent
             found = _ask(kernel, theirs, ours)
             if found is None and _ask(kernel, ours, theirs) is None:
-                return None  # it does not even know our own end
+                return None  # sock_diag does not even find the local end
     except OSError:
         return None
-    return _judge(found)
+    return _established_uid(found)
 
 
 def _ask(kernel: socket.socket, end: _End, other: _End) -> tuple[int, int, int] | None:
@@ -171,13 +170,13 @@ def _ask(kernel: socket.socket, end: _End, other: _End) -> tuple[int, int, int] 
     return state, uid, inode
 
 
-def _judge(found: tuple[int, int, int] | None) -> int:
+def _established_uid(found: tuple[int, int, int] | None) -> int:
     if found is None or found[0] != _ESTABLISHED or not found[2]:
         raise _gone()
     return found[1]
 
 
-def _search(sock: socket.socket) -> int:
+def _search_proc_net(sock: socket.socket) -> int:
     """As `find_user`, from the tables of all connections; for a thread."""
     ours, theirs = _ends(sock)
     found = None
@@ -193,7 +192,7 @@ def _search(sock: socket.socket) -> int:
             fields = line.split()
             if fields[1:3] == wanted:
                 found = int(fields[3], 16), int(fields[7]), int(fields[9])
-    return _judge(found)
+    return _established_uid(found)
 
 
 def _in_table(end: _End, name: str) -> str:
@@ -206,7 +205,7 @@ def _in_table(end: _End, name: str) -> str:
 
 
 def _ends(sock: socket.socket) -> tuple[_End, _End]:
-    """Our end and the other; IPv4 addresses inside IPv6 as what they are."""
+    """The local and the remote end, with IPv4-mapped addresses converted to IPv4."""
     try:
         return _end(sock.getsockname()), _end(sock.getpeername())
     except OSError as e:
@@ -229,5 +228,5 @@ def is_loopback(sock: socket.socket) -> bool:
     """Whether only this machine can be at the other end."""
     if sock.family == socket.AF_UNIX:
         return True
-    # One end is enough: who connects may choose any address of the machine as his own.
+    # One end is enough, because a client can bind to any address of the machine.
     return any(a[0] == 127 if len(a) == 4 else a == bytes(15) + b"\x01" for a, _ in _ends(sock))

@@ -1,4 +1,4 @@
-"""Byte buffers: allocating large ones cheaply, and taking over those that a caller passes in."""
+"""Cheap allocation of large buffers, and safe views of buffers that a caller passes in."""
 
 import ctypes
 from collections.abc import Callable
@@ -14,16 +14,15 @@ _address = ctypes.c_char.from_buffer
 
 
 def allocate(size: int) -> bytearray:
-    """A bytearray of `size` bytes of whatever was there; the caller overwrites all of it.
+    """Return an uninitialised bytearray of `size` bytes; the caller must overwrite all of it.
 
-    `bytearray(size)` clears the memory, which for a megabyte takes as long as hashing a third of
-    it.  The C interface leaves the bytes alone when it is given none to copy.
+    `bytearray(size)` clears the memory, which takes as long as hashing a third of it.
     """
     return _new(None, size)
 
 
 def allocate_aligned(size: int) -> memoryview:
-    """The same at an address that is a multiple of a page, as O_DIRECT wants it."""
+    """Like `allocate`, but page-aligned as O_DIRECT requires."""
     raw = allocate(size + PAGE)
     start = -ctypes.addressof(_address(raw)) % PAGE
     return memoryview(raw)[start : start + size]

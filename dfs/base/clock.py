@@ -1,4 +1,4 @@
-"""Clocks as values: whoever needs the time takes a `Clock`, so that tests own it."""
+"""The `Clock` protocol and its real implementation. Clocks are passed in, so tests control time."""
 
 import time
 from collections.abc import Callable
@@ -8,23 +8,23 @@ import trio
 
 
 class Clock(Protocol):
-    """Source of time."""
+    """A source of monotonic and wall-clock time."""
 
     def monotonic(self) -> float:
         """Seconds on a clock that never goes back; only differences mean anything."""
         ...
 
     def elapsed_ns(self) -> int:
-        """Nanoseconds on a clock like `monotonic`, which goes on while the machine is suspended."""
+        """Monotonic nanoseconds that include the time for which the machine was suspended."""
         ...
 
     def time_ns(self) -> int:
-        """Nanoseconds since the epoch, as wall clocks tell them: may jump, or be wrong."""
+        """Wall-clock nanoseconds since the epoch; the value may jump or be wrong."""
         ...
 
 
 def current_clock() -> Callable[[], float]:
-    """`trio.current_time`; made in the run that it is for, it costs a third."""
+    """Return `trio.current_time`, or inside a trio run an equivalent that is three times faster."""
     try:
         return trio.lowlevel.current_clock().current_time
     except RuntimeError:  # not in a run yet
@@ -34,13 +34,13 @@ def current_clock() -> Callable[[], float]:
 class SystemClock:
     """The machine's clocks; `monotonic` is trio's, so that it follows a test's `MockClock`.
 
-    Made inside a trio run, it is for that one.
+    An instance that is created inside a trio run is valid only in that run.
     """
 
     __slots__ = ("monotonic",)
 
     def __init__(self) -> None:
-        """See `Clock.monotonic`; that must be called inside a trio run."""
+        """Bind `monotonic`, which must be called inside a trio run."""
         self.monotonic = current_clock()
 
     def elapsed_ns(self) -> int:

@@ -1,12 +1,12 @@
-"""MessagePack with every option pinned: the only module that imports msgpack.
+"""MessagePack with fixed options. No other module imports msgpack.
 
-Values are None, bool, int (64 bit), float, bytes, str and tuples of them, and maps with such keys.
-Encoding is canonical for these types as long as maps are not hashed (order of insertion).
-Decoding returns tuples, never lists, and takes memory in proportion to the input, whatever lengths
-that declares.  `unpackb` makes room for all elements of an array when it meets the array's head,
-and up to 1024 arrays may be open, one inside the other: together they may claim a thousand times
-the input.  So long arrays are believed only after a first pass, which builds nothing, has found
-all their elements; short ones cannot claim more than 8 MiB and go without.
+A value is None, a bool, a 64-bit int, a float, bytes, a str, or a tuple or map of values. The
+encoding is canonical, except that maps keep their insertion order. Arrays decode to tuples.
+
+Decoding uses memory in proportion to the input. `unpackb` allocates an array as soon as it reads
+the declared length, and 1,024 nested arrays could claim a thousand times the input size. Input with
+a long array is therefore first checked by a pass that allocates nothing. Short arrays can claim
+only 8 MiB in total and need no check.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ from dfs.errors import RemoteProtocolError
 
 _packer = msgpack.Packer(use_bin_type=True, strict_types=False, autoreset=True)
 MAX_SIZE = 64 << 20  # bytes; larger input is refused before it is parsed
-SHORT = 1024  # elements of an array that are made room for before they are seen
+SHORT = 1024  # the longest array that is allocated without a check
 
 Buffer = bytes | bytearray | memoryview
 

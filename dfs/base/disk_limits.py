@@ -1,18 +1,17 @@
-"""How full a disk may become, and what stops when: one rule for both roles and for status pages.
+"""Disk usage thresholds for both daemons, like Ceph's nearfull, backfillfull and full ratios.
 
-Below `near` everything goes on.  From `near` on operators are warned.  From `backfill` on nothing
-is taken that somebody else could keep instead: moved partitions, hints, hand-offs.  From `full` on
-clients' writes are refused with `DiskFull`.  What frees or protects space always goes on: deletes,
-compaction, the journals' own entries; the rest of the disk is for them.
+- At `near`, operators get a warning.
+- At `backfill`, the node refuses data that another node could store: moved partitions, hints and
+  hand-offs.
+- At `full`, client writes fail with `DiskFull`. The remaining space is reserved for work that frees
+  or protects space: deletion, compaction and the journals' own entries.
 
-Each limit is a part of the disk and a number of free bytes, whichever is reached first, so that a
-percentage does not leave too little of a small disk.  A level that was reached is left only once
-one per cent more is free: a node at the border does not change its mind with every write.
-(Ceph's nearfull, backfillfull and full ratios.)
+Each threshold is a percentage or a number of free bytes, whichever is reached first, so that a
+small disk keeps enough space. A hysteresis of one per cent prevents flapping.
 
-Asking the kernel costs more than the rest of a small write's admission.  So while a disk is not
-even near its limits, clients' writes are let through without a look until `UNCHECKED_BYTES` bytes or
-`UNCHECKED_WRITES` of them have come: little against the distance to `full`, which is two floors.
+Querying the kernel is the most expensive part of admitting a small write. Below `near`, it is done
+only once per `UNCHECKED_BYTES` or `UNCHECKED_WRITES`, which is far less than the distance to
+`full`.
 """
 
 from collections.abc import Callable
@@ -21,12 +20,12 @@ from enum import IntEnum
 
 from dfs.errors import ConfigError, DiskFull
 
-UNCHECKED_BYTES = 1 << 20  # bytes of clients' writes between two looks at a disk with room
+UNCHECKED_BYTES = 1 << 20  # bytes of client writes between two queries below `near`
 UNCHECKED_WRITES = 64
 
 
 class DiskLevel(IntEnum):
-    """How full a disk is."""
+    """The highest usage threshold that a disk has reached."""
 
     OK = 0
     NEAR = 1
@@ -35,13 +34,13 @@ class DiskLevel(IntEnum):
 
     @property
     def label(self) -> str:
-        """As status pages and metrics spell it."""
+        """The name in status output and metrics."""
         return self.name.lower()
 
 
 @dataclass(frozen=True, slots=True)
 class DiskLimits:
-    """Parts of the disk (per cent used), and the bytes that stay free at `full`.
+    """The thresholds in per cent used, and the bytes (`floor`) that stay free at `full`.
 
     `backfill` keeps twice and `near` three times `floor` free.
     """
@@ -62,7 +61,7 @@ class DiskLimits:
             )
 
     def level(self, total: int, free: int, before: DiskLevel = DiskLevel.OK) -> DiskLevel:
-        """The level of a disk with so many bytes, when it was at level `before` last time."""
+        """The level of a disk with these byte counts, whose previous level was `before`."""
         if total <= 0:
             return DiskLevel.OK
         used = 100.0 * (total - free) / total
@@ -86,7 +85,7 @@ class DiskLimits:
 
 
 class DiskWatch:
-    """The level of one disk, and the refusals that follow from it."""
+    """Tracks the level of one disk and refuses the writes that the level forbids."""
 
     def __init__(
         self,
@@ -96,16 +95,16 @@ class DiskWatch:
         *,
         credit: bool = False,
     ) -> None:
-        """`usage` gives (bytes, free bytes) of the file system, `path` names it in messages.
+        """`usage` returns the total and free bytes; `path` names the disk in messages.
 
-        `credit`: for small writes, of which not each is worth a look while there is room.
+        With `credit`, small writes skip the query while the level is OK.
         """
         self._credit = credit
         self.limits = limits
         self._usage = usage
         self._path = path
         self._level = DiskLevel.OK
-        self._unseen = 0  # bytes that may yet be written before the next look
+        self._unseen = 0  # bytes that may be written before the next query
         self._unseen_writes = 0
         self.refused = 0
 
@@ -134,7 +133,7 @@ class DiskWatch:
         self._unseen_writes = UNCHECKED_WRITES if room else 0
 
     def check_move(self, size: int = 0) -> None:
-        """Raise `DiskFull` if nothing is taken any more that another node could keep."""
+        """Raise `DiskFull` if the disk no longer accepts data that another node could store."""
         self._check(
             DiskLevel.BACKFILL,
             size,
@@ -144,7 +143,7 @@ class DiskWatch:
     def _check(self, limit: DiskLevel, size: int, advice: str) -> None:
         total, free = self._usage()
         self._level = level = self.limits.level(total, free, self._level)
-        # What is stored now is judged as if it were there; the level itself follows real numbers.
+        # The check includes the new data, but the stored level follows the real usage.
         if self.limits.level(total, max(0, free - size), level) >= limit:
             self.refused += 1
             raise DiskFull(

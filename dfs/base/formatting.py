@@ -1,8 +1,8 @@
-"""Numbers and names as people read them."""
+"""Formatting of counts, sizes, times and file names for display."""
 
 import re
 
-# what moves the cursor or turns text around, and bytes that are no UTF-8
+# Control characters, text direction overrides, and bytes that are not valid UTF-8.
 _UNSHOWABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
@@ -22,9 +22,9 @@ def human_size(size: float) -> str:
 
 
 def local_time(ns: int) -> str:
-    """Nanoseconds since the epoch in local time, to the second.
+    """Format nanoseconds since the epoch as local time, to the second.
 
-    With the zone where clocks were put back and showed the same time an hour before.
+    A time that occurs for the second time, because the clocks were put back, includes its zone.
     """
     from datetime import UTC, datetime  # takes a tenth of a command's start-up
 
@@ -34,9 +34,9 @@ def local_time(ns: int) -> str:
 
 
 def printable(text: str) -> str:
-    """Text that can be shown, so that a file's name cannot play with a terminal.
+    """Escape text so that a file name cannot control the terminal.
 
-    Control characters, and bytes that are no UTF-8, become escapes such as `\\n` and `\\xe4`.
+    Control characters and invalid UTF-8 become escapes such as `\\n` and `\\xe4`.
     """
     return _UNSHOWABLE.sub(_escape, text)
 

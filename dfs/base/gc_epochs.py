@@ -1,18 +1,18 @@
-"""Rounds: the collector's time, in stamps of stored data and in commits.
+"""Conversion between GC cycles and the GC epochs that are stored with chunks.
 
-A round is a number that the collector gives out (`metadata/gc/README.md`).  Stamps of chunks
-are times of the wall clock where no round has begun yet, and `CYCLE_BASE` + the round from then on:
-above every time of day, so both can stand in one store and the later is always the larger.
+The garbage collector numbers its cycles (`metadata/gc/README.md`). Before the first cycle, a
+chunk's GC epoch is a wall-clock time. Afterwards it is `CYCLE_BASE` plus the cycle, which exceeds
+every time. One store can therefore hold both kinds, and the later epoch is always the larger.
 """
 
 CYCLE_BASE = 1 << 62
 
 
 def gc_epoch_of(number: int) -> int:
-    """The stamp of what is put or touched in a round."""
+    """The GC epoch of an object that is written or touched in this GC cycle."""
     return CYCLE_BASE + number
 
 
 def gc_cycle_of(stamp: int) -> int:
-    """The round of a stamp; 0 for a time of day."""
+    """The GC cycle of a GC epoch; 0 for a wall-clock time."""
     return max(0, stamp - CYCLE_BASE)

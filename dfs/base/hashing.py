@@ -1,4 +1,4 @@
-"""Hashes for identity, placement and integrity.  Stable for ever: formats depend on them."""
+"""Hashes for identity, placement and integrity. Stored formats depend on them: never change one."""
 
 import zlib
 

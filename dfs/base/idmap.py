@@ -1,7 +1,6 @@
-"""Numbers of users, or of groups, that a mount shows as others: `--map-uid FROM:TO[:COUNT]`.
+"""Translation of user or group IDs between a machine and a volume: `--map-uid FROM:TO[:COUNT]`.
 
-FROM is a number on the machine, TO the one that the volume keeps for it.  What has no mapping is
-the same on both sides.
+FROM is the ID on the machine, and TO is the ID that the volume stores. Other IDs are unchanged.
 """
 
 from collections.abc import Sequence
@@ -9,30 +8,32 @@ from itertools import pairwise
 
 from dfs.errors import ConfigError
 
-LAST = 2**32 - 2  # the number above stands for nobody at all
-ANONYMOUS = "65534:65534"  # whom `--root-squash` takes root for
+LAST = 2**32 - 2  # 2**32 - 1 is (uid_t) -1, which means "no ID"
+ANONYMOUS = "65534:65534"  # the UID and GID to which `--root-squash` maps root
 
 Range = tuple[int, int, int]  # (first on the machine, first in the volume, how many)
 
 
 class IdMap:
-    """Both ways of some mappings; false if there are none."""
+    """A two-way mapping of ID ranges; an empty mapping is false."""
 
     __slots__ = ("_inward", "_outward")
 
     def __init__(self, ranges: Sequence[Range] = ()) -> None:
-        """Raises `ConfigError` when a number is mapped twice, or is none that there can be."""
-        for here, there, count in ranges:
-            if count < 1 or min(here, there) < 0 or max(here, there) + count - 1 > LAST:
+        """Raise `ConfigError` if an ID is mapped twice or is out of range."""
+        for local, stored, count in ranges:
+            if count < 1 or min(local, stored) < 0 or max(local, stored) + count - 1 > LAST:
                 raise ConfigError(
-                    f"{here}:{there}:{count} is out of range: IDs go from 0 to {LAST}"
+                    f"{local}:{stored}:{count} is out of range: IDs go from 0 to {LAST}"
                 )
-        self._inward = _sorted([(here, there - here, count) for here, there, count in ranges])
-        self._outward = _sorted([(there, here - there, count) for here, there, count in ranges])
+        self._inward = _sorted([(local, stored - local, count) for local, stored, count in ranges])
+        self._outward = _sorted(
+            [(stored, local - stored, count) for local, stored, count in ranges]
+        )
 
     @classmethod
     def parse(cls, texts: Sequence[str]) -> "IdMap":
-        """From what a command line says; raises `ConfigError`."""
+        """Parse `FROM:TO[:COUNT]` strings; raises `ConfigError`."""
         return cls([_parse(text) for text in texts])
 
     def __bool__(self) -> bool:
@@ -40,11 +41,11 @@ class IdMap:
         return bool(self._inward)
 
     def inward(self, number: int) -> int:
-        """What the volume keeps for a number of the machine."""
+        """Translate an ID of the machine to the ID in the volume."""
         return _moved(self._inward, number)
 
     def outward(self, number: int) -> int:
-        """What the machine is shown for a number of the volume."""
+        """Translate an ID in the volume to the ID of the machine."""
         return _moved(self._outward, number)
 
 
@@ -68,7 +69,7 @@ def _parse(text: str) -> Range:
 
 
 def _sorted(moves: list[Range]) -> list[Range]:
-    """(first, what to add, how many) in order; raises `ConfigError` if two have a number both."""
+    """Sort (first, offset, count) ranges; raises `ConfigError` if two overlap."""
     moves.sort()
     for (first, _, count), (second, _, _) in pairwise(moves):
         if first + count > second:

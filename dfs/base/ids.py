@@ -1,13 +1,13 @@
-"""Identifiers and how they are made.
+"""The identifiers of nodes, sessions, inodes and chunks.
 
-A node has 16 random bytes (`node_id`, made with its data directory) and a number of 13 bits that
-the map gives it and never reuses.  A session id is `node number (13) | counter (26)`: unique in
-the cluster without agreement, since each node keeps its counter durably.  An inode number is
-`session id (39) | counter (24)`: a session mints 2**24 inodes without a round trip.
-
-A chunk's id is the digest of its data (`dfs.chunks.format`), and alone decides where it belongs.
-So where a volume asks for another number of copies than the cluster keeps, the id says that:
-`24 bytes of BLAKE3(digest | number) | "\\0copies" | number`.
+- A node has a random 16-byte `node_id` and a 13-bit number, which the cluster map never reuses.
+- A session ID is `node number (13 bits) | counter (26 bits)`. Each node stores its counter durably,
+  so the ID is unique without coordination.
+- An inode number is `session ID (39 bits) | counter (24 bits)`, so a session allocates 2**24 inodes
+  without a round trip.
+- A chunk ID is the digest of the data (`dfs.chunks.format`), and alone determines the placement. A
+  volume's own replication factor is therefore part of the ID:
+  `24 bytes of BLAKE3(digest | factor) | "\\0copies" | factor`.
 """
 
 from typing import NewType
@@ -25,12 +25,12 @@ NODE_BITS, SESSION_BITS, COUNTER_BITS = 13, 26, 24
 SYSTEM_VOLUME = VolumeId(bytes(16))  # volume 0: registry of volumes, policies, snapshots
 MAP_JOURNAL = VolumeId(b"dfs cluster map\0")  # the journal in which cluster maps are agreed
 ROOT_INO: Ino = 1
-# Volumes use 63 bits.  From here on numbers are a mount's own, for what it shows of past states.
+# Volumes use 63 bits. A mount assigns the higher numbers to the files of restore points.
 HISTORY_INO: Ino = 1 << 63
 MAX_COPIES = 15  # of a chunk
 _COPIES = b"\0copies"
-_HASHED = 24  # bytes of such an id before that
-USER_SPACE, CLUSTER_SPACE = 0, 1  # of registers: those of programs, those of the cluster itself
+_HASHED = 24  # bytes of the ID before `_COPIES`
+USER_SPACE, CLUSTER_SPACE = 0, 1  # KV namespaces: for programs, and for the cluster itself
 
 
 def session_id(node: NodeNumber, counter: int) -> SessionId:
@@ -46,14 +46,14 @@ def first_ino(session: SessionId) -> Ino:
 
 
 def copies_of(chunk_id: bytes) -> int:
-    """How many copies of a chunk there are to be; 0: as many as the cluster keeps."""
+    """The replication factor in a chunk ID; 0 means the cluster's default."""
     if chunk_id[_HASHED:-1] != _COPIES or chunk_id[-1] > MAX_COPIES:
         return 0
     return chunk_id[-1]
 
 
 def with_copies(digest: bytes, copies: int) -> bytes:
-    """The id of a chunk, given by its digest, of which there are to be so many copies."""
+    """The ID of the chunk with this digest and replication factor."""
     if not copies:
         return digest
     number = bytes((copies,))

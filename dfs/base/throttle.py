@@ -1,13 +1,12 @@
-"""How fast background work goes and may go: a meter, and two brakes that open as work piles up.
+"""A rate meter and two throttles for background work. The caller supplies all times.
 
-Pure arithmetic on times that are given.  Background work shares disk and network with people who
-wait, so it rests; but work that piles up faster than it is done never ends, so both brakes loosen
-with the backlog.
+Background work shares the disk and the network with client requests, so it pauses between steps.
+Both throttles loosen as the backlog grows, because work that accumulates too fast would never end.
 """
 
 from collections import deque
 
-BUCKET = 10.0  # seconds a meter adds up before it starts another sum
+BUCKET = 10.0  # seconds per bucket of a meter
 WINDOW = 120.0  # seconds a meter looks back
 LONGEST_STEP = 1.0  # seconds; a longer step counts as this long: it waited for something
 LONGEST_REST = 2.0  # seconds
@@ -15,7 +14,7 @@ MAX_SPEEDUP = 8.0  # a backlog multiplies a bandwidth at most by this
 
 
 class RateMeter:
-    """Items and bytes per second over the last two minutes."""
+    """Measures items and bytes per second over the last two minutes."""
 
     __slots__ = ("_buckets", "_since", "bytes", "items")
 
@@ -50,11 +49,10 @@ class RateMeter:
 
 
 class Tranquility:
-    """Rests `level` times as long as a step takes on average, less as the queue grows.
+    """A throttle that pauses `level` times as long as an average step, as in Garage.
 
-    A loop that rests twice its step uses a third of whatever its steps use up, disk or CPU, on any
-    machine, with no unit to tune (Garage's "tranquility").  From `deep` queued items on it does not
-    rest at all.
+    At level 2, a loop uses a third of the disk or CPU on any machine, with no unit to tune. The
+    pause shrinks as the queue grows, and is zero from `deep` queued items on.
     """
 
     __slots__ = ("_average", "deep", "level")
@@ -74,10 +72,9 @@ class Tranquility:
 
 
 class BandwidthLimit:
-    """At most `rate` bytes a second on average, up to eight times that as the backlog grows.
+    """A throttle that allows `rate * (1 + backlog / deep)` bytes per second on average.
 
-    The rate is `rate * (1 + backlog / deep)`: a backlog of `deep` bytes doubles it.  After a pause
-    one second's worth may go out at once.
+    The rate grows at most eightfold. After an idle period, one second's worth may pass at once.
     """
 
     __slots__ = ("_next", "deep", "rate")

@@ -1,1 +1,1 @@
-"""Chunk format and chunker (pure)."""
+"""The chunk format and its encryption. This package does no I/O."""

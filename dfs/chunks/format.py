@@ -1,14 +1,14 @@
-"""The encoded chunk: up to 4 MiB of file data that proves itself, block by block.
+"""The encoding of a chunk: up to 4 MiB of file data that can be verified block by block.
 
-A chunk is cut in blocks of 64 KiB, the unit of verification and of compression.  Its identity is
-`BLAKE3(salt | u32 plain length | BLAKE3 digests of the plain blocks)`: the digests travel in the
-header, so whoever holds the header and some blocks can verify exactly those blocks against the id
-(a two-level Merkle tree).  The salt belongs to a family of volumes; without knowing it nobody can
-make an id, so volumes that do not trust each other share no chunks.  The id says nothing about
-compression: two encodings of the same data have one id.  One that asks for a number of copies has
-fewer bytes of that (`dfs.base.ids`).
+A chunk consists of 64 KiB blocks, which are verified and compressed separately. Its ID is
+`BLAKE3(salt | u32 plain length | digests of the blocks)`. The header contains the digests, so the
+header and any subset of blocks can be verified against the ID (a two-level Merkle tree).
 
-Layout, big endian; header, then the stored blocks one after the other:
+The salt belongs to a family of volumes and is needed to compute an ID, so unrelated volumes share
+no chunks. The ID of an unencrypted chunk does not depend on compression. `dfs.base.ids` describes
+how an ID carries a replication factor.
+
+The header is big-endian, and is followed by the stored blocks:
 
     magic     4   b"DFSC"
     version   u8  1, or 2: the blocks are sealed (`dfs.chunks.sealing`)
@@ -19,11 +19,8 @@ Layout, big endian; header, then the stored blocks one after the other:
     stored    u32 a block: stored length; top bit = one zstd frame with its content size
     digest    32  a block: BLAKE3 of the plain block; of the stored one where blocks are sealed
 
-So who has no key can prove sealed chunks, but not read them.  Of those equal data has one id only
-where it was compressed alike.
-
-Every function works on views: a raw chunk is never copied, and nothing larger than a block is ever
-joined, except to decompress.
+An encrypted (*sealed*) chunk can thus be verified without the key, but its ID depends on
+compression. All functions work on views, and never copy raw chunk data except to decompress.
 """
 
 import struct
@@ -55,7 +52,7 @@ FIXED_SIZE = _FIXED.size
 _LENGTH = struct.Struct(">I")
 PER_BLOCK = 4 + DIGEST
 OVERHEAD = 32  # bytes by which a block grows when it is sealed
-GIVE_UP = 4  # blocks in vain before the rest of a chunk is stored as it is
+GIVE_UP = 4  # incompressible blocks after which the rest of a chunk is stored raw
 
 
 def block_count(length: int) -> int:
@@ -167,7 +164,7 @@ def _encode_sealed(
     compressor: ZstdCompressor | None,
     sealer: "Sealer",
 ) -> tuple[bytes, list[Buffer]]:
-    """`encode` with sealed blocks; compressed before, as nothing can be after."""
+    """Like `encode`, but encrypt each block after compressing it."""
     stored, digests = bytearray(), bytearray()
     out: list[Buffer] = [b""]
     failures = 0
@@ -195,10 +192,10 @@ def _encode_sealed(
 
 
 class ChunkHeader:
-    """A parsed chunk header: what is stored where, and how to verify it.
+    """A parsed chunk header, which locates and verifies the blocks.
 
-    Parsing checks the form only.  `verify_id` proves the digests, `block` and `plain` prove data
-    against the digests; until `verify_id` passed, nothing in here is to be believed.
+    Parsing checks only the structure, so call `verify_id` before trusting the content. `block` and
+    `plain` then verify data against the digests.
     """
 
     __slots__ = ("digests", "length", "offsets", "salt", "sealed", "sealer", "size", "stored")
@@ -214,7 +211,7 @@ class ChunkHeader:
     ) -> None:
         """Use `ChunkHeader.parse`."""
         self.sealed = sealed
-        self.sealer: Sealer | None = None  # without it sealed blocks are proven and stay sealed
+        self.sealer: Sealer | None = None  # without it, sealed blocks are only verified
         self.length = length
         self.salt = salt
         self.stored = stored  # per block: stored length, with the COMPRESSED bit
@@ -260,7 +257,7 @@ class ChunkHeader:
 
     @property
     def chunk_id(self) -> bytes:
-        """The id that belongs to the digests, of a chunk that asks for no number of copies."""
+        """The ID that the digests yield, for the default replication factor."""
         return make_id(self.salt, self.length, self.digests)
 
     def verify_id(self, chunk_id: bytes) -> None:
@@ -273,10 +270,7 @@ class ChunkHeader:
         return min(BLOCK, self.length - i * BLOCK)
 
     def block(self, i: int, stored: Buffer, decompressor: ZstdDecompressor | None = None) -> Buffer:
-        """The plain bytes of block `i`, verified; a raw block is returned as it came.
-
-        So is a sealed one, if there is no `sealer`.
-        """
+        """Verify block `i` and return its plain bytes; without a `sealer`, it stays encrypted."""
         digest = self.digests[i * DIGEST : (i + 1) * DIGEST]
         if self.sealed:
             if blake3(stored).digest() != digest:
@@ -363,10 +357,9 @@ class ChunkHeader:
 
 
 def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> ChunkHeader:
-    """Verify a whole encoded chunk, header and every block, against its id; raises `Corrupt`.
+    """Verify the header and all blocks of an encoded chunk against its ID; raises `Corrupt`.
 
-    `into`, of the same length, gets a copy of it: block by block, each verified where it was copied
-    to, while the processor has it in its cache.
+    If `into` is given, each block is copied there and verified while it is in the CPU cache.
     """
     view = memoryview(encoded)
     header = ChunkHeader.parse(view)

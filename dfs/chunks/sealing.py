@@ -1,12 +1,12 @@
-"""Blocks of chunks that only who has the volume's key can read.
+"""Deterministic encryption of chunk blocks with a volume's key.
 
-A sealed block is `seed | ciphertext | tag`: AES-256-GCM under a key of its own, which the seed
-gives.  The seed is a digest of what is sealed, keyed by the volume, so
+A sealed block is `seed | ciphertext | tag`. The seed is a keyed digest of the block's position and
+content, and determines the block's own AES-256-GCM key. As a result:
 
-- no key ever meets two contents, whatever compressed them, as GCM demands;
-- equal blocks at equal places of chunks of a volume are equal once sealed, and stored once.
+- no key encrypts two different contents, which GCM requires;
+- equal blocks at the same position in a volume's chunks encrypt equally, and are deduplicated.
 
-Whoever sees the disks learns that, the length of each block, and nothing of its content.
+Access to the disks reveals that equality and each block's length, but not the content.
 """
 
 import struct
@@ -15,19 +15,18 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from dfs.chunks.format import OVERHEAD
 from dfs.errors import Corrupt
 
 Buffer = bytes | bytearray | memoryview
 
 KEY_SIZE = 32
-SEED = OVERHEAD - 16  # bytes; the tag has 16
+SEED = 16  # bytes; the seed and the 16-byte tag are the `OVERHEAD` of the chunk format
 _NONCE = bytes(12)  # each key is used once
 _PLACE = struct.Struct(">IB")  # number of the block, whether it is compressed
 
 
 class Sealer:
-    """Seals and opens the blocks of one volume."""
+    """Encrypts and decrypts the blocks of one volume."""
 
     __slots__ = ("_keys", "_seeds")
 
@@ -37,13 +36,13 @@ class Sealer:
         self._keys = blake3(key, derive_key_context="dfs chunk block keys 1").digest()
 
     def seal(self, number: int, data: Buffer, *, compressed: bool) -> bytes:
-        """Block `number` of a chunk, as it is to be stored."""
+        """Encrypt block `number` of a chunk."""
         place = _PLACE.pack(number, compressed)
         seed = blake3(place, key=self._seeds).update(data).digest(SEED)
         return seed + self._key(seed, place).encrypt(_NONCE, data, None)
 
     def open(self, number: int, sealed: Buffer, *, compressed: bool) -> bytes:
-        """What was sealed; raises `Corrupt`, also for another volume's key."""
+        """Decrypt a block; raises `Corrupt` if it is damaged or has another volume's key."""
         view = memoryview(sealed)
         seed = bytes(view[:SEED])
         try:

@@ -1,1 +1,1 @@
-"""Cluster map and placement: which nodes hold which partition (pure)."""
+"""The cluster map and the placement of partitions on nodes. This package does no I/O."""

@@ -32,10 +32,10 @@ def is_local(address: str) -> bool:
 
 
 def nowhere(number: int) -> str:
-    """The address of a node that is gone for ever: nobody can listen there."""
+    """The placeholder address of a removed node, at which no process can listen."""
     return f"{_NOWHERE}{number}"
 
 
 def is_nowhere(address: str) -> bool:
-    """Whether an address is that of a node that is gone for ever."""
+    """Whether an address is the placeholder of a removed node."""
     return address.startswith(_NOWHERE)

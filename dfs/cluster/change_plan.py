@@ -1,4 +1,4 @@
-"""Changing who is in a cluster: the edits, and what they would do in numbers and words."""
+"""Predicts the effect of membership edits: data movement, balance and warnings."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -48,7 +48,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class NodeShare:
-    """What one node has in one role, before and after."""
+    """One node's load in one role, before and after a change."""
 
     number: int
     name: str
@@ -63,19 +63,19 @@ class NodeShare:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpread:
-    """How a role's table turns out."""
+    """How well a role's new table separates replicas, and how much data moves."""
 
     role: str
     shared_zone: int  # partitions with two replicas in one zone
     shared_rack: int
     shared_host: int
     moved: float  # replicas that move, as a share of all
-    ideal: float  # the share that would have to move for everybody to get exactly the new share
+    ideal: float  # the minimum share that must move to reach the new balance
 
 
 @dataclass(frozen=True, slots=True)
 class ChangePlan:
-    """The outcome of a change that has not begun."""
+    """The predicted outcome of a change that has not begun."""
 
     map: ClusterMap  # in which it begins
     shares: tuple[NodeShare, ...]
@@ -89,10 +89,9 @@ def plan(
     used: Mapping[tuple[str, int], int],
     disks: Mapping[tuple[str, int], tuple[int, int]] | None = None,
 ) -> ChangePlan:
-    """What the edits would do; `used` is bytes in use by (role, node number), as far as known.
+    """Predict the effect of the edits; raises `ConfigError` if they cannot be applied.
 
-    `disks`: the bytes of their disks and those that are free.  Raises `ConfigError` if the edits
-    cannot be applied.
+    `used` has the known bytes in use, and `disks` the total and free bytes, by (role, node number).
     """
     after = apply_edits(m, edits)
     shares: list[NodeShare] = []
@@ -118,9 +117,9 @@ def plan(
                     incoming[x] += round(size)
         seen = candidates(members, role)
         found = balance(seen, [[index[x] for x in row] for row in new])
-        everybody = {node.number: node for node in (*m.nodes, *after.nodes)}
-        for number in sorted(everybody):
-            node = everybody[number]
+        all_nodes = {node.number: node for node in (*m.nodes, *after.nodes)}
+        for number in sorted(all_nodes):
+            node = all_nodes[number]
             if node.address(role):
                 shares.append(
                     NodeShare(
@@ -154,7 +153,7 @@ def plan(
         warnings += _few_zones(role, members, m.n)
         warnings += _without_quorum(m, after, role)
     warnings += _without_room(shares, disks or {})
-    warnings += _liars(after.nodes)
+    warnings += _conflicting_labels(after.nodes)
     return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings))
 
 
@@ -207,7 +206,7 @@ def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str
 def _without_room(
     shares: Iterable[NodeShare], disks: Mapping[tuple[str, int], tuple[int, int]]
 ) -> Iterable[str]:
-    """Nodes that would take nothing more before they have all that is to move there."""
+    """Warn about nodes that would reach the backfill limit before the move completes."""
     for share in shares:
         total, free = disks.get((share.role, share.number), (0, 0))
         left = max(0, free - share.move_bytes)
@@ -219,17 +218,17 @@ def _without_room(
             )
 
 
-def _liars(nodes: Sequence[ClusterNode]) -> Iterable[str]:
-    """Nodes on one machine that are said to be in different zones or racks."""
+def _conflicting_labels(nodes: Sequence[ClusterNode]) -> Iterable[str]:
+    """Warn about nodes on one machine that are labelled with different zones or racks."""
     machines: dict[str, list[ClusterNode]] = {}
     for node in nodes:
         for machine in sorted({node.host, *filter(None, map(_machine, _addresses(node)))}):
             machines.setdefault(machine, []).append(node)
-    told = set()
+    reported = set()
     for machine, found in sorted(machines.items()):
         names = tuple(node.name for node in found)
-        if len({(node.zone, node.rack) for node in found}) > 1 and names not in told:
-            told.add(names)
+        if len({(node.zone, node.rack) for node in found}) > 1 and names not in reported:
+            reported.add(names)
             yield (
                 f"nodes {', '.join(names)} are on the same host {machine} but have different zones"
                 " or racks: their replicas are lost together if that host fails"

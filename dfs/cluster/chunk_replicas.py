@@ -1,8 +1,8 @@
-"""Where a chunk belongs: at the homes of its partition, or at as many servers as its id asks for.
+"""The replicas and the write quorum of a chunk, for the replication factor in its ID.
 
-Fewer copies are at the first of the homes.  More take the homes of the next partitions along: so
-the further ones follow weights as all homes do, and a node that comes or goes moves few of them.
-A host gets a second copy only when every other host has one.
+A factor below the cluster's uses the first replicas of the partition. A larger factor adds replicas
+of the following partitions, so that those also follow the weights and rarely move. A host gets a
+second replica only when every other host has one.
 """
 
 from collections import Counter
@@ -15,14 +15,14 @@ from dfs.cluster.node import Row
 
 
 def replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
-    """Numbers of the servers that are to hold a chunk."""
+    """The numbers of the chunkservers that should store a chunk."""
     return partition_replicas(m, partition_of(chunk_id), copies_of(chunk_id))
 
 
 def partition_replicas(m: ClusterMap, partition: int, copies: int = 0) -> Row:
-    """The same for chunks of a partition that ask for `copies`, 0: for what the cluster keeps.
+    """The replicas of a partition for a replication factor; 0 means the cluster's default.
 
-    There are fewer if the cluster has fewer servers.
+    The result is shorter if the cluster has too few chunkservers.
     """
     row = m.replicas(CHUNK, partition)
     if not copies:
@@ -33,7 +33,7 @@ def partition_replicas(m: ClusterMap, partition: int, copies: int = 0) -> Row:
 
 
 def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
-    """The homes of a partition, then homes of the next ones on the hosts with the fewest copies."""
+    """A partition's replicas, extended from the next partitions on the least-used hosts."""
     found = list(m.replicas(CHUNK, partition))
     out = m.out(CHUNK)
     free = {x.number: x.host for x in m.nodes if x.weight(CHUNK) > 0 and x.number not in out}
@@ -51,27 +51,27 @@ def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
 
 
 def usable_servers(m: ClusterMap) -> int:
-    """How many servers take chunks: so many copies there can be."""
+    """The number of chunkservers that accept chunks, which bounds the replication factor."""
     return sum(node.weight(CHUNK) > 0 for node in m.nodes) - len(m.out(CHUNK))
 
 
 def quorum(m: ClusterMap, chunk_id: bytes) -> int:
-    """How many servers must have a chunk before it counts as written: W, or most of its homes."""
+    """The write quorum of a chunk: W, or a majority if the chunk has its own factor."""
     if copies_of(chunk_id):
         return len(replicas_of(m, chunk_id)) // 2 + 1
     return min(m.w, m.copies(CHUNK))
 
 
 def host_quorum(m: ClusterMap, homes: Row, servers: int) -> int:
-    """On how many hosts the `servers` must be that have a chunk before it counts as written.
+    """The number of hosts that a write quorum of `servers` chunkservers must span.
 
-    As many as the servers, unless the homes are on fewer or writes would then need every host.
+    This is `servers`, unless the replicas are on fewer hosts or a write would need every host.
     """
     return max(1, min(servers, len({m.node(x).host for x in homes}), m.count_hosts(CHUNK) - 1))
 
 
 def preference(m: ClusterMap, chunk_id: bytes) -> tuple[Row, Row]:
-    """The homes of a chunk, and who stands in for them or may have it otherwise, best first."""
+    """The replicas of a chunk, and its fallback servers in order of preference."""
     first = replicas_of(m, chunk_id)
     others = m.preference(CHUNK, partition_of(chunk_id))
     return first, tuple(number for number in others if number not in first)

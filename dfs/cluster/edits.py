@@ -1,8 +1,7 @@
-"""What operators do to a cluster's members, as values, and the map that results.
+"""An operator's changes to the membership, as values, and the map that results from them.
 
-Edits are staged, looked at (`dfs.cluster.change_plan.plan`) and applied together: `apply_edits` turns
-a list of them into one transition.  Each has a form for the wire and for storage: a `dfs.base.codec`
-tuple that starts with its verb.
+Edits are staged, previewed (`change_plan.py`) and then applied together as one transition. On the
+wire and on disk, an edit is a `dfs.base.codec` tuple that starts with its verb.
 """
 
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from dfs.errors import ConfigError, RemoteProtocolError
 
 @dataclass(frozen=True, slots=True)
 class NewNode:
-    """A node that is to come; the fields of `ClusterNode` without the number, which the map gives it."""
+    """A node to be added: the fields of `ClusterNode` except the number, which the map assigns."""
 
     node_id: bytes
     name: str
@@ -31,23 +30,23 @@ class NewNode:
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """A new node takes its share."""
+    """Add a node and move its share of the data to it."""
 
     node: NewNode
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """A node gives away all it has and stays a member, to be removed or undrained."""
+    """Move all data off a node, which stays a member until it is removed or undrained."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Undrain:
-    """A node of weight 0, or one that is out, takes its share again.
+    """Give a drained node, or one that is out, its share of the data again.
 
-    `weight` 0.0: that which it has, or else the mean of the other nodes'.
+    A `weight` of 0.0 keeps the node's weight, or uses the mean of the others if it has none.
     """
 
     name: str
@@ -56,16 +55,16 @@ class Undrain:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """A node leaves for ever, alive or dead: others take over, then its id is banned."""
+    """Remove a live or dead node permanently: its data is re-replicated and its ID is banned."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """A node leaves for ever and a new one comes, in one move of the data.
+    """Remove a node and add another, with a single data movement.
 
-    The new one may have the name and the addresses of the old one, which then counts as dead.
+    The new node may reuse the old node's name and addresses. The old node then counts as dead.
     """
 
     old: str
@@ -74,10 +73,7 @@ class Replace:
 
 @dataclass(frozen=True, slots=True)
 class SetAddress:
-    """A node listens elsewhere; "" keeps an address as it is.
-
-    Its place (zone, rack, host) stays, and so does its data.
-    """
+    """Change a node's addresses without moving data; "" keeps an address."""
 
     name: str
     metadata_addr: str
@@ -86,7 +82,7 @@ class SetAddress:
 
 @dataclass(frozen=True, slots=True)
 class SetWeight:
-    """A node's capacity in one role."""
+    """Change a node's capacity in one role."""
 
     name: str
     role: str
@@ -95,7 +91,7 @@ class SetWeight:
 
 @dataclass(frozen=True, slots=True)
 class SetDomains:
-    """A node's failure domains; None keeps one as it is."""
+    """Change a node's failure domains; None keeps a label."""
 
     name: str
     zone: str | None
@@ -171,9 +167,9 @@ def describe(edit: Edit) -> str:
 
 
 def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
-    """The map in which all the edits begin; raises `ConfigError` naming the one that cannot be.
+    """The map that starts the transition for all edits; raises `ConfigError` for an invalid one.
 
-    The order of edits matters only where one speaks of what another one made.
+    The order matters only if one edit refers to the result of another.
     """
     if not edits:
         raise ConfigError("nothing to change: add, drain, remove or replace a node first")
@@ -184,10 +180,10 @@ def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
 
 
 def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
-    """The next map, with a new member that is out (README.md): home of nothing before it runs.
+    """The next map, with a new member that is out and so has no data before it runs.
 
-    The cluster gives it its share once it was up for a while, as it does who was away.  Raises
-    `ConfigError` like `apply_edits`.
+    Like any returning node, it gets its share after it has been up for a while. Raises
+    `ConfigError`.
     """
     draft = _Draft(m)
     number = draft.add(new)
@@ -212,7 +208,7 @@ def replacement_weights(m: ClusterMap, old: str) -> tuple[float, float]:
 
 
 class _Draft:
-    """The members while edits are applied one after the other."""
+    """The member list while the edits are applied in order."""
 
     def __init__(self, m: ClusterMap) -> None:
         self._map = m
@@ -301,8 +297,8 @@ class _Draft:
         at = self._find(name)
         node = self.nodes[at]
         if self._moved not in ("", name):
-            # Who has the old map finds the others, and they tell it of the new one.  Were several
-            # to move at once, those that know of it and those that do not might never meet again.
+            # A node with the old map learns the new one from the nodes that did not move. If
+            # several moved at once, the two groups might never reach each other again.
             raise ConfigError(
                 f"{self._moved} and {name} cannot change their addresses together: apply one"
                 " change, and stage the other when that node answers again"

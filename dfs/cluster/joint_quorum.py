@@ -1,37 +1,32 @@
-"""When a transition may go on: the thresholds for leaving each of its phases, from nodes' reports.
+"""The conditions under which a transition may leave each phase, based on the nodes' reports.
 
-While homes move from A to B, nodes know different epochs, messages come late, and some members of
-A may be dead for ever.  A phase is left when no outcome of that can matter (joint quorums as in
-Raft's membership changes: Ongaro and Ousterhout, USENIX ATC 2014, section 6):
+While replicas move from set A to set B, nodes have different epochs, messages arrive late, and
+members of A may be dead. A phase ends when none of that can matter. Compare Raft's joint consensus
+(Ongaro and Ousterhout, USENIX ATC 2014, section 6). A node is *fenced* once it refuses requests
+that are older than the partition's last change.
 
-Phase 1 (write A and B, read A) -> 2.  A write of the epochs before has W copies in A, none of them
-accepted by a member after it was *fenced*, that is, has refused requests older than the partition's
-last change.  So of any N - W + 1 fenced members one has the write, and if each of them, after its
-fence, has pushed the partition to N - R + 1 members of B (itself counting if it is one), then every
-R of B meet it.
+Phase 1 (write A and B, read A) to phase 2: an earlier write has W copies in A, all accepted before
+their nodes were fenced. Any N - W + 1 fenced members therefore include one with the write. If each
+has since pushed the partition to N - R + 1 members of B, counting itself, every R of B have it.
 
-Phase 2 (write A and B, read B) -> stable.  A reader of an older epoch needs R answers in A; once
-N - R + 1 members of A are fenced at phase 2 it cannot get them.
+Phase 2 (write A and B, read B) to stable: a reader with an older epoch needs R replies from A,
+which it cannot get once N - R + 1 members of A are fenced at phase 2.
 
-Journals decide their members themselves, in config entries.  Of the entries of a journal a majority
-of A has each, so any N - N // 2 members of A know every journal between them, and its newest config
-that matters.  Phase 1 is left when of each of these journals a majority of B holds, durably, the
-newest config anybody reports, and its members are B.  For that a fenced member accepts no *genesis*
-of an older epoch: a journal that is born after the reports would be missed.  Of a journal that is
-forgotten a majority of A knows that its volume has ended, and one of B has to.
+Journals change their members through config entries. Each entry is on a majority of A, so any N - N
+// 2 members of A together know every journal and its newest relevant config. Phase 1 ends when, for
+each journal, a majority of B durably holds the newest reported config, whose members are B. A
+fenced member refuses a genesis from an older epoch, because the reports would miss that journal.
+For a removed journal, a majority of B must learn that its volume was deleted.
 
-Chunks are immutable and read from B, then A: their side is done when each new member of B has
-everything of the partition.  While a home is away nobody waits for that, except for partitions of
-which a loser is being emptied (weight 0): others hand a chunk over once all its homes are there,
-and drop it then.  So nothing that anybody was promised depends on it, and the next change, in which
-others take over from who is away, need not wait for what is less urgent.  What is being emptied
-goes to a home that stays, if the new one is away.
+Chunks are immutable and are read from B, then A. Their side ends when each new member of B has the
+whole partition. While a replica is down, that wait is skipped, so that it cannot block the change
+that replaces the replica. This is safe because an old replica drops a chunk only after all new
+replicas have it. A node that is being emptied (weight 0) must still hand everything over, to a
+remaining replica if the new one is down.
 
-After a forced recovery a set may have fewer than N members; every threshold is capped at its size.
-
-None of it needs more than quorums: one dead member of A blocks nothing, unless W = 1 or R = 1 asks
-for all N.  The W copies are those on homes: a write that counted hints on other nodes (PW < W) is
-promised no more during a transition than at any other time, until its hints have arrived.
+After a forced recovery, every threshold is capped at the size of its set. One dead member of A
+blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write that counted hints (PW
+< W) has no stronger guarantee than usual until its hints are delivered.
 """
 
 from collections import Counter
@@ -63,10 +58,7 @@ def has(bits: bytes, partition: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class MetadataProgress:
-    """What one metadata node says about its part in the present transition.
-
-    The node vouches for it durably: nothing of it may become untrue by a crash.
-    """
+    """One metadata node's report on the current transition; a crash must not make it untrue."""
 
     epoch: int  # it refuses requests that are older than the last changes of this map epoch
     # per member of B: partitions that were pushed there completely, by a push that began after the
@@ -115,11 +107,10 @@ class MetadataProgress:
 
 @dataclass(frozen=True, slots=True)
 class ChunkProgress:
-    """What one chunkserver says: the partitions of which it has every chunk.
+    """One chunkserver's report of the partitions for which it has every chunk.
 
-    "Every" means all that N - W + 1 members of A have, listed after they refused writes that are
-    older than the partition's last change.  A home that stays says so of what it has taken from who
-    is being emptied, in the place of a new home that is down.
+    "Every chunk" means all that N - W + 1 members of A listed after they were fenced. A remaining
+    replica reports what it took from a node being emptied, in place of a new replica that is down.
     """
 
     epoch: int  # of the map under which `complete` was found out
@@ -143,7 +134,7 @@ class ChunkProgress:
 
 
 class TransitionRules:
-    """The thresholds.  Methods, so that tests can break one at a time."""
+    """The thresholds, as methods that the simulator's mutants can override."""
 
     def fenced(self, m: ClusterMap) -> int:
         """Members of A that must be fenced and have pushed before reads move to B."""
@@ -174,15 +165,15 @@ class TransitionRules:
         return held
 
     def kept(self, m: ClusterMap, losers: Iterable[int]) -> bool:
-        """Whether those who lose a partition keep its chunks until each new home has them."""
+        """Whether a partition's old replicas keep its chunks until all new ones have them."""
         return all(m.node(x).weight(CHUNK) > 0 for x in losers)
 
     def saved(self, complete: bytes, partition: int) -> bool:
-        """Whether a home that stays has what a new one cannot get now from who is emptied."""
+        """Whether a remaining replica has taken the chunks of a node that is being emptied."""
         return has(complete, partition)
 
     def since(self, m: ClusterMap, role: str, partition: int) -> int:
-        """The epoch from which on a report about the partition counts."""
+        """The first epoch whose reports count for the partition."""
         return m.last_change(role, partition)
 
 
@@ -191,11 +182,11 @@ RULES = TransitionRules()
 
 @dataclass(frozen=True, slots=True)
 class Blockers:
-    """What a phase still waits for; falsy if it can be left."""
+    """What a phase still waits for; false if the phase can end."""
 
     partitions: Row  # without a quorum
     journals: tuple[bytes, ...]  # volumes whose journal has not moved
-    reasons: tuple[str, ...]  # in words, for people
+    reasons: tuple[str, ...]  # messages for the operator
 
     def __bool__(self) -> bool:
         """Whether anything is lacking."""
@@ -209,18 +200,19 @@ def blockers_of(
     rules: TransitionRules = RULES,
     away: Collection[int] = (),
 ) -> Blockers:
-    """What the role's present phase waits for: exactly what forcing the next step would give up.
+    """What the role's current phase waits for, which is exactly what a forced step would lose.
 
-    `reports` are `MetadataProgress` of metadata nodes or `ChunkProgress` of chunkservers, by node number;
-    `away` are chunkservers that gossip calls dead.  Raises `ConfigError` if the role is not in
-    transition.
+    `reports` has a `MetadataProgress` or a `ChunkProgress` per node number. `away` lists the
+    chunkservers that gossip considers dead. Raises `ConfigError` if the role is not in transition.
     """
     if not m.phase(role):
         raise ConfigError(f"no {role} replicas are moving in epoch {m.epoch}")
     if role == CHUNK:
         return _chunks(m, reports, rules, away)
     return (
-        _reads_of_a(m, reports, rules) if m.phase(role) == 1 else _readers_of_a(m, reports, rules)
+        _phase_1_blockers(m, reports, rules)
+        if m.phase(role) == 1
+        else _phase_2_blockers(m, reports, rules)
     )
 
 
@@ -242,17 +234,10 @@ def missing_for_stable(
     return list(blockers_of(m, METADATA, reports, rules).reasons)
 
 
-def chunks_missing(
-    m: ClusterMap, reports: Mapping[int, ChunkProgress], rules: TransitionRules = RULES
-) -> list[str]:
-    """Why the chunk side is not done, in words; [] = `m.finish_chunks()` is safe."""
-    return list(blockers_of(m, CHUNK, reports, rules).reasons)
-
-
 # -------------------------------------------------------------------------------------- phases
 
 
-def _reads_of_a(
+def _phase_1_blockers(
     m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> Blockers:
     waits = _Waits(m)
@@ -268,9 +253,9 @@ def _reads_of_a(
                 ready += 1
             else:
                 gaps += [(a, b) for b in gap]
-        told = sum(reports[a].complete for a in fenced)
+        listed = sum(reports[a].complete for a in fenced)
         unpushed = ready < min(rules.fenced(m), len(old))
-        unlisted = told < min(rules.witnesses(m), len(old))
+        unlisted = listed < min(rules.witnesses(m), len(old))
         if unpushed or unlisted:
             waits.fence(p, [a for a in old if a not in fenced], reports)
             if unpushed:
@@ -280,7 +265,7 @@ def _reads_of_a(
     return waits.result(*_journals(m, reports, rules))
 
 
-def _readers_of_a(
+def _phase_2_blockers(
     m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> Blockers:
     waits = _Waits(m)
@@ -334,7 +319,7 @@ def _fenced(
 def _journals(
     m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> tuple[list[bytes], list[str]]:
-    """Journals of which too few new homes hold the newest config, and why in words."""
+    """The journals whose newest config is on too few new replicas, and a message for each."""
     found: dict[bytes, dict[int, tuple[Row, int, bool]]] = {}
     for number in sorted(reports):
         for volume, members, version, held in reports[number].journals:
@@ -345,29 +330,29 @@ def _journals(
         if not m.old_replicas(METADATA, partition):
             continue
         known = found[volume]
-        homes = m.replicas(METADATA, partition)
+        replicas = m.replicas(METADATA, partition)
         versions = [version for _, version, _ in known.values()]
         holders = [
             b
-            for b in homes
+            for b in replicas
             if b in known
             and rules.holds(known[b][2])
-            and set(known[b][0]) == set(homes)
+            and set(known[b][0]) == set(replicas)
             and rules.newest(known[b][1], versions)
         ]
-        needed = min(rules.journal_majority(m), len(homes))
+        needed = min(rules.journal_majority(m), len(replicas))
         if len(holders) < needed:
             volumes.append(volume)
             reasons.append(
                 f"the journal of volume {volume.hex()} (partition {partition}) is on"
                 f" {len(holders)} of {needed} new replicas: waiting for"
-                f" {_names(m, [b for b in homes if b not in holders])}"
+                f" {_names(m, [b for b in replicas if b not in holders])}"
             )
     return volumes, reasons
 
 
 class _Waits:
-    """Counts which node keeps how many partitions waiting, to say it in few lines."""
+    """Counts the partitions that wait for each node, to summarise them in a few lines."""
 
     def __init__(self, m: ClusterMap) -> None:
         self._map = m

@@ -1,8 +1,7 @@
-"""Nodes that nothing waits for any more: they leave for ever, and do not answer.
+"""Decides when a transition stops waiting for an unresponsive node that is being removed.
 
-Whoever removes a dead node says that it is dead, and what only that node had is lost.  One that is
-only down when it is removed, with the last copy of something, gets an hour to come back and give it
-away.
+The node may be only temporarily down and hold the last replica of some data, so it gets an hour to
+return. A node whose address was given to its replacement is lost at once.
 """
 
 from collections.abc import Iterable
@@ -10,22 +9,22 @@ from collections.abc import Iterable
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import ClusterMap
 
-LOST_AFTER = 3600.0  # seconds of silence
+LOST_AFTER = 3600.0  # seconds without a reply
 
 
 class LostNodes:
-    """Since when nodes do not answer, as one of the others notices it."""
+    """Tracks since when other nodes have been unresponsive, as one node observes it."""
 
     def __init__(self) -> None:
-        """Everybody answers."""
+        """Start with all nodes responsive."""
         self._since: dict[int, float] = {}
 
     def note(self, silent: Iterable[int], now: float) -> None:
-        """These nodes do not answer at the moment, all others do; `now` in seconds."""
+        """Record the complete set of currently unresponsive nodes; `now` is in seconds."""
         self._since = {number: self._since.get(number, now) for number in silent}
 
     def lost(self, m: ClusterMap, role: str, now: float) -> set[int]:
-        """Numbers of the nodes that are not waited for."""
+        """The numbers of the departing nodes that are no longer waited for."""
         if m.transition is None:
             return set()
         return {

@@ -1,15 +1,12 @@
-"""The cluster map: who is in the cluster and which nodes are home to which slice of the hash space.
+"""The cluster map: the members of the cluster and the replicas of each partition.
 
-A map is an immutable value with an epoch and the digest of the map before it, so that maps form one
-chain.  It *contains* the placement tables, one per role, `PARTITIONS` rows of N node numbers each:
-look-ups are indexing, and no two machines can disagree about a home because their logarithms do.
+A map is an immutable value with an epoch and the digest of its predecessor, so maps form a chain.
+It *contains* one placement table per role, with `PARTITIONS` rows of N node numbers. A lookup is an
+index operation, and floating-point differences cannot make two machines disagree.
 
-Homes change in a *transition* (`dfs.cluster.node.Transition`) of a few epochs: `begin`, then
-`advance` for metadata (twice) and `finish_chunks`, each when `dfs.cluster.joint_quorum` says that nothing
-can be lost.  The encoding is in `dfs.cluster.mapformat`.
-
-The module is longer than most because a map, all steps to its successor and all look-ups are one
-class: nothing else may make a map.
+Replicas move from the old table A to the new table B in a `Transition` of a few epochs: `begin`,
+then `advance` twice for metadata and `finish_chunks` for chunks. `joint_quorum.py` decides when
+each step is safe, and `mapformat.py` defines the encoding.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -19,7 +16,7 @@ from itertools import chain
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
 from dfs.base.ids import NODE_BITS
 from dfs.cluster.address import nowhere
-from dfs.cluster.mapformat import MAX_VOTERS, decode, encode, validate
+from dfs.cluster.mapformat import MapContent, decode, encode, validate
 from dfs.cluster.node import (
     CHUNK,
     METADATA,
@@ -38,7 +35,6 @@ from dfs.errors import ConfigError, Corrupt
 
 __all__ = [
     "CHUNK",
-    "MAX_VOTERS",
     "METADATA",
     "ROLES",
     "ClusterMap",
@@ -54,22 +50,9 @@ FIRST_OPERATOR = bytes(16)  # id of the credential that a cluster is made with
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ClusterMap:
-    """See the module's docstring.  Make one with `create`, the verbs of change, or `decode`."""
+class ClusterMap(MapContent):
+    """One version of the cluster map; get one from `create`, `decode` or a previous map."""
 
-    epoch: int
-    prev_hash: bytes  # digest of the map of epoch - 1; zeros for epoch 1
-    cluster_id: bytes  # 16 bytes
-    params: ReplicationParams
-    nodes: tuple[ClusterNode, ...]  # in the order of their numbers
-    voters: tuple[int, ...]  # who agrees on the next map
-    banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
-    # and (OPERATOR, id), see `with_operators`
-    tables: tuple[Table, Table] = field(repr=False)  # metadata, chunk: the homes, or B
-    changes: tuple[tuple[int, ...], tuple[int, ...]] = field(repr=False)
-    transition: Transition | None = field(default=None, repr=False)
-    # per role, (number, weight) as placement uses them; () if it uses the weights of the nodes
-    calibrated: tuple[Calibrated, Calibrated] = field(default=((), ()), repr=False)
     n: int = field(init=False)
     w: int = field(init=False)
     digest: bytes = field(init=False, repr=False)
@@ -138,9 +121,9 @@ class ClusterMap:
     def successor(
         self, nodes: Iterable[ClusterNode], *, voters: Sequence[int] | None = None
     ) -> "ClusterMap":
-        """The next map with other members at once; those left out are banned for ever.
+        """The next map with other members and no transition; omitted nodes are banned.
 
-        Only for a cluster that holds nothing yet, and for tests: it waits for nobody's data.
+        No data moves, so this is only for an empty cluster and for tests.
         """
         members = in_order(nodes)
         kept = {node.node_id for node in members}
@@ -169,10 +152,10 @@ class ClusterMap:
         )
 
     def with_operators(self, ids: Iterable[bytes]) -> "ClusterMap":
-        """The next map, in which the operator's credentials with these ids (16 bytes) are good.
+        """The next map, in which only the operator credentials with these 16-byte IDs are valid.
 
-        All others are void then, copies included.  They are kept in `banned`, under a number that
-        no node has, since older versions can read that.
+        The IDs are stored in `banned` under an unused node number, so that older releases can read
+        it.
         """
         removed = tuple(entry for entry in self.banned if entry[0] != OPERATOR)
         good = tuple((OPERATOR, id_) for id_ in set(ids))
@@ -192,14 +175,14 @@ class ClusterMap:
         out: tuple[Collection[int], Collection[int]] | None = None,
         bend: bool = True,
     ) -> "ClusterMap":
-        """The next map, in which homes begin to move to where `nodes` belong.
+        """The next map, which starts the transition to the placement for `nodes`.
 
-        `nodes` are all members from now on; those in `leaving` need not be among them, get
-        weight 0, and are dropped and banned by the step that ends the transition.  A role whose
-        homes stay the same is done at once.  `voters`, if given, may differ from the present ones
-        by one; by default they are kept, replaced and filled up to an odd number of at most seven,
-        one per epoch.  `out` says who is out in each role; by default who is now.  `bend`: see
-        `tables.place`.  Raises `ConfigError` if a transition is under way, or naming what is wrong.
+        `nodes` are all future members. The nodes in `leaving` get weight 0, and the last step
+        removes and bans them. A role whose replicas do not change is done at once. `voters` may
+        differ from the current voters by one node, and defaults to `next_voters`. `out` lists the
+        nodes that are out in each role, and defaults to the current ones. For `bend`, see
+        `tables.place`. Raises `ConfigError` if a transition is in progress or the change is
+        invalid.
         """
         if self.transition is not None:
             raise ConfigError(
@@ -265,12 +248,11 @@ class ClusterMap:
         return self._onward(replace(self.transition, chunk=None), CHUNK)
 
     def shift_voters(self) -> "ClusterMap":
-        """The next map, with one voter more or less and nothing else changed.
+        """The next map, with one voter added or removed and no other change.
 
-        What ends a transition drops the nodes that leave, which may then be wiped.  So the map that
-        ends it must be chosen by voters who stay: while one of those who leave votes, that step is
-        refused, and this one comes first, as often as it takes.  Raises `ConfigError` if no
-        transition is under way or nobody who leaves votes.
+        Departing nodes may be wiped once the transition ends, so only remaining voters may choose
+        its last map. This step is repeated until no departing node votes. Raises `ConfigError` if
+        there is no such voter.
         """
         transition = self.transition
         if transition is None or not self.leaving_voters:
@@ -335,7 +317,7 @@ class ClusterMap:
         transition: Transition,
         moved: Sequence[Iterable[int]],
     ) -> "ClusterMap":
-        """The map of the next epoch; drops and bans who leaves if both sides are done."""
+        """The map of the next epoch; it removes and bans departing nodes if both roles are done."""
         epoch = self.epoch + 1
         banned = self.banned
         later: Transition | None = transition
@@ -362,7 +344,7 @@ class ClusterMap:
         )
 
     def _members(self, nodes: Iterable[ClusterNode], leaving: Row) -> tuple[ClusterNode, ...]:
-        """Who is in the map of a change that begins: `nodes` and those who leave, emptied."""
+        """The members at the start of a change: `nodes`, and the departing nodes at weight 0."""
         listed = list(nodes)
         given = {node.number: node for node in listed}
         for number in leaving:
@@ -418,7 +400,7 @@ class ClusterMap:
 
     @property
     def operators(self) -> frozenset[bytes]:
-        """Ids of the operator's credentials that are good."""
+        """The IDs of the valid operator credentials."""
         good = frozenset(id_ for number, id_ in self.banned if number == OPERATOR)
         return good or frozenset((FIRST_OPERATOR,))
 
@@ -430,7 +412,7 @@ class ClusterMap:
             raise ConfigError(f"the map of epoch {self.epoch} has no node {number}") from None
 
     def name_of(self, number: int) -> str:
-        """What people call the node, for messages; one that is no member has a number only."""
+        """A node's name for messages, or its number if it is not a member."""
         node = self._by_number.get(number)
         return f"node {number}" if node is None else node.name
 
@@ -455,11 +437,11 @@ class ClusterMap:
         return self.tables[role == CHUNK][partition]
 
     def copies(self, role: str) -> int:
-        """Homes of each partition: N, or fewer from a forced recovery until nodes are added."""
+        """The replicas per partition: N, or fewer after a forced recovery until nodes are added."""
         return len(self.tables[role == CHUNK][0])
 
     def out(self, role: str) -> Row:
-        """Members that are *out*: they have a weight and are home of nothing, see README.md."""
+        """The members that are *out*: they have a weight but no partitions; see README.md."""
         found = self._out.get(role)
         if found is None:
             used = set(chain.from_iterable(self.tables[role == CHUNK]))
@@ -468,7 +450,7 @@ class ClusterMap:
         return found
 
     def count_hosts(self, role: str) -> int:
-        """How many hosts have a node that is home to partitions of the role."""
+        """The number of hosts that store partitions of the role."""
         found = self._hosts.get(role)
         if found is None:
             used = set(chain.from_iterable(self.tables[role == CHUNK]))
@@ -476,7 +458,7 @@ class ClusterMap:
         return found
 
     def old_replicas(self, role: str, partition: int) -> Row:
-        """The homes in A while the role is in transition and they differ from B; else ()."""
+        """The replicas in A if the role is in transition and they differ from B; otherwise ()."""
         left = self._left.get(role)
         if left is None:
             old = self._old(role)
@@ -485,11 +467,11 @@ class ClusterMap:
         return left.get(partition, ())
 
     def write_sets(self, role: str, partition: int) -> tuple[Row, ...]:
-        """The sets of homes in each of which a write needs its quorum."""
-        homes = self.replicas(role, partition)
+        """The replica sets in each of which a write needs its quorum."""
+        replicas = self.replicas(role, partition)
         if role == METADATA and (old := self.old_replicas(role, partition)):
-            return old, homes
-        return (homes,)
+            return old, replicas
+        return (replicas,)
 
     def written_to(self, role: str, number: int) -> list[int]:
         """The partitions that have the node in one of their `write_sets`, in order."""
@@ -502,7 +484,7 @@ class ClusterMap:
         ]
 
     def read_replicas(self, role: str, partition: int) -> Row:
-        """The homes among which a read needs its quorum."""
+        """The replicas among which a read needs its quorum."""
         if self.phase(role) == 1 and (old := self.old_replicas(role, partition)):
             return old
         return self.replicas(role, partition)
@@ -514,7 +496,7 @@ class ClusterMap:
         return self.transition.phase if role == METADATA else 2
 
     def changed(self, role: str) -> Row:
-        """The partitions whose homes differ between A and B; () when the role is stable."""
+        """The partitions whose replicas differ between A and B; () if the role is stable."""
         found = self._changed.get(role)
         if found is None:
             old = self._old(role)
@@ -523,7 +505,7 @@ class ClusterMap:
         return found
 
     def preference(self, role: str, partition: int) -> Row:
-        """The homes (B), then those of A, then every other node of the role: stable."""
+        """The preference list: the replicas in B, then those in A, then the role's other nodes."""
         key = (role, partition)
         found = self._preferences.get(key)
         if found is None:
@@ -531,9 +513,9 @@ class ClusterMap:
         return found
 
     def address(self, role: str, number: int) -> str:
-        """Where node `number` serves `role`; "" if it does not.
+        """The address at which a node serves `role`, or "" if it lacks the role.
 
-        One that is no member is gone: whoever learned of it from an older map finds nobody there.
+        A node that is not a member gets an unreachable address, for callers that knew an older map.
         """
         node = self._by_number.get(number)
         return nowhere(number) if node is None else node.address(role)
@@ -546,7 +528,7 @@ class ClusterMap:
         return self.changes[role == CHUNK][partition]
 
     def volume_replicas(self, volume: bytes) -> Row:
-        """The homes of a volume's journal."""
+        """The replicas of a volume's journal."""
         return self.replicas(METADATA, partition_of(digest(volume)))
 
     def _old(self, role: str) -> Table | None:
@@ -559,9 +541,9 @@ class ClusterMap:
             self._placers[role] = (Placer(candidates(members, role, weights)), members)
         placer, members = self._placers[role]
         index = {node.number: i for i, node in enumerate(members)}
-        homes = self.replicas(role, partition)
-        before = [x for x in self.old_replicas(role, partition) if x not in homes]
-        first = [index[number] for number in (*homes, *before)]
+        replicas = self.replicas(role, partition)
+        before = [x for x in self.old_replicas(role, partition) if x not in replicas]
+        first = [index[number] for number in (*replicas, *before)]
         numbers = dict.fromkeys(members[i].number for i in placer.order(partition, first))
         # nodes that are being emptied may still hold something: they come last
         return (*numbers, *(node.number for node in members if node.number not in numbers))

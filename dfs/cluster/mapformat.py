@@ -1,27 +1,26 @@
-"""The encoded form of a cluster map, and everything that makes a map unusable.
+"""The encoding and the validation of cluster maps.
 
-All of it is canonical, so that equal maps are equal bytes:
+The encoding is canonical, so equal maps have equal bytes:
 
     b"dfsmap" | u16 format | body | BLAKE3-256 of everything before
 
-Format 1: the body is a `dfs.base.codec` tuple (epoch, prev_hash, cluster_id, (n, w, r, pw), nodes,
-voters, banned, ((rows, changes) for metadata, (rows, changes) for chunks)); `rows` are big-endian
-u16 node numbers, row after row; `changes` is the epoch (u32) in which each partition's homes last
-changed, or one u32 if it is the same for all of them.
+In format 1, the body is the `dfs.base.codec` tuple (epoch, prev_hash, cluster_id, (n, w, r, pw),
+nodes, voters, banned, ((rows, changes) for metadata, (rows, changes) for chunks)). `rows` holds
+big-endian u16 node numbers, row by row. `changes` holds the u32 epoch of each partition's last
+replica change, or a single u32 if all are equal.
 
-Format 2 adds two items: the transition, None or (phase, rows of the old metadata table or None,
-rows of the old chunk table or None, leaving), and the calibrated weights, one tuple of (number,
-weight) per role.  It is written only if there is a transition or a calibrated weight: a map that
-has neither has one encoding, and the chain of a cluster that never changed its members goes on.
+Format 2 appends the transition, which is None or (phase, old metadata rows or None, old chunk rows
+or None, leaving), and the calibrated (number, weight) pairs of each role. It is used only if the
+map has either, so that a map without them keeps its format 1 digest.
 
-Format 3 is format 2 with rows of fewer than N nodes, which are padded with 0xFFFF.  It is written
-only from a forced recovery (`dfs.cluster.recovery`) until the cluster has N copies again.
+Format 3 is format 2 with rows of fewer than N nodes, padded with 0xFFFF. It is used only after a
+forced recovery (`dfs.cluster.recovery`), until the cluster has N replicas again.
 """
 
 from collections.abc import Sequence
-from dataclasses import astuple
+from dataclasses import astuple, dataclass, field
 from struct import iter_unpack, pack, unpack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.base import codec
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest
@@ -37,10 +36,8 @@ from dfs.cluster.node import (
     Transition,
     same_replicas,
 )
+from dfs.cluster.placement import Calibrated
 from dfs.errors import ConfigError, Corrupt, RemoteProtocolError, WrongVersion
-
-if TYPE_CHECKING:
-    from dfs.cluster.map import ClusterMap
 
 FORMATS = (1, 2, 3)
 MAX_VOTERS = 7
@@ -49,7 +46,26 @@ _PADDING = 0xFFFF
 _HEADER = len(_MAGIC) + 2
 
 
-def encode(m: "ClusterMap") -> bytes:
+@dataclass(frozen=True, slots=True, eq=False)
+class MapContent:
+    """The stored fields of a cluster map; `ClusterMap` adds the lookups and the changes."""
+
+    epoch: int
+    prev_hash: bytes  # digest of the map of epoch - 1; zeros for epoch 1
+    cluster_id: bytes  # 16 bytes
+    params: ReplicationParams
+    nodes: tuple[ClusterNode, ...]  # in the order of their numbers
+    voters: tuple[int, ...]  # the nodes that agree on the next map
+    banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
+    # and (OPERATOR, id), see `ClusterMap.with_operators`
+    tables: tuple[Table, Table] = field(repr=False)  # metadata, chunk; B during a transition
+    changes: tuple[tuple[int, ...], tuple[int, ...]] = field(repr=False)
+    transition: Transition | None = field(default=None, repr=False)
+    # per role, (number, weight) as placement uses them; () if it uses the weights of the nodes
+    calibrated: tuple[Calibrated, Calibrated] = field(default=((), ()), repr=False)
+
+
+def encode(m: MapContent) -> bytes:
     """The canonical bytes of a valid map; the last 32 are its digest."""
     tables = tuple(
         (_pack_rows(rows, m.params.n), _pack_changes(changes))
@@ -75,7 +91,7 @@ def encode(m: "ClusterMap") -> bytes:
 
 
 def decode(data: bytes) -> dict[str, Any]:
-    """The fields of `ClusterMap`, not yet validated; `Corrupt`, or `WrongVersion` if newer.
+    """The fields of `MapContent`, not yet validated; `Corrupt`, or `WrongVersion` if newer.
 
     Malformed bodies may also raise TypeError, ValueError or IndexError.
     """
@@ -116,7 +132,7 @@ def decode(data: bytes) -> dict[str, Any]:
     }
 
 
-def _has_narrow_rows(m: "ClusterMap") -> bool:
+def _has_narrow_rows(m: MapContent) -> bool:
     if not era_of(m.epoch):
         return False
     old = map(m.transition.old, ROLES) if m.transition else ()
@@ -175,7 +191,7 @@ def _unpack_changes(data: bytes) -> tuple[int, ...]:
 # ----------------------------------------------------------------------------------- validation
 
 
-def validate(m: "ClusterMap") -> None:
+def validate(m: MapContent) -> None:
     """Raise `ConfigError` with the first thing that makes the map unusable."""
     _require(type(m.epoch) is int and 0 < m.epoch < 1 << 32, f"epoch {m.epoch!r} is out of range")
     _require(_is_bytes(m.prev_hash, DIGEST_SIZE), "prev_hash is not 32 bytes")
@@ -221,7 +237,7 @@ def validate_members(nodes: Sequence[ClusterNode], params: ReplicationParams) ->
             owners[address] = node.name
 
 
-def _validate_table(m: "ClusterMap", what: str, role: str, rows: Table) -> None:
+def _validate_table(m: MapContent, what: str, role: str, rows: Table) -> None:
     usable = {node.number for node in m.nodes if node.address(role)}
     _require(len(rows) == PARTITIONS, f"the {what} has the wrong length")
     least = 1 if era_of(m.epoch) else m.params.n
@@ -232,7 +248,7 @@ def _validate_table(m: "ClusterMap", what: str, role: str, rows: Table) -> None:
         )
 
 
-def _validate_transition(m: "ClusterMap") -> None:
+def _validate_transition(m: MapContent) -> None:
     transition = m.transition
     if transition is None:
         return
@@ -254,22 +270,22 @@ def _validate_transition(m: "ClusterMap") -> None:
                 f"the old {role} table is the same as the new",
             )
     leaving = transition.leaving
-    members = {node.number for node in m.nodes}
+    members = {node.number: node for node in m.nodes}
     _require(
         isinstance(leaving, tuple)
-        and members.issuperset(leaving)
+        and members.keys() >= set(leaving)
         and list(leaving) == sorted(set(leaving)),
         "the list of leaving nodes is malformed",
     )
     for number in leaving:
-        node = m.node(number)
+        node = members[number]
         _require(
             node.metadata_weight == 0 == node.chunk_weight,
             f"node {node.name} is leaving but has a weight",
         )
 
 
-def _validate_calibrated(m: "ClusterMap") -> None:
+def _validate_calibrated(m: MapContent) -> None:
     _require(
         isinstance(m.calibrated, tuple) and len(m.calibrated) == len(ROLES),
         "calibrated weights must be given per role",
@@ -285,7 +301,7 @@ def _validate_calibrated(m: "ClusterMap") -> None:
             )
 
 
-def _validate_banned(m: "ClusterMap") -> None:
+def _validate_banned(m: MapContent) -> None:
     _require(
         isinstance(m.banned, tuple)
         and all(type(n) is int and _is_bytes(i, 16) for n, i in m.banned)
@@ -343,7 +359,7 @@ def _validate_node(node: ClusterNode) -> None:
         )
 
 
-def _validate_voters(m: "ClusterMap") -> None:
+def _validate_voters(m: MapContent) -> None:
     metadata = {node.number for node in m.nodes if node.metadata_addr}
     _require(
         isinstance(m.voters, tuple)

@@ -1,13 +1,13 @@
-"""Who is away for so long that others take over, and who is in again: the rules, without any IO.
+"""The rules for marking a long-absent node *out* (see README.md) and for bringing it back in.
 
-What is known comes from the voters: how each of them sees everybody else by gossip, and for how
-long.  Only what a majority of them agrees about counts, so a node that is cut off decides nothing.
-`decide` says who shall be *out* (README.md) and, in words, what keeps full redundancy away.
+The input is each voter's gossip view of the other members. Only a majority of voters counts, so a
+partitioned node decides nothing. `decide` returns the nodes that should be out, and the reasons why
+full redundancy cannot be restored.
 
-Lost machines are one thing, a switch, a power cut or a network in two halves another: then moving
-data helps nobody and costs much.  So nothing happens when more than a quarter of the nodes, on more
-than a quarter of the hosts, is away at once, or a whole zone or rack of several hosts (Ceph's
-`mon_osd_down_out_subtree_limit`), or when the copies would lie closer together than they do.
+Moving data is useless after a switch failure, a power cut or a network partition. No node is
+therefore marked out when more than a quarter of the nodes and of the hosts are down, when a whole
+zone or rack of several hosts is down (Ceph's `mon_osd_down_out_subtree_limit`), or when replicas
+would end up in fewer failure domains.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -20,48 +20,48 @@ from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 
 Member = tuple[int, str]  # number, role
 GONE, HERE = frozenset({"dead", "left"}), frozenset({"alive"})
-OUT_AFTER = 900.0  # seconds away until others take over, unless the cluster is told otherwise
-MOMENT = 0.2  # of that time: who is away for less may only be starting again
-STEADY = 1 / 15  # of that time: how long who was out must be up to be in again, the first time
-LONGER = 8.0  # times as long, each further time
+OUT_AFTER = 900.0  # default seconds of downtime before a node is marked out
+MOMENT = 0.2  # fraction of that time below which a node may just be restarting
+STEADY = 1 / 15  # fraction of that time for which a node must be up to come back in
+LONGER = 8.0  # the factor by which that wait grows each further time
 DAY = 86400.0  # seconds for which it is remembered that a node was out; also the longest wait
 
 
 class Observation(NamedTuple):
-    """How one voter sees a member."""
+    """One voter's view of one member."""
 
     status: str  # a word of `dfs.gossip.effects.MemberSnapshot`
-    seconds: float  # since when
+    seconds: float  # how long the member has had this status
 
 
-VoterView = Mapping[Member, Observation]  # all that one voter sees: everybody but itself
+VoterView = Mapping[Member, Observation]  # covers all members except the voter
 
 
 class MarkOutRules:
-    """The thresholds.  Methods, so that tests can break one at a time."""
+    """The thresholds, as methods that the simulator's mutants can override."""
 
     def majority(self, m: ClusterMap) -> int:
-        """Voters that must agree about who is away or back."""
+        """The number of voters that must agree that a node is down or back."""
         return len(m.voters) // 2 + 1
 
     def due(self, seconds: float, after: float) -> bool:
-        """Whether others take over from a node that is away for so long."""
+        """Whether a node that has been down for `seconds` should be marked out."""
         return seconds >= after
 
     def most(self, members: int) -> int:
-        """Nodes, or hosts, that may be away at once without being taken for a larger failure."""
+        """How many nodes or hosts may be down at once before it counts as a mass failure."""
         return max(1, members // 4)
 
     def whole(self, members: int) -> bool:
-        """Whether a zone or rack of so many hosts that are all away has failed as such."""
+        """Whether the loss of a whole zone or rack of this many hosts is a mass failure."""
         return members > 1
 
     def moment(self, after: float) -> float:
-        """Seconds for which another node that is away is waited for first."""
+        """The grace period in seconds for another node that has only just gone down."""
         return MOMENT * after
 
     def steady(self, after: float, times: int) -> float:
-        """Seconds that a node has to be up to be in again, when it was out so many times."""
+        """The uptime in seconds that a node needs to come back in after being out `times` times."""
         return min(DAY, after * STEADY * LONGER ** max(0, times - 1))
 
 
@@ -70,47 +70,46 @@ RULES = MarkOutRules()
 
 @dataclass(frozen=True, slots=True)
 class MarkOutDecision:
-    """What should be, and why it is not."""
+    """The nodes that should be out, and the obstacles to marking others out."""
 
-    out: tuple[frozenset[int], frozenset[int]]  # who shall be out, per role
-    waits: tuple[str, ...]  # what keeps full redundancy away, for people
+    out: tuple[frozenset[int], frozenset[int]]  # per role
+    waits: tuple[str, ...]  # messages for the operator
 
 
 class OutageHistory:
-    """What a node remembers: how often others went out, and when many were away at once."""
+    """Records how often each member was marked out, and when the last mass failure was."""
 
     def __init__(self, rules: MarkOutRules = RULES) -> None:
         """Nothing happened yet."""
         self._rules = rules
         self._times: dict[Member, list[float]] = {}
-        self._many = dict.fromkeys(ROLES, -float("inf"))  # when too many were last away at once
+        self._many = dict.fromkeys(ROLES, -float("inf"))  # time of the last mass failure
 
     def follow(self, old: ClusterMap, new: ClusterMap, now: float) -> None:
-        """The map changed, at `now` (seconds)."""
+        """Record the members that a new map marks out; `now` is in seconds."""
         for role in ROLES:
             for number in set(new.out(role)).difference(old.out(role)):
                 before = self._times.get((number, role), [])
                 self._times[number, role] = [*(t for t in before if t > now - DAY), now]
 
     def see(self, m: ClusterMap, view: VoterView, now: float) -> None:
-        """This is how the node sees the others, at `now` (seconds)."""
+        """Record a mass failure if this view shows one; `now` is in seconds."""
         for role in ROLES:
             out = m.out(role)
             members = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in out]
             away = {x for x in members if (s := view.get((x, role))) and s.status in GONE}
-            if away and _larger(m, role, members, away, self._rules):
+            if away and _mass_failure(m, role, members, away, self._rules):
                 self._many[role] = now
 
     def calm(self, role: str, now: float) -> float:
-        """For how many seconds there was no larger failure.
+        """Seconds since the last mass failure.
 
-        When one ends, nodes are seen again one after the other, and the last ones are not lost: so
-        they are given the whole time again.
+        Nodes return one by one after such a failure, so the last ones get the full timeout again.
         """
         return now - self._many[role]
 
     def steady(self, member: Member, after: float, now: float) -> float:
-        """Seconds that a member which is out has to be up."""
+        """The uptime in seconds that this member needs to come back in."""
         times = sum(t > now - DAY for t in self._times.get(member, ()))
         return self._rules.steady(after or OUT_AFTER, times)
 
@@ -123,7 +122,7 @@ def decide(
     now: float,
     rules: MarkOutRules = RULES,
 ) -> MarkOutDecision:
-    """Who shall be out by what voters see; `after` in seconds, 0: nobody who is not."""
+    """Decide which nodes should be out; `after` is the timeout in seconds, and 0 disables it."""
     shall: dict[str, set[int]] = {}
     members: dict[str, list[int]] = {}
     away: dict[str, dict[int, float]] = {}
@@ -138,7 +137,7 @@ def decide(
         members[role] = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in out]
         seen = {x: _agreed(m, views, (x, role), GONE, rules) for x in members[role]}
         away[role] = {number: seconds for number, seconds in seen.items() if seconds >= 0}
-    # of both roles of a machine, one is missed a little later
+    # The two daemons of a node are detected at slightly different times, but go out together.
     due = {
         x for found in away.values() for x, seconds in found.items() if rules.due(seconds, after)
     }
@@ -149,29 +148,31 @@ def decide(
             if not problem and past.calm(role, now) < after:
                 names = ", ".join(m.node(number).name for number in away[role])
                 problem = f"many nodes were down until recently: {names} may also return soon"
-            problem = problem or _moment(m, away[role], rules.moment(after))
+            problem = problem or _in_grace_period(m, away[role], rules.moment(after))
             if problem:
                 waits[role] = problem
             else:
                 shall[role].update(away[role])
-    return MarkOutDecision((frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _once(waits))
+    return MarkOutDecision(
+        (frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _merge_reasons(waits)
+    )
 
 
 def obstacles(
     m: ClusterMap, away: Mapping[Member, float], rules: MarkOutRules = RULES
 ) -> tuple[str, ...]:
-    """Why other nodes will not take over from these members, however long they stay away."""
+    """The reasons why these members will not be marked out, however long they stay down."""
     waits: dict[str, str] = {}
     for role in ROLES:
         members = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in m.out(role)]
         gone = {x: away[x, role] for x in members if (x, role) in away}
         if gone and (problem := _problem(m, role, members, gone, rules)):
             waits[role] = problem
-    return _once(waits)
+    return _merge_reasons(waits)
 
 
-def _once(waits: Mapping[str, str]) -> tuple[str, ...]:
-    """What keeps each role waiting; if it is the same for both it is said once."""
+def _merge_reasons(waits: Mapping[str, str]) -> tuple[str, ...]:
+    """The reasons of both roles, merged into one if they differ only in the role."""
     plain = {text.replace(f"{role} node", "node") for role, text in waits.items()}
     return tuple(plain if len(plain) < len(waits) else waits.values())
 
@@ -183,7 +184,7 @@ def _agreed(
     words: Collection[str],
     rules: MarkOutRules,
 ) -> float:
-    """For how many seconds a majority of the voters has seen a member so; -1 if none does."""
+    """The seconds for which a majority of voters has seen one of these statuses; otherwise -1."""
     seen = sorted(
         (s.seconds for view in views if (s := view.get(member)) is not None and s.status in words),
         reverse=True,
@@ -192,10 +193,10 @@ def _agreed(
     return seen[needed - 1] if len(seen) >= needed else -1.0
 
 
-def _larger(
+def _mass_failure(
     m: ClusterMap, role: str, members: Sequence[int], away: Collection[int], rules: MarkOutRules
 ) -> str:
-    """What larger failure this looks like; "" for single machines, however many nodes they run."""
+    """Describe the mass failure that this looks like; "" if only single machines are down."""
 
     def hosts(numbers: Iterable[int]) -> int:
         return len({m.node(number).host for number in numbers})
@@ -226,9 +227,9 @@ def _problem(
     away: Mapping[int, float],
     rules: MarkOutRules,
 ) -> str:
-    """Why nobody takes over from those who are away; "" if others can."""
+    """Return why the nodes that are down cannot be marked out, or ""."""
     names = ", ".join(m.node(number).name for number in away)
-    if larger := _larger(m, role, members, away, rules):
+    if larger := _mass_failure(m, role, members, away, rules):
         return f"{larger}: bring {names} back, or remove those that are lost"
     stay = [m.node(number) for number in members if number not in away]
     if len(stay) < m.n:
@@ -236,9 +237,9 @@ def _problem(
             f"{m.n} replicas need {m.n} {role} nodes, but without {names} there are {len(stay)}:"
             " bring it back or add a node"
         )
-    everybody = [m.node(number) for number in members]
+    all_nodes = [m.node(number) for number in members]
     for what, labels in (("zone", ["zone"]), ("rack", ["zone", "rack"]), ("host", ["host"])):
-        before, then = (len(set(map(attrgetter(*labels), nodes))) for nodes in (everybody, stay))
+        before, then = (len(set(map(attrgetter(*labels), nodes))) for nodes in (all_nodes, stay))
         if min(m.n, then) < min(m.n, before):
             return (
                 f"without {names} there are {role} nodes in only {count(then, what)}, so replicas"
@@ -246,7 +247,7 @@ def _problem(
                 " sharing and take the node out permanently with `dfs cluster node drain`"
             )
     if role == METADATA:
-        # a transition needs what reads, writes and journals need at the old homes
+        # A transition needs the read, write and journal quorums of the old replicas.
         needed = max(m.w, m.params.r, m.n - m.w + 1, m.n // 2 + 1)
         lost = sum(m.n - len(away.keys() & set(row)) < needed for row in m.tables[0])
         if lost:
@@ -257,8 +258,8 @@ def _problem(
     return ""
 
 
-def _moment(m: ClusterMap, away: Mapping[int, float], moment: float) -> str:
-    """Who may only be starting again, and is waited for; "" if nobody is."""
+def _in_grace_period(m: ClusterMap, away: Mapping[int, float], moment: float) -> str:
+    """Name the nodes that are still in their grace period, or return ""."""
     fresh = [m.node(number).name for number, seconds in away.items() if seconds < moment]
     if not fresh:
         return ""
@@ -266,10 +267,10 @@ def _moment(m: ClusterMap, away: Mapping[int, float], moment: float) -> str:
 
 
 def with_out(encoded: bytes, metadata: tuple[int, ...], chunk: tuple[int, ...]) -> bytes:
-    """The next map, in which these nodes are out and all else is the same; b"" if it would be too.
+    """Encode the next map with these nodes out; return b"" if nothing would change.
 
-    For a process of its own: with hundreds of nodes it takes seconds.  Weights are not calibrated
-    anew, so that a node that is in again is home of what it was home of.
+    This takes seconds with hundreds of nodes, so it runs in a job process. Weights are not
+    recalibrated, so a returning node gets its old partitions back.
     """
     m = ClusterMap.decode(encoded)
     new = m.begin(m.nodes, out=(metadata, chunk), bend=False)

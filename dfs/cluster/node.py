@@ -1,4 +1,4 @@
-"""The parts of a cluster map: nodes, replication, rows of homes, and a change under way."""
+"""The value types in a cluster map: nodes, replication parameters, tables and transitions."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -13,10 +13,10 @@ Table = tuple[Row, ...]  # one row per partition
 
 @dataclass(frozen=True, slots=True)
 class ClusterNode:
-    """One member: a metadata node, a chunkserver, or both, on one data directory's node id.
+    """One member of the cluster, which runs a metadata node, a chunkserver or both.
 
-    An address is `tcp://host:port` or `unix:///path`; "" means that the node does not have the
-    role.  Weights are capacities in any unit; 0 keeps the node readable but gives it nothing new.
+    An address is `tcp://host:port` or `unix:///path`, or "" if the node lacks the role. Weights are
+    capacities in any unit. A node of weight 0 stays readable but receives no new data.
     """
 
     number: int  # 0..8191, never reused
@@ -43,7 +43,7 @@ class ClusterNode:
 
 @dataclass(frozen=True, slots=True)
 class ReplicationParams:
-    """Replication: copies, copies for an acknowledgement, answers for a read, homes among W."""
+    """The replication factor, the write and read quorums, and how many of W must not be hints."""
 
     n: int = 3
     w: int = 2
@@ -59,16 +59,15 @@ class ReplicationParams:
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A change of homes under way, from the tables kept here (A) to the map's own (B).
+    """A replica move in progress, from the old tables stored here (A) to the map's tables (B).
 
-    Metadata goes through two phases, each an epoch of its own, so that no write is lost and no read
-    is stale while nodes know different epochs (`dfs.cluster.joint_quorum`):
+    Metadata passes through two phases, so that no write is lost and no read is stale while nodes
+    have different epochs (`dfs.cluster.joint_quorum`):
 
     1. writes need W copies in A *and* in B, reads R answers in A;
     2. writes need W copies in A *and* in B, reads R answers in B.
 
-    Chunks are immutable and verified by their readers: they are written to B and read from B, then
-    A, until B has everything.
+    Chunks are immutable and verified by readers, so they are written to B and read from B, then A.
     """
 
     phase: int  # of the metadata side, 1 or 2; 2 once that side is done
@@ -82,5 +81,5 @@ class Transition:
 
 
 def same_replicas(a: Row, b: Row) -> bool:
-    """Whether two rows name the same nodes: their order decides nothing about quorums."""
+    """Whether two rows name the same nodes, in any order."""
     return a == b or frozenset(a) == frozenset(b)

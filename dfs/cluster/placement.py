@@ -1,19 +1,15 @@
-"""Where replicas belong: weighted straw2 draws, spread over zones, racks and hosts in one sort.
+"""Replica placement by weighted straw2 draws, spread over zones, racks and hosts.
 
-For each partition every candidate draws `-ln(u) / weight` with `u` uniform in (0, 1), for ever the
-same for one node and partition; taking the smallest draw chooses nodes in proportion to their
-weight and moves only what must move when a node comes or goes (straw2: Weil et al., "CRUSH",
-SC 2006, as corrected in Ceph's `bucket_straw2_choose`).  Replicas are taken one after the other,
-always the least
+For each partition, every candidate draws `-ln(u) / weight`, where `u` in (0, 1) is a fixed hash of
+the node and the partition. Taking the smallest draw selects nodes in proportion to their weights,
+and moves the minimum of data when a node is added or removed (Weil et al., "CRUSH", SC 2006, as
+corrected in Ceph's `bucket_straw2_choose`). Each replica in turn is the candidate with the least
 
     (replicas already in its zone, in its rack, on its host, draw)
 
-so that with at least as many zones as replicas no zone holds two of them, and with fewer the spread
-is as even as it can be.  Unlike CRUSH nothing is retried: the result always has as many distinct
-nodes as were asked for, if there are that many.
-
-The result is materialised in the cluster map, so that floating point never has to agree between two
-machines; only the order of fallback nodes is computed where it is needed.
+This spreads replicas as evenly as possible. Unlike CRUSH, it needs no retries and always finds
+enough distinct nodes if they exist. The cluster map stores the result, so machines need not agree
+on floating-point arithmetic. Only the order of fallback nodes is computed on demand.
 """
 
 from collections import Counter
@@ -193,14 +189,14 @@ class Placer:
 
 
 def _change(heap: list[tuple[int, ...]], entry: tuple[int, ...]) -> None:
-    """Put `entry` in the place of the least one; () only takes that away."""
+    """Replace the heap's least entry with `entry`, or only remove it if `entry` is ()."""
     if entry:
         heapreplace(heap, entry)
     else:
         heappop(heap)
 
 
-TOLERANCE = 0.05  # a node may get this much more or less than it should before weights are bent
+TOLERANCE = 0.05  # the deviation from a node's share above which weights are calibrated
 _GOAL = 0.01
 _ROUNDS = 12
 
@@ -208,12 +204,11 @@ _ROUNDS = 12
 def calibrate(
     candidates: Sequence[Candidate], count: int, weights: Sequence[float]
 ) -> tuple[list[tuple[int, ...]], list[float]]:
-    """A table of `count` choices and the weights it was made with; all weights must be > 0.
+    """Return a table of `count` replicas and the weights that produced it; weights must be > 0.
 
-    Placement starts with `weights` and bends them only if some node ends up more than `TOLERANCE`
-    away from its `achievable` share: chance (4096 partitions are a sample) and the cap of one
-    replica per node or zone push shares away from weights, the more the more weights differ.  The
-    correction is `weight *= (target / actual) ** 0.7`, a few times.
+    Chance and the limit of one replica per node or zone push shares away from the weights. If a
+    node is more than `TOLERANCE` from its `achievable` share, the weights are corrected a few times
+    with `weight *= (target / actual) ** 0.7`.
     """
     drawn = [draws(c.node_id) for c in candidates]
     targets = [share * PARTITIONS for share in achievable(candidates, count)]
@@ -293,7 +288,7 @@ def _fill(weights: Sequence[float], sizes: Sequence[int], copies: float) -> list
 
 
 class Balance(NamedTuple):
-    """How a table turned out: for `dfs cluster plan` and for tests."""
+    """The load and the failure-domain sharing of a table, for `dfs cluster plan` and for tests."""
 
     partitions: dict[int, int]  # replicas per candidate index
     deviation: dict[int, float]  # share against the ideal by weight, -0.05 = 5 % too little

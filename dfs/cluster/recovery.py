@@ -52,7 +52,7 @@ def recovered(
 
 
 def holders(m: ClusterMap, role: str, partition: int, among: Collection[int]) -> Row:
-    """Those of `among` that hold a partition; a new home that is still being filled does not."""
+    """The nodes in `among` that hold a partition, excluding new replicas that are incomplete."""
     homes = (*m.old_replicas(role, partition), *m.read_replicas(role, partition))
     return tuple(number for number in dict.fromkeys(homes) if number in among)[: m.n]
 

@@ -1,8 +1,8 @@
-"""What operators set for the whole cluster: a register of its own space, which any node reads.
+"""Cluster-wide settings, stored in the KV entry `map/settings` of the cluster's own namespace.
 
-The register `map/settings` holds the `dfs.base.codec` tuple (format, {name: value}).  Without it all is
-as by default, and names that a version does not know are kept when it writes.  Not in the cluster
-map, whose formats older nodes and mounts must be able to read.
+The value is the `dfs.base.codec` tuple (format, {name: value}). Without the entry, the defaults
+apply. A writer preserves names that it does not know. The settings are not in the cluster map,
+because older nodes and mounts must be able to read every map.
 """
 
 from collections.abc import Sequence
@@ -20,14 +20,14 @@ _OUT_AFTER, _GC_RATE = "out_after", "gc_rate"
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """The values that hold."""
+    """The current values of the cluster-wide settings."""
 
-    out_after: float = OUT_AFTER  # seconds that a node is away until others take over; 0: never
+    out_after: float = OUT_AFTER  # seconds of downtime before a node is marked out; 0: never
     others: dict[str, Any] = field(default_factory=dict)  # of newer versions
-    gc_rate: float = 0.0  # things that the collector deletes in a second at most; 0: no limit
+    gc_rate: float = 0.0  # the most objects that GC deletes per second; 0: no limit
 
     def encode(self) -> bytes:
-        """The value of the register."""
+        """Encode the value of the KV entry."""
         values = {**self.others, _OUT_AFTER: self.out_after}
         if self.gc_rate:
             values[_GC_RATE] = self.gc_rate
@@ -35,7 +35,7 @@ class ClusterSettings:
 
 
 def decode(values: Sequence[bytes]) -> ClusterSettings:
-    """The settings of a register's values, newest first; raises `Corrupt` and `WrongVersion`."""
+    """Decode the newest of the entry's siblings; raises `Corrupt` or `WrongVersion`."""
     if not values:
         return ClusterSettings()
     try:

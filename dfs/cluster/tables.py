@@ -1,4 +1,4 @@
-"""The placement tables of a cluster map: rows of homes, one per partition, and what made them."""
+"""Computes and compares the placement tables of a cluster map."""
 
 from collections.abc import Container, Iterable, Sequence
 from functools import lru_cache
@@ -33,12 +33,11 @@ def place(
     bend: bool = True,
     narrowest: tuple[int, int] | None = None,
 ) -> tuple[tuple[Table, Table], tuple[Calibrated, Calibrated]]:
-    """The tables of both roles and the weights they were made with, starting from `calibrated`.
+    """Compute the tables of both roles, and the calibrated weights that produced them.
 
-    Nodes that are `out` (per role) get nothing and keep their weights.  Without `bend` weights stay
-    as they are given, so that who is in again gets what it had.  Rows have N nodes; where there
-    are fewer, `narrowest` (per role) says how few will do.  Raises `ConfigError` if a role has too
-    few nodes.
+    Nodes that are `out` get no partitions but keep their weights. Without `bend`, weights are not
+    recalibrated, so a returning node gets its old partitions. Rows have N nodes, or at least
+    `narrowest` per role if there are fewer nodes. Raises `ConfigError` if a role has too few nodes.
     """
     tables: list[Table] = []
     found: list[Calibrated] = []
@@ -103,7 +102,7 @@ def kept_weights(
 
 
 def differing(old: Table, new: Table) -> Row:
-    """The partitions whose sets of homes are not the same in both tables."""
+    """The partitions whose replica sets differ between two tables."""
     return tuple(
         p for p, (a, b) in enumerate(zip(old, new, strict=True)) if not same_replicas(a, b)
     )

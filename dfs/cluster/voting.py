@@ -1,7 +1,7 @@
-"""Who votes on the next cluster map: at most seven metadata nodes, changed one per epoch.
+"""The choice of voters: up to seven metadata nodes that agree on the next cluster map.
 
-Adding one voter or removing one keeps any two majorities of consecutive epochs intersecting;
-swapping one for another does not ({1, 2} of {1, 2, 3} and {3, 4} of {2, 3, 4}), so a replacement
+Each epoch adds or removes at most one voter, so that the majorities of consecutive epochs
+intersect. A swap would break that ({1, 2} of {1, 2, 3} and {3, 4} of {2, 3, 4}), so a replacement
 takes two epochs (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.1).
 """
 
@@ -18,10 +18,10 @@ def wanted_voters(
     leaving: Container[int] = (),
     out: Container[int] = (),
 ) -> tuple[int, ...]:
-    """Who should vote: present voters that stay, filled up to an odd count of at most seven.
+    """The target set of voters: the remaining voters, filled up to an odd count of at most seven.
 
-    Nodes that are out or of weight 0 vote only if nobody else can, leaving nodes never.  New
-    voters, last in the result, are taken from the zone with the fewest voters, then by number.
+    Nodes that are out or have weight 0 vote only if no other node can, and departing nodes never
+    do. New voters come last, and are taken from the zone with the fewest voters, then by number.
     """
     able = [x for x in members if x.weight(METADATA) > 0 and x.number not in leaving]
     able = [x for x in able if x.number not in out]

@@ -1,11 +1,11 @@
-"""Arrivals: which chunks or blobs came to a daemon lately, in the collector's rounds.
+"""An in-memory log of the chunks or blobs that a daemon has received, by GC cycle.
 
-The collector judges what arrives: most of it is named by a tree soon, what is not is garbage.  The
-list is in memory.  After a restart the collector is shown all that is stored, in order of names.
+The garbage collector checks new objects: most are soon referenced by a tree, and the rest are
+garbage. After a restart, the collector is first given all stored objects in name order.
 
-Blobs have no stamps on the disk, and may be deleted only if nobody has put them in the last two
-rounds: a fold that found one relies on it, though no tree names it yet.  That is answered from here
-as well (`old`); after a restart every blob counts as put in the round that was known then.
+Blobs have no GC epoch on disk. A blob may be deleted only if it was not written in the last two
+cycles, because a checkpoint in progress may rely on it before any tree does. `ArrivalLog.old`
+answers that question. After a restart, every blob counts as written in the cycle that was current.
 """
 
 from collections.abc import Callable
@@ -14,71 +14,70 @@ from typing import Any
 from dfs.base.codec import pack, unpack
 from dfs.errors import DfsError, InvalidArgument
 
-MAX_ARRIVALS = (
-    1_000_000  # arrivals remembered, of some 200 bytes; beyond that it is as after a restart
-)
+MAX_ARRIVALS = 1_000_000  # about 200 bytes each; on overflow the log resets, as after a restart
 
 
 class ArrivalLog:
-    """Of one run of a daemon; `stored(after, limit)` names what is stored, in order."""
+    """The arrivals since a daemon started; `stored(after, limit)` lists all objects in order."""
 
     def __init__(
         self, run: int, known: Callable[[], int], stored: Callable[[bytes, int], list[bytes]]
     ) -> None:
-        """`run`: a random number of it; `known`: the round that is known now."""
+        """`run` is a random ID of this start, and `known` returns the current GC cycle."""
         self._run = run
         self._known = known
         self._stored = stored
-        self._since = known()  # the round in which what is not listed here counts as put
-        self._last: dict[bytes, int] = {}  # name -> the last round in which it was put
-        self._rounds: dict[int, list[bytes]] = {}  # round -> what was put in it, in order
+        self._since = known()  # the cycle in which unlisted objects count as written
+        self._last: dict[bytes, int] = {}  # name -> the last cycle in which it was written
+        self._cycles: dict[int, list[bytes]] = {}  # cycle -> names, in order of arrival
 
     def note(self, name: bytes) -> None:
-        """It was put, here already or not."""
+        """Record a write of the object, even if it was already stored."""
         number = self._known()
         if number and self._last.get(name) != number:
             self._last[name] = number
-            self._rounds.setdefault(number, []).append(name)
+            self._cycles.setdefault(number, []).append(name)
             if len(self._last) > MAX_ARRIVALS:
                 self._run, self._since = self._run + 1, number
                 self._last.clear()
-                self._rounds.clear()
+                self._cycles.clear()
 
     def old(self, name: bytes, before: int) -> bool:
-        """Whether nobody has put it in round `before` or later."""
+        """Whether the object was last written before the cycle `before`."""
         return self._last.get(name, self._since) < before
 
     def after(self, cursor: bytes, upto: int, limit: int) -> tuple[bytes, list[bytes]]:
-        """(next cursor, names) of what came up to round `upto`; no names: that was all.
+        """Return the next cursor and the names that arrived up to cycle `upto`; none at the end.
 
-        A cursor also says that the collector has judged everything before it.
+        By passing a cursor, the collector confirms that it has checked everything before it.
         """
         run, last, number, at = _parse(cursor) if cursor else (None, b"", 0, 0)
         if run != self._run:
             last, number = b"", self._known()
-            at = len(self._rounds.get(number, ()))
+            at = len(self._cycles.get(number, ()))
         if last is not None:
             names = self._stored(last, limit)
             last = names[-1] if len(names) == limit else None
             if names:
                 return pack((self._run, last, number, at)), names
         self._forget(min(number, upto))
-        for found in sorted(self._rounds):
+        for found in sorted(self._cycles):
             if number <= found <= upto:
-                names = self._rounds[found][at if found == number else 0 :][:limit]
+                names = self._cycles[found][at if found == number else 0 :][:limit]
                 if names:
                     at = len(names) + (at if found == number else 0)
                     return pack((self._run, None, found, at)), names
         return pack((self._run, None, number, at)), []
 
     def _forget(self, before: int) -> None:
-        """Rounds before this one are judged, and over for good.
+        """Drop the cycles before this one, which the collector has checked.
 
-        Whoever decided before that to delete something comes too late: it may have been put since.
+        A deletion that was decided earlier is then refused, because the object may have been
+        rewritten.
         """
         self._since = max(self._since, before - 1)
-        for number in [n for n in self._rounds if n < before]:
-            for name in self._rounds.pop(number):
+        for number in [n for n in self._cycles if n < before]:
+            for name in self._cycles.pop(number):
                 if self._last[name] == number:
                     del self._last[name]
 

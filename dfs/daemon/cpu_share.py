@@ -1,24 +1,22 @@
-"""The processor time of a background child: what nobody else wants, until it has waited too long.
+"""Gives a background child process only idle CPU time, unless the child starves.
 
-Where the kernel groups processes by session (sched(7), "autogroup"), each group gets an equal share
-and nice values count only inside one.  So a child has a session of its own, which alone halves the
-worst delays of its daemon, and the least weight among all groups.  On a busy machine that can be
-next to nothing, while commits may wait for a fold: a job that has waited for `STARVATION_LIMIT` seconds
-gets the share of everybody else until it is done.  Both need no privileges.
+With autogroup scheduling (sched(7)), each session gets an equal CPU share, and nice values apply
+only within a session. A child therefore gets its own session, which alone halves the daemon's worst
+delays, and the lowest group weight. Commits may wait for a checkpoint, however, so a job that has
+waited `STARVATION_LIMIT` seconds for a CPU gets a normal share until it ends.
 
-Elsewhere (in a control group that limits the processor, on other kernels) the child's nice value
-counts, and this does nothing.
+This needs no privileges. Without autogroups, as in a CPU-limited cgroup, it has no effect.
 """
 
 import errno
 from pathlib import Path
 
 LOW, FAIR = 19, 0  # nice values of the group
-STARVATION_LIMIT = 1.0  # seconds that a job waits for a processor, all in all
+STARVATION_LIMIT = 1.0  # total seconds that a job may wait for a CPU at low weight
 
 
 class CpuShare:
-    """Sets the share of one child, which is in a session of its own."""
+    """Sets the autogroup weight of one child process, which has its own session."""
 
     __slots__ = ("_nice", "_pid", "_waited")
 
@@ -29,7 +27,7 @@ class CpuShare:
         self._waited = 0.0
 
     def begin(self) -> None:
-        """A job begins."""
+        """Start a job at the lowest weight."""
         self._waited = self._waits()
         self._set(LOW)
 
@@ -38,7 +36,7 @@ class CpuShare:
         self._set(FAIR if self._waits() - self._waited > STARVATION_LIMIT else LOW)
 
     def _waits(self) -> float:
-        """Seconds for which the child was ready to run and did not, since it started."""
+        """The total seconds for which the child has been runnable but not running."""
         try:
             return int(Path(f"/proc/{self._pid}/schedstat").read_text().split()[1]) / 1e9
         except (OSError, IndexError):  # it ended, or the kernel does not count

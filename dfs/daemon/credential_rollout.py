@@ -1,7 +1,7 @@
-"""What a daemon does while a running cluster is given credentials: `auth.key` and what follows.
+"""The `auth.*` handlers with which `dfs cluster secure` adds credentials to a running cluster.
 
-Each daemon makes a key of its own and is given a certificate.  It starts again then, and takes both
-encrypted and plain connections until it is told that plain ones are over (`Credential.lenient`).
+Each daemon creates a key, receives a certificate and restarts. It then accepts both TLS and plain
+connections (`Credential.lenient`) until it receives `auth.strict`.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ _KEY = "credential.key"  # until its certificate comes
 
 
 def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
-    """For a daemon over its data directory."""
+    """The RPC handlers for a daemon with this data directory."""
 
     async def key(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         if disk.exists(FILE):
@@ -65,6 +65,6 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
 
 
 def is_lenient(rpc: Rpc) -> bool | None:
-    """Whether plain connections are taken beside encrypted ones; None: there are no others."""
+    """Whether plain connections are accepted besides TLS; None without a credential."""
     credential = getattr(rpc, "credential", None)
     return None if credential is None else credential.lenient

@@ -1,8 +1,8 @@
-"""Data directories of a node: how they are laid out, and the marker that says whose they are.
+"""The layout of a node's data directories, and the `MARKER` file that identifies their owner.
 
-A node's data directory carries a file `MARKER`.  A daemon that finds none, or another node's,
-refuses to start: an unmounted disk, a mixed-up volume or a directory of another cluster would
-otherwise look like an empty node, and an empty node that votes is how acknowledged data gets lost.
+A daemon refuses to start if the marker is missing or belongs to another node. An unmounted or wrong
+disk would otherwise look like an empty node, and an empty node that votes can lose acknowledged
+data.
 """
 
 import json
@@ -28,14 +28,14 @@ _EMPTY_CHUNKSERVER = (
 )
 FORMAT = 1
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
-# a file system's own, and what `format_directory` leaves if it is killed
+# Names that do not count as data: the file system's own, and those of an interrupted format.
 _NO_DATA = {"lost+found", "map", *(f"{name}.tmp" for name in ("map", MARKER))}
 PROGRAMS = {METADATA: "metadata", CHUNK: "chunkserver"}  # role -> `python -m` name
 
 
 @dataclass(frozen=True, slots=True)
 class DirectoryMarker:
-    """Whose data directory this is."""
+    """The cluster, node and role to which a data directory belongs."""
 
     cluster_id: str  # hex
     node_id: str  # hex
@@ -92,10 +92,10 @@ def read_map(path: Path) -> ClusterMap:
 
 
 def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes = b"") -> bool:
-    """Make a data directory, with a map if given; False if it is there with the same marker.
+    """Create a data directory; return False if it already exists with the same marker.
 
-    The marker comes last, so that who is killed here begins again.  Raises `ConfigError` if the
-    directory belongs to somebody else or holds files without a marker.
+    The marker is written last, so an interrupted format can be repeated. Raises `ConfigError` if
+    the directory belongs to another node, or has files but no marker.
     """
     if (directory / MARKER).exists():
         found = read_marker(directory, marker.role)

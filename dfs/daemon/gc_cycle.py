@@ -1,10 +1,11 @@
-"""The collector's round as one daemon knows it: what it stamps with whatever is put or touched.
+"""The current GC cycle as one daemon knows it; the daemon tags written and touched objects with it.
 
-A daemon says that it knows a round only once that is durable.  So whoever relies on the answer may
-also rely on every later stamp of this disk, after a power cut too.
+A daemon acknowledges a cycle only after storing it durably. All its later GC epochs are therefore
+at least that high, even after a power loss.
 
-A daemon that was away asks the others for the round, as writers take no stamps of older ones.  To
-the collector it still answers what it was *told*: before that it may have stamped too low.
+A daemon that was down asks its peers for the cycle, because writers reject older GC epochs. To the
+collector it still reports the last cycle that the collector itself *announced*, because it may have
+assigned too low an epoch before it caught up.
 """
 
 import logging
@@ -23,23 +24,23 @@ FILE = "round"
 VERSION = 1
 ASK = 5.0  # seconds for another daemon to answer
 AGAIN = 1.0  # before the others are asked again, twice as long each time
-SELDOM = 30.0  # at most: in each round the collector tells those that are there
+SELDOM = 30.0  # the longest pause; the collector also announces each cycle
 
 
 class GcCycleKeeper:
-    """The newest round known here, 0 before the first one; `load` it before anything is stamped."""
+    """Stores the newest known GC cycle, which is 0 before the first. Call `load` before use."""
 
-    def __init__(self, disk: Disk, level: Callable[[], int] = lambda: 0) -> None:
-        """Know none; `level` tells how full the disk is (`dfs.base.disk_limits.DiskLevel`)."""
+    def __init__(self, disk: Disk, level: Callable[[], int]) -> None:
+        """`level` returns the `DiskLevel`, which replies to the collector include."""
         self._level = level
         self.now = 0
-        self._told = 0  # the newest of which the collector itself told
+        self._announced = 0  # the newest cycle that the collector announced
         self._disk = disk
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
     async def load(self) -> None:
-        """Read what was known; raises `Corrupt`."""
-        self.now, self._told = await self._disk.run(self._read)
+        """Read the stored cycle; raises `Corrupt`."""
+        self.now, self._announced = await self._disk.run(self._read)
 
     def _read(self) -> tuple[int, int]:
         try:
@@ -51,39 +52,38 @@ class GcCycleKeeper:
         finally:
             file.close()
         try:
-            version, number, told = unpack(data)
+            version, number, announced = unpack(data)
         except (DfsError, TypeError, ValueError) as e:
-            version, number, told = e, None, None
-        if version != VERSION or not isinstance(number, int) or not isinstance(told, int):
+            version, number, announced = e, None, None
+        if version != VERSION or not isinstance(number, int) or not isinstance(announced, int):
             raise Corrupt(
                 f"{self._disk.path(FILE)} does not contain a valid GC cycle number ({version}):"
                 " remove the file; the garbage collector will send this node the current number"
             )
-        return number, told
+        return number, announced
 
     async def hear(self, number: int) -> int:
-        """The collector tells of a round: know it, durably; returns the one it told of before.
+        """Durably record a cycle that the collector announces; return the previous announcement.
 
-        0 for one that another collector has overtaken: of the rounds between those that we were
-        told of we know nothing, so its own may have begun long before we heard of any.
-        `number` 0 only asks.
+        A `number` of 0 only queries. A collector that another one has overtaken gets 0, because its
+        cycle may have begun long before this daemon learned of any.
         """
-        async with self._turn:
-            before = self._told
+        async with self._lock:
+            before = self._announced
             if number > before:
-                await self._keep(max(number, self.now), number)
+                await self._save(max(number, self.now), number)
             elif number:
                 return 0
             return before
 
     async def learn(self, number: int) -> None:
-        """Know a round, durably, of which others have been told."""
-        async with self._turn:
+        """Durably record a cycle that a peer reported."""
+        async with self._lock:
             if number > self.now:
-                await self._keep(number, self._told)
+                await self._save(number, self._announced)
 
     async def ask(self, rpc: Rpc, others: Callable[[], Collection[str]]) -> None:
-        """Learn the round from those at the addresses `others()`; returns once most answered."""
+        """Learn the cycle from the addresses in `others()`; retry until at least half reply."""
         wait = AGAIN
         while True:
             addresses = tuple(others())
@@ -94,7 +94,7 @@ class GcCycleKeeper:
                         address, "gc.round", (0,), timeout=ASK, priority=Priority.BACKGROUND
                     )
                 except UnknownMethod:
-                    number = 0  # of a version without rounds
+                    number = 0  # a release without GC cycles
                 except DfsError as e:
                     log.debug("cannot get the GC cycle number from %s: %s", address, e)
                     continue
@@ -105,13 +105,13 @@ class GcCycleKeeper:
             await trio.sleep(wait)
             wait = min(2 * wait, SELDOM)
 
-    async def _keep(self, number: int, told: int) -> None:
-        data = pack((VERSION, number, told))
+    async def _save(self, number: int, announced: int) -> None:
+        data = pack((VERSION, number, announced))
         await self._disk.run(self._disk.write_atomic, FILE, data)
-        self.now, self._told = number, told
+        self.now, self._announced = number, announced
 
     def handlers(self) -> dict[str, Handler]:
-        """`gc.round`."""
+        """The handler for `gc.round`, with which the collector announces a cycle."""
 
         async def hear(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return (await self.hear(args[0]), int(self._level())), b""

@@ -1,9 +1,8 @@
-"""`GossipDriver`: a daemon's membership, driven by the real clock and sent over its RPC connections.
+"""Runs the sans-IO SWIM core (`dfs.gossip.swim`) with a daemon's clock and RPC connections.
 
-The shell around `dfs.gossip.swim.Swim`.  Every message is one cast of the method
-"swim"; casts may be lost, which is what the protocol is made for.  One task (`run`) does what is
-due; messages are handled inline where they arrive.  Nothing here awaits between looking at the core
-and acting on it, so no lock is needed.
+Each message is a one-way call of the method "swim", and the protocol tolerates its loss. One task
+runs the timers, and messages are handled inline. No code awaits between reading the core and acting
+on it, so no lock is needed.
 """
 
 import logging
@@ -32,11 +31,11 @@ OnEpoch = Callable[[str, int, bytes], None]
 
 
 class DuplicateNodeError(ConfigError):
-    """Another process has this node's identity; this one must not go on."""
+    """Gossip shows that another process has this node's identity, so this process must stop."""
 
 
 class DaemonLoad(NamedTuple):
-    """What a daemon tells the others about itself, besides its map."""
+    """The disk usage and load that a daemon announces."""
 
     disk_total: int  # bytes
     disk_free: int  # bytes
@@ -44,10 +43,7 @@ class DaemonLoad(NamedTuple):
 
 
 def next_boot(disk: Disk) -> int:
-    """A number higher than at every start before: the data directory's counter, durably raised.
-
-    Raises `Corrupt` when the file is not a number.
-    """
+    """Durably increment the data directory's boot counter and return it; raises `Corrupt`."""
     last = 0
     if disk.exists(BOOT_FILE):
         file = disk.open(BOOT_FILE)
@@ -67,10 +63,10 @@ def next_boot(disk: Disk) -> int:
 
 
 class GossipDriver:
-    """The membership of one daemon; call `run` in a task and serve `handlers`.
+    """One daemon's gossip membership. Call `run` in a task and serve `handlers`.
 
-    `boot` must be higher at every start of the daemon.  `info` is asked every ten seconds or more
-    seldom.  `address` and `node_id` default to what the map says of this node.
+    `boot` must increase with every start. `info` is called at most every ten seconds, and when the
+    map changes. `address` and `node_id` default to this node's entry in the map.
     """
 
     core_class: type[Swim] = Swim
@@ -87,10 +83,7 @@ class GossipDriver:
         address: str = "",
         node_id: bytes = b"",
     ) -> None:
-        """Silent until `run`.
-
-        Raises `ConfigError` if the map lacks this node and `address` or `node_id` is not given.
-        """
+        """Raise `ConfigError` if the map lacks this node and `address` or `node_id` is missing."""
         self._env = env
         self._get_map = get_map
         self._map = node_map = get_map()
@@ -117,10 +110,10 @@ class GossipDriver:
         return {METHOD: self._handle, "node.members": self._on_members}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled, then say good-bye.
+        """Take part in gossip until cancelled, and then announce the departure.
 
-        Raises `DuplicateNodeError` when another process turns out to have this identity; `on_usurped`, if set,
-        is called before that.
+        If another process has this identity, this calls `on_duplicate` and raises
+        `DuplicateNodeError`.
         """
         if self._running or self.core.stopped:
             raise LocalProtocolError("a Gossip runs once")
@@ -135,10 +128,10 @@ class GossipDriver:
             while not self._usurped:
                 now = self._now()
                 self._refresh(now)
-                self._do(core.tick(now))
+                self._apply(core.tick(now))
                 if not core.joined and now >= lonely and len(self._map.nodes) > 1:
                     lonely = now + LONELY
-                    self._say_lonely(now - start)
+                    self._warn_isolated(now - start)
                 with trio.CancelScope() as self._scope:
                     self._set_alarm()
                     await trio.sleep_forever()
@@ -150,18 +143,18 @@ class GossipDriver:
             self.leave()
 
     def leave(self) -> None:
-        """Say good-bye now, so that nobody has to find out; the daemon is about to stop.
+        """Announce that this daemon stops, so that the others need not detect a failure.
 
-        Call it while the endpoint still runs, some tenths of a second before it is cancelled.
+        Call this a few tenths of a second before the endpoint is cancelled.
         """
         if self._running and not self.core.stopped:
-            self._do(self.core.leave())
+            self._apply(self.core.leave())
 
     def _now(self) -> float:
         return self._env.clock.monotonic()
 
     def _set_alarm(self) -> None:
-        """Wake the task when the core wants it; from handlers too, as they bring that forward."""
+        """Set the task's wake-up to the core's next deadline, which a message can advance."""
         scope = self._scope
         if scope is not None:
             core = self.core
@@ -179,11 +172,11 @@ class GossipDriver:
             self._counts["malformed"] += 1
             log.debug("dropped gossip: %s", e)
             raise
-        self._do(effects)
+        self._apply(effects)
         self._set_alarm()
         return _DONE
 
-    def _do(self, effects: list[Effect]) -> None:
+    def _apply(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, SendGossip):
                 self._counts["sent"] += 1
@@ -195,8 +188,8 @@ class GossipDriver:
                 for fn in tuple(self._subscribers):
                     self._call(fn, member, old, new)
             elif isinstance(effect, OtherMapSeen):
-                for told in tuple(self._on_epoch):
-                    self._call(told, effect.address, effect.epoch, effect.digest)
+                for listener in tuple(self._on_epoch):
+                    self._call(listener, effect.address, effect.epoch, effect.digest)
             else:
                 log.error("%s", effect.reason)
                 self._usurped = effect.reason
@@ -224,7 +217,7 @@ class GossipDriver:
             )
 
     def map_changed(self) -> None:
-        """Tell the others of a new map at once; without this they hear of it within a second."""
+        """Announce a new map at once, instead of within the next second."""
         if self._running:
             self._refresh(self._now())
             self._set_alarm()
@@ -236,9 +229,9 @@ class GossipDriver:
             for role in ROLES
             if node.address(role)
         ]
-        self._do(self.core.configure(seeds, self._map.removed, now))
+        self._apply(self.core.configure(seeds, self._map.removed, now))
 
-    def _say_lonely(self, seconds: float) -> None:
+    def _warn_isolated(self, seconds: float) -> None:
         tried = [m.address for m in self.core.members()]
         log.warning(
             "no other daemon has answered for %.0f s; tried %s: check that they are running and"
@@ -248,7 +241,7 @@ class GossipDriver:
     # -------------------------------------------------------------------------------------- views
 
     def _on_members(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        """`node.members() -> (map, ...)`: everybody else, as this daemon sees them."""
+        """Serve `node.members`: all other members as this daemon sees them."""
         now = self._now()
         found = []
         for member in self.members():
@@ -276,10 +269,7 @@ class GossipDriver:
         return self.core.status(member_key(number, role))
 
     def is_up(self, number: int, role: str) -> bool:
-        """Whether nothing speaks against the member: alive, or on the map and not yet tried.
-
-        A suspect is not up: ask others first, they are likely to answer sooner.
-        """
+        """Whether the member is alive, or is on the map and not yet probed; a suspect is not up."""
         return self.core.is_up(member_key(number, role))
 
     def members(self) -> tuple[MemberSnapshot, ...]:
@@ -287,17 +277,17 @@ class GossipDriver:
         return self.core.members()
 
     def subscribe(self, fn: OnStatus) -> Callable[[], None]:
-        """Call `fn(member, old, new)` whenever a status changes; returns how to end that.
+        """Call `fn(member, old, new)` on each status change; return a function to unsubscribe.
 
-        A member that started again without being missed comes as `alive -> alive`.  `fn` runs
-        inline and must not block.
+        A restart without a detected failure is reported as `alive -> alive`. `fn` must not block.
         """
         self._subscribers.append(fn)
         return lambda: self._subscribers.remove(fn)
 
     def on_epoch(self, fn: OnEpoch) -> Callable[[], None]:
-        """Call `fn(address, epoch, digest)` when a member shows a newer map, or another one of our
-        epoch; again every second or so as long as it is not ours.  Returns how to end that.
+        """Call `fn(address, epoch, digest)` about once a second while a member has another map.
+
+        Older maps are ignored. Returns a function to unsubscribe.
         """
         self._on_epoch.append(fn)
         return lambda: self._on_epoch.remove(fn)

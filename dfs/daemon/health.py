@@ -1,8 +1,7 @@
-"""What keeps a daemon from its work: collected here, for `/healthz` and `dfs cluster status`.
+"""A daemon's health checks, for `/healthz` and `dfs cluster status`.
 
-A part that can come to a state which it does not leave by itself adds a question, and nobody else
-has to know that there is such a state.  What a restart cures ends the process instead, after a note
-in its directory: the next one tells it.
+A component that can get stuck in a bad state registers a check for that state. A fault that a
+restart cures ends the process instead. The process saves the reason, and its successor reports it.
 """
 
 import logging
@@ -18,9 +17,9 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-ENDED = "ended"  # in the data directory: when and why the last process of it ended by itself
+ENDED = "ended"  # in the data directory: when and why the daemon last exited on a fault
 FORMAT = 1
-REMEMBERED = 7 * 86400 * 10**9  # ns for which that is told
+REMEMBERED = 7 * 86400 * 10**9  # ns for which the exit reason is reported
 MAP_FETCH_GRACE = 30.0  # seconds in which a node may fetch a map that it has heard of
 FAILURES = 10  # rounds in a row after which a background loop counts as broken
 
@@ -28,52 +27,50 @@ HealthCheck = Callable[[], str]
 
 
 class Health:
-    """The questions of one daemon; `str` of it is what is wrong, "" if nothing."""
+    """The health checks of one daemon; `str` describes the problems, or is empty."""
 
     def __init__(self, clock: Clock) -> None:
-        """Nothing is asked as long as `starting` says what the daemon does before it can work."""
+        """While `starting` is not empty, it is the only problem reported and no check runs."""
         self._clock = clock
-        self._asks: list[tuple[HealthCheck, float]] = []
+        self._checks: list[tuple[HealthCheck, float]] = []
         self._since: dict[HealthCheck, float] = {}
         self.starting = "starting: loading data from disk"
-        self.exit_reason = (
-            ""  # see `exit_reason`: no reason to distrust this process, but to be told
-        )
+        self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
 
-    def add(self, ask: HealthCheck, *, after: float = 0.0) -> None:
-        """Ask that, too: it says in words what is wrong, "" for nothing, and is cheap.
+    def add(self, check: HealthCheck, *, after: float = 0.0) -> None:
+        """Register a cheap check that returns a description of a problem, or "".
 
-        `after`: seconds for which there must have been an answer before it counts.
+        The problem is reported only after it has lasted for `after` seconds.
         """
-        self._asks.append((ask, after))
+        self._checks.append((check, after))
 
     def reasons(self) -> list[str]:
-        """Everything that is wrong."""
+        """Descriptions of all current problems."""
         if self.starting:
             return [self.starting]
         now = self._clock.monotonic()
         found = []
-        for ask, after in self._asks:
-            text = ask()
+        for check, after in self._checks:
+            text = check()
             if not text:
-                self._since.pop(ask, None)
-            elif now >= self._since.setdefault(ask, now) + after:
+                self._since.pop(check, None)
+            elif now >= self._since.setdefault(check, now) + after:
                 found.append(text)
         return found
 
     def __str__(self) -> str:
-        """All of it in a line."""
+        """All problems in one line."""
         return "; ".join(self.reasons())
 
 
 def watch_disk(health: Health, disk: Disk, room: DiskWatch) -> None:
-    """Ask for what a disk may come to without an error of ours."""
+    """Add checks for a full disk and a read-only file system."""
     health.add(lambda: "the disk is full" if room.level() == DiskLevel.FULL else "")
     health.add(lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "")
 
 
 def watch_map(health: Health, keeper: MapKeeper) -> None:
-    """Ask whether the cluster map is the one that the others have."""
+    """Add checks for a forked or outdated cluster map."""
 
     def behind() -> str:
         epoch = keeper.current.epoch
@@ -87,7 +84,7 @@ def watch_map(health: Health, keeper: MapKeeper) -> None:
 
 
 def failing_workers(workers: Iterable[ListedWorker]) -> str:
-    """Background loops that fail again and again."""
+    """Describe the workers that fail repeatedly, or return ""."""
     broken = [w for w in workers if isinstance(w, Worker) and w.failures >= FAILURES]
     return "; ".join(
         f"the worker {w.name} has failed {w.failures} times in a row: {w.last_error}"
@@ -96,7 +93,7 @@ def failing_workers(workers: Iterable[ListedWorker]) -> str:
 
 
 def save_exit_reason(disk: Disk, clock: Clock, reason: str) -> None:
-    """Leave word why this process ends, if the disk takes it."""
+    """Save why this process exits, if the disk still accepts writes."""
     try:
         disk.write_atomic(ENDED, pack((FORMAT, clock.time_ns(), reason)))
     except DfsError as e:
@@ -104,7 +101,7 @@ def save_exit_reason(disk: Disk, clock: Clock, reason: str) -> None:
 
 
 def read_exit_reason(disk: Disk, clock: Clock) -> str:
-    """Why the last process ended by itself; "" if it did not, or long ago."""
+    """Describe why the previous process exited on a fault; "" if it did not, or long ago."""
     if not disk.exists(ENDED):
         return ""
     file = disk.open(ENDED)

@@ -1,14 +1,12 @@
-"""Worker processes: `dfs.env.Processes` on persistent children, spoken to over pipes.
+"""A pool of child processes that run CPU-heavy jobs; it implements `dfs.env.Processes`.
 
-A child starts when a job needs it; each runs one job at a time, jobs beyond wait their turn.  It
-stays for the next job, and after `REST` seconds without any only one does, as long as no job has
-made it large: Python gives little of its memory back, and the next such job may be hours away.  A
-child that dies fails its job and is replaced.  Cancelling a job kills its child, since Python code
-cannot be stopped otherwise.  Children never outlive this process: they end when their input ends,
-and the kernel kills them when their parent dies.
+Children start on demand, and each runs one job at a time. After `REST` idle seconds only one child
+is kept. A child that has grown large exits after its job, because Python releases little memory. A
+child that dies fails its job. Cancelling a job kills the child, since Python code cannot be stopped
+otherwise. Children exit when their input ends, and the kernel kills them if the parent dies.
 
-What children do must not delay the loop: see `dfs.daemon.cpu_share`, and they run at nice 10.  They
-import from the same `sys.path` whatever the working directory is.
+Children run at nice 10 and with a low CPU share (`cpu_share.py`), so that they do not delay the
+event loop. They use the parent's `sys.path`, whatever the working directory is.
 """
 
 import os
@@ -24,14 +22,14 @@ from dfs.daemon.cpu_share import CpuShare
 from dfs.daemon.job_process import LENGTH
 from dfs.errors import DfsError, InvalidArgument, from_wire
 
-CHECK = 0.5  # seconds between looks at how a job gets on
+CHECK = 0.5  # seconds between checks of a running job's CPU share
 LARGE = 64 << 20  # bytes of memory that a child may keep
 REST = 30.0  # seconds without a job after which only one child is kept: a start takes 0.3 s of work
 _PIECE = 1 << 20  # bytes of a job that are sent at a time
 
 
 class WorkerProcesses:
-    """Up to `count` children; see `dfs.env.Processes`.  Close it before the trio run ends."""
+    """A pool of up to `count` child processes. Close it before the trio run ends."""
 
     def __init__(self, count: int = 2) -> None:
         """Start nothing yet."""
@@ -65,7 +63,7 @@ class WorkerProcesses:
             if child.resident() > LARGE:
                 await self._discard(child)
             else:
-                child.rests_since = trio.current_time()
+                child.idle_since = trio.current_time()
                 self._idle.append(child)
         if not ok:
             raise from_wire(*value)
@@ -82,10 +80,10 @@ class WorkerProcesses:
         return await child.end()
 
     async def tidy(self) -> None:
-        """End children that are not needed any more, but for one, until cancelled."""
+        """Periodically end all idle children but one, until cancelled."""
         while True:
             await trio.sleep(REST / 2)
-            while len(self._idle) > 1 and self._idle[0].rests_since <= trio.current_time() - REST:
+            while len(self._idle) > 1 and self._idle[0].idle_since <= trio.current_time() - REST:
                 await self._discard(self._idle.pop(0))
 
     async def close(self) -> None:
@@ -126,7 +124,7 @@ class _Child:
             env={**os.environ, "PYTHONPATH": path},
             start_new_session=True,
         )
-        self.rests_since = 0.0
+        self.idle_since = 0.0
         self._share = CpuShare(self._process.pid)
         stdin, stdout = self._process.stdin, self._process.stdout
         if stdin is None or stdout is None:
@@ -157,7 +155,7 @@ class _Child:
         return await self._read(length)
 
     async def _wait(self) -> None:
-        """Wait for a part of the answer, and see that the child gets on."""
+        """Wait for more of the answer, and keep the child from starving meanwhile."""
         answered = False
         while not answered:
             with trio.move_on_after(CHECK):
@@ -179,7 +177,7 @@ class _Child:
         """Kill the process and reap it; returns its status (negative: the signal)."""
         with trio.CancelScope(shield=True):
             self._process.kill()
-            # The threads that all share may hang in look-ups of host names while DNS is down.
+            # The shared thread pool may be blocked in host name lookups while DNS is down.
             own = trio.CapacityLimiter(1)
             status = await trio.to_thread.run_sync(self._process.wait, limiter=own)
             await self._stdin.aclose()

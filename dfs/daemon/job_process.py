@@ -1,8 +1,8 @@
-"""The child of `dfs.daemon.job_pool`: runs one job after the other until its standard input ends.
+"""The child process of `dfs.daemon.job_pool`, which runs jobs until its standard input ends.
 
-Both directions carry frames: length u32 (little endian) | MessagePack.  A job is (function, args),
-an answer (True, result) or (False, (code, message, details)).  Anything that a job prints goes to
-standard error, so that it cannot break the frames.
+A frame in either direction is a little-endian u32 length followed by MessagePack. A job is
+(function, args). An answer is (True, result) or (False, (code, message, details)). Anything that a
+job prints goes to standard error, so that it cannot corrupt the frames.
 """
 
 import contextlib
@@ -48,14 +48,14 @@ def serve(jobs: BinaryIO, answers: BinaryIO) -> None:
 
 
 def _answer(job: list[bytes]) -> tuple[bool, Any]:
-    """Do the job that is in the list, and taken out of it so that its bytes are held once only."""
+    """Run the job, which is popped from the list so that its bytes are freed after decoding."""
     try:
         function, args = unpack(job.pop())
         result = _call(function, args)
         pack(result)  # a result that cannot be sent is the job's error
     except Exception as e:
         if not all(isinstance(leaf, DfsError) for leaf in leaves(e)):
-            traceback.print_exc()  # of an error that nobody foresaw the answer tells too little
+            traceback.print_exc()  # the answer alone does not explain an unexpected error
         return False, to_wire(e)
     return True, result
 

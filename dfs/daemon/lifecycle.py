@@ -1,8 +1,8 @@
-"""What every daemon of a node does around its service: arguments, checks, map, logs, signals.
+"""The life cycle that both daemons share, around the service of their role.
 
-`main` is the whole life of a process: read the marker, take the lock, load the newest map, bind the
-environment to the kernel, run the service until SIGTERM or SIGINT, and leave with status 0, or with
-status 1 and one line that says what is wrong and what to do.
+`main` reads the data directory's marker, takes its lock, loads the newest cluster map, builds the
+`Env`, and runs the service until SIGTERM or SIGINT. On an error it prints the cause and the next
+step in one line, and exits with status 1.
 """
 
 import argparse
@@ -59,12 +59,12 @@ from dfs.system.usertext import trim_environment
 
 log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
 
-NOTIFY_INTERVAL = 5.0  # seconds between looks at what `systemctl status` shows
-FORK = "fork"  # in the data directory: what was said when two maps of one epoch were met
+NOTIFY_INTERVAL = 5.0  # seconds between status updates to systemd
+FORK = "fork"  # in the data directory: the message about a forked cluster map
 
 
 class DaemonService(Protocol):
-    """A node of one role, as `dfs.metadata.node` and `dfs.chunkserver.service` implement it."""
+    """The service of one role: a metadata node or a chunkserver."""
 
     async def run(
         self, address: str, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
@@ -75,7 +75,7 @@ class DaemonService(Protocol):
     metrics_address: str  # HOST:PORT of our metrics, for `node.status`; set once they are served
 
     def measure(self, page: MetricsPage) -> None:
-        """Write the numbers of now into a page of metrics."""
+        """Add the current values to a page of metrics."""
         ...
 
     health: Health
@@ -85,7 +85,7 @@ MakeService = Callable[[Env, int, MapKeeper], DaemonService]
 
 
 class RestartRequired(DfsError):
-    """What this daemon has begun with is not so any more: its address, or its credential."""
+    """The daemon must restart: its address or credential changed, or the cluster was recovered."""
 
 
 def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoReturn:
@@ -104,7 +104,7 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
     try:
         _run(role, make, args)
     except BaseException as e:
-        if is_interrupt(e):  # before it could stop in order
+        if is_interrupt(e):  # it came before the signal handler was installed
             raise
         if any(isinstance(leaf, RestartRequired) for leaf in leaves(e)):
             log.info(
@@ -135,7 +135,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         _raise_file_limit()
         tune_allocator()
         timeslice.set_timeslice(timeslice.SHORT)
-        service = _Service(
+        service = _Daemon(
             role,
             make,
             marker.number,
@@ -158,8 +158,8 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Service:
-    """What to run, and where it is to listen."""
+class _Daemon:
+    """The configuration of one daemon process, and the tasks that run around its service."""
 
     role: str
     make: MakeService
@@ -167,7 +167,7 @@ class _Service:
     address: str
     insecure: bool
     metrics: tuple[str, int] | None
-    known_as: str  # the map's address for it, which may be another one
+    known_as: str  # the address in the map, which may differ from `address`
     trust: LocalTrust
     credential: Credential | None
     audit: AuditLog | None
@@ -202,13 +202,13 @@ class _Service:
             env = Env(clock, disk, endpoint, processes, random)
             service = self.make(env, self.number, keeper)
             async with trio.open_nursery() as outer:
-                # Signals first and the endpoint before what uses it: it ends last, so that a node
-                # that stops can still say good-bye, in whatever state of its start it is.
+                # The endpoint starts before its users and ends after them, so that a daemon that
+                # stops at any point can still announce its departure.
                 scope = trio.CancelScope()
                 await outer.start(_cancel_on_signal, scope)
-                self._introduce(cluster)
+                self._log_identity(cluster)
                 await outer.start(endpoint.run)
-                outer.start_soon(_review, keeper, endpoint)
+                outer.start_soon(_recheck_certificates, keeper, endpoint)
                 outer.start_soon(users.run, endpoint.connected, endpoint.review)
                 outer.start_soon(processes.tidy)
                 with scope:
@@ -216,8 +216,8 @@ class _Service:
                 outer.cancel_scope.cancel()
         log.info("stopped")
 
-    async def _follow(self, keeper: MapKeeper) -> None:
-        """Raise `ConfigError` once the map says that this node is no member any more; `RestartRequired`."""
+    async def _watch_map(self, keeper: MapKeeper) -> None:
+        """Watch the map; raise `ConfigError` if this node is removed, or `RestartRequired`."""
         node_id = keeper().node(self.number).node_id
         era = era_of(keeper().epoch)
         while True:
@@ -229,8 +229,8 @@ class _Service:
             self._check_address(keeper.current)
             await keeper.wait_for(keeper.current.epoch + 1)
 
-    async def _follow_files(self, data: Path) -> None:
-        """Raise `RestartRequired` once the credential or its use changes, or a recovery is ordered."""
+    async def _watch_files(self, data: Path) -> None:
+        """Raise `RestartRequired` when the credential changes or a recovery is ordered."""
         before = _signature(data)
         while True:
             await trio.sleep(1)
@@ -248,12 +248,12 @@ class _Service:
             )
 
     async def _look_for_address(self, keeper: MapKeeper) -> None:
-        """Raise `RestartRequired` if this node got another address while it was down: the others know."""
+        """Raise `RestartRequired` if this node's address changed while it was down."""
         with contextlib.suppress(Busy):  # there is no newer map
             await keeper.catch_up(keeper.current.epoch + 1)
         self._check_address(keeper.current)
 
-    def _introduce(self, cluster: ClusterMap) -> None:
+    def _log_identity(self, cluster: ClusterMap) -> None:
         log.info(
             "node %s (%s) of cluster %s, map epoch %d",
             cluster.node(self.number).name,
@@ -269,7 +269,7 @@ class _Service:
         service.health.exit_reason = read_exit_reason(disk, env.clock)
         serving = False
         async with trio.open_nursery() as nursery:
-            if self.metrics is not None:  # first, so that it can tell what a start is waiting for
+            if self.metrics is not None:  # start it first, so that it reports a slow start-up
 
                 def measure(page: MetricsPage) -> None:
                     _measure(service if serving else None, env, disk, page)
@@ -277,11 +277,11 @@ class _Service:
                 server = MetricsServer(measure, lambda: str(service.health))
                 service.metrics_address = await nursery.start(server.run, *self.metrics)
                 log.info("metrics at http://%s/metrics", server.address)
-            nursery.start_soon(_tell, service)
+            nursery.start_soon(_notify_systemd, service)
             nursery.start_soon(keeper.poll)
             nursery.start_soon(trim_heap_periodically)
-            nursery.start_soon(self._follow, keeper)
-            nursery.start_soon(self._follow_files, Path(disk.path()))
+            nursery.start_soon(self._watch_map, keeper)
+            nursery.start_soon(self._watch_files, Path(disk.path()))
             try:
                 bound = await nursery.start(service.run, self.address)
             except BaseException as e:
@@ -295,8 +295,8 @@ class _Service:
             notify(READY)
 
 
-async def _tell(service: DaemonService) -> None:
-    """Tell systemd how the daemon is, and that this loop lives, until cancelled."""
+async def _notify_systemd(service: DaemonService) -> None:
+    """Send the daemon's health and watchdog signals to systemd, until cancelled."""
     if SOCKET not in os.environ:
         return
     said = None
@@ -309,8 +309,8 @@ async def _tell(service: DaemonService) -> None:
         await trio.sleep(pause)
 
 
-async def _review(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:
-    """Refuse nodes once they are removed; until cancelled."""
+async def _recheck_certificates(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:
+    """Recheck all certificates after each map change, so that removed nodes are refused."""
     while True:
         await keeper.wait_for(keeper.current.epoch + 1)
         endpoint.review()
@@ -340,11 +340,10 @@ async def _cancel_on_signal(
 
 
 def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> ClusterMap:
-    """The newest map of the daemon's own copy (`map` in its directory) and the file it was given.
+    """Load the newest of the daemon's own map, the `seed` file and a map from a forced recovery.
 
-    A map left by `dfs cluster recover` counts as well.
-    Keeps the result as its own copy.  Raises `ConfigError` when there is none, when it is another
-    cluster's, when the two contradict each other, or when this node is not in it.
+    The result is saved as the daemon's own map. Raises `ConfigError` if there is no map, if one
+    belongs to another cluster, if two contradict each other, or if this node is not a member.
     """
     data = Path(disk.path())
     own = data / "map"
@@ -383,7 +382,7 @@ def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> Clus
 
 
 def read_fork_alarm(disk: Disk) -> str:
-    """What a former run noted about a fork of the map; "" if it met none."""
+    """The message that an earlier run saved about a forked map, or ""."""
     if not disk.exists(FORK):
         return ""
     file = disk.open(FORK)
@@ -405,7 +404,7 @@ def check_not_removed(cluster: ClusterMap, node_id: bytes) -> None:
 
 
 def find_credential(data: Path) -> Credential | None:
-    """What a daemon shows to other machines; its worker processes then do the same."""
+    """Load the daemon's credential, and export its path for the job processes."""
     credential = Credential.beside(data / MARKER)
     if credential is not None and credential.path is not None:
         os.environ[CREDENTIAL] = str(credential.path.absolute())
@@ -418,7 +417,7 @@ def _signature(data: Path) -> tuple[int, bool]:
 
 
 def check_address(address: str, *, insecure: bool) -> None:
-    """Refuse to listen where strangers can connect, unless there are credentials to ask for."""
+    """Refuse an address that other machines can reach, unless `insecure` allows it."""
     if not is_address(address):
         raise ConfigError(
             f"{address!r} is not a valid address: write tcp://HOST:PORT or unix:///PATH"
@@ -441,12 +440,12 @@ def choose_trust(args: argparse.Namespace, credential: Credential | None = None)
     if users is None:
         open_to_all = args.insecure_listen_any and (credential is None or credential.lenient)
         users = os.environ.get(VARIABLE) or (EVERYBODY if open_to_all else "")
-    owner = args.data.stat().st_uid  # who may change the data as it is
+    owner = args.data.stat().st_uid  # this user can change the data anyway
     os.environ[VARIABLE] = f"{users},{owner}"
     return LocalTrust.of_environment()
 
 
 def _raise_file_limit() -> None:
-    """Use as many open files as the system lets us: segments, tables and connections need them."""
+    """Raise the limit of open files to the maximum, for segments, tables and connections."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

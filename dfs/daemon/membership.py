@@ -1,7 +1,4 @@
-"""`DaemonMembership`: a daemon's part in the gossip.  It is seen, and fetches newer maps it hears of.
-
-Only with a `MapKeeper`: a map that never changes needs no news.
-"""
+"""Connects a daemon's gossip to its `MapKeeper`, so that newer cluster maps spread quickly."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -17,7 +14,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 
 class DaemonMembership(ABC):
-    """Connects `GossipDriver` with the map keeper; subclasses say whose changes of status matter."""
+    """Runs gossip and fetches the maps that it announces; subclasses handle status changes."""
 
     def __init__(
         self,
@@ -41,7 +38,7 @@ class DaemonMembership(ABC):
         self.gossip.subscribe(self._status)
 
     async def run(self) -> None:
-        """Take part until cancelled; raises `DuplicateNodeError` when another process has our identity."""
+        """Run until cancelled; raises `DuplicateNodeError` as `GossipDriver.run` does."""
         unsubscribe = self._keeper.subscribe(self._switched)
         try:
             async with trio.open_nursery() as nursery:
@@ -67,12 +64,12 @@ class DaemonMembership(ABC):
             self._news.set()
 
     async def _follow(self) -> None:
-        """Get each newer map from whoever showed it; who does not have it is asked no more."""
+        """Fetch each newer map, first from the member that announced it."""
         while True:
             await self._news.wait()
             self._news = trio.Event()
             address, epoch = self._source
             try:
                 await self._keeper.catch_up(epoch, [address])
-            except DfsError as e:  # heard again within a second or so, as long as it is newer
+            except DfsError as e:  # gossip announces the map again within about a second
                 self.last_error = str(e)

@@ -1,11 +1,8 @@
-"""What every background loop of a daemon is: a `Worker` that can be listed, woken and paused.
+"""Background loops that an operator can list, run and pause with `dfs node workers`.
 
-A worker has a name, a state, a line of progress, its rate and its last error, and does everything
-in `run_once`, so that tests, the simulator and an operator run one round when they want it.  A
-round that fails is told in the status and tried again later; only an error that is none of ours
-ends the node.  Loops of another shape are listed through `ObservedLoop`.
-
-`handlers` serves the list: `dfs node workers`.
+A `Worker` does all its work in `run_once`, so tests, the simulator and operators can trigger a
+single run, which is called a *round*. A round that raises `DfsError` is shown in the status and
+retried later; any other exception ends the daemon. `ObservedLoop` lists loops of other shapes.
 """
 
 import logging
@@ -43,7 +40,7 @@ steerable (whether it can be run, paused and resumed)."""
 
 
 class ListedWorker(Protocol):
-    """Anything `dfs node workers` can show."""
+    """A background activity that `dfs node workers` can show."""
 
     @property
     def name(self) -> str:
@@ -56,10 +53,10 @@ class ListedWorker(Protocol):
 
 
 class Worker(ABC):
-    """A background loop: `run_once` every `interval` seconds, give or take a quarter.
+    """A background loop that calls `run_once` every `interval` seconds, with 25 % jitter.
 
-    A subclass calls `did` as it gets on (or only returns the count), and `rest` between steps: that
-    is where a pause takes effect and the loop leaves the machine to others.
+    A subclass reports progress with `did` or through its return value, and calls `rest` between
+    steps. Throttling and pausing take effect in `rest`.
     """
 
     name = "worker"
@@ -82,7 +79,7 @@ class Worker(ABC):
         self.progress = ""
         self.fraction: float | None = None
         self.rounds = 0
-        self.failures = 0  # the last so many rounds failed, and not for want of others
+        self.failures = 0  # consecutive failed rounds, not counting `REMOTE_ERRORS`
 
     @abstractmethod
     async def run_once(self) -> int:
@@ -92,7 +89,7 @@ class Worker(ABC):
 
     @property
     def last_error(self) -> str:
-        """The last thing that went wrong; setting it notes when.  "" forgets it."""
+        """The most recent error. Setting it records the time, and "" clears it."""
         return self._error
 
     @last_error.setter
@@ -105,10 +102,9 @@ class Worker(ABC):
         self.meter.add(self._env.clock.monotonic(), items, size)
 
     async def rest(self, *, size: int = 0, queue: int = 0, backlog: float = 0) -> None:
-        """After a step that moved `size` bytes: leave the machine to others for a while.
+        """Throttle after a step that moved `size` bytes, and wait while the worker is paused.
 
-        `queue` (items) and `backlog` (bytes) are what is still to do: the more, the shorter.  While
-        the worker is paused, this does not return.
+        `queue` (items) and `backlog` (bytes) are the remaining work; more work shortens the delay.
         """
         now = self._env.clock.monotonic()
         took = 0.0 if self._step_at is None else now - self._step_at
@@ -155,7 +151,7 @@ class Worker(ABC):
             pause = self._interval
 
     async def round(self) -> None:
-        """One round with its accounting; errors of ours end up in `last_error`."""
+        """Run one round and update the status; a `DfsError` is stored in `last_error`."""
         self._due = None
         self._state = RUNNING
         self._step_at = self._env.clock.monotonic()
@@ -170,9 +166,9 @@ class Worker(ABC):
         else:
             self._state = WAITING
             self.failures = 0
-            told = self.meter.items - before
-            if done > told:
-                self.did(done - told)
+            counted = self.meter.items - before
+            if done > counted:
+                self.did(done - counted)
         finally:
             self._step_at = None
             self.fraction = None
@@ -204,10 +200,9 @@ class Worker(ABC):
 
 
 class ObservedLoop:
-    """A loop that is no `Worker`, listed by what it says about itself.
+    """Lists a loop that is not a `Worker`, from the status that the loop reports.
 
-    `look` returns any of the fields of `STATUS`, in particular `items` and `bytes` done so far, of
-    which the rates are made by comparing looks.
+    `look` returns any fields of `STATUS`. Rates are computed from successive `items` and `bytes`.
     """
 
     def __init__(self, name: str, clock: Clock, look: Callable[[], dict[str, Any]]) -> None:

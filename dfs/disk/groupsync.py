@@ -1,12 +1,11 @@
-"""Group commit: one fdatasync for everybody who waits.
+"""Group commit: one fdatasync serves all waiting callers (DeWitt et al., SIGMOD 1984).
 
-The first caller leads: it runs the sync.  Whoever calls while a sync runs cannot know whether its
-writes came before the kernel looked, so it waits for the next one, which the first of them leads
-for all.  There is no task of its own and no timer: a lone caller never waits for company, and under
-load the batch is whatever arrived during one sync (DeWitt et al., SIGMOD 1984).
+The first caller runs the sync. The running sync may not cover the writes of later callers, so they
+wait, and the first of them runs the next sync for all. There is no task and no timer: a single
+caller never waits, and under load a batch is whatever arrived during one sync.
 
-A failed sync fails everybody who waits, and every later call: after an fsync error the kernel no
-longer knows what reached the disk, see `dfs.disk.real`.
+A failed sync fails all waiters and all later calls, because the kernel no longer knows what reached
+the disk (see `dfs.disk.real`).
 """
 
 from collections.abc import Callable
@@ -18,13 +17,13 @@ import trio
 from dfs.env import Disk
 from dfs.errors import DfsError, StoreFailed
 
-# Bytes beyond which a sync is never done inline: however quick the medium is with small ones, the
-# loop would stand still for milliseconds.  Nor does its time say anything about small ones.
+# A sync of more bytes than this never runs inline, because it would block the event loop for
+# milliseconds. Its duration is also not used to predict small syncs.
 BULK = 128 << 10
 
 
 class Syncable(Protocol):
-    """What can be synced: a `dfs.env.DiskFile`, or several of them behind one method."""
+    """A `dfs.env.DiskFile`, or an object that syncs several files with one call."""
 
     def fdatasync(self) -> None:
         """Make all writes so far survive power loss."""
@@ -32,10 +31,10 @@ class Syncable(Protocol):
 
 
 class GroupSync:
-    """Syncs one file (or what a function returns at the start of each sync) for many callers.
+    """Syncs one file for many concurrent callers.
 
-    With a function: whoever moves on to another file sees to it that the earlier file is synced,
-    because callers that wrote to it may still wait.
+    `file` can be a function, which is called at the start of each sync. Code that switches to a new
+    file must then sync the old one itself, because callers that wrote to it may still be waiting.
     """
 
     __slots__ = (
@@ -46,7 +45,7 @@ class GroupSync:
         self,
         disk: Disk,
         file: Syncable | Callable[[], Syncable],
-        unsynced: Callable[[], int] = lambda: 0,
+        unsynced: Callable[[], int] | None = None,
     ) -> None:
         """Sync `file` through `disk.sync`; `unsynced` tells how many bytes that would cover now."""
         self._unsynced = unsynced
@@ -61,12 +60,11 @@ class GroupSync:
     async def sync(self, *, turn: bool = True) -> None:
         """Return when everything written before the call is durable; raises `StoreFailed`.
 
-        `turn`: see `dfs.env.Disk.sync`.
-        Only waiting for another's sync can be cancelled; a cancelled caller knows nothing about
-        its writes.
+        `turn` is as for `dfs.env.Disk.sync`. Only the wait for another caller's sync can be
+        cancelled, and the durability of the cancelled caller's writes is then unknown.
         """
         if self.failed is not None:
-            raise self._again()
+            raise self._earlier_failure()
         self._calls += 1
         if self._running:
             task = trio.lowlevel.current_task()
@@ -85,7 +83,7 @@ class GroupSync:
         try:
             file = self._file() if callable(self._file) else self._file
             self._syncs += 1
-            if self._unsynced() > BULK:
+            if self._unsynced is not None and self._unsynced() > BULK:
                 await self._disk.run(file.fdatasync)
             else:
                 await self._disk.sync(file.fdatasync, turn=turn)
@@ -93,7 +91,7 @@ class GroupSync:
             self._fail(e, followers)
             if isinstance(e, DfsError) or not isinstance(e, Exception):
                 raise
-            raise self._again() from e
+            raise self._earlier_failure() from e
         for follower in followers:
             trio.lowlevel.reschedule(follower, outcome.Value(False))
         if self._waiting:
@@ -107,13 +105,13 @@ class GroupSync:
         text = f"{error}" if isinstance(error, DfsError) else f"{type(error).__name__}: {error}"
         self.failed = StoreFailed(text)
         self._running = False
-        everybody = [*followers, *self._waiting]
+        waiters = [*followers, *self._waiting]
         self._waiting = {}
-        for task in everybody:
-            trio.lowlevel.reschedule(task, outcome.Error(self._again()))
+        for task in waiters:
+            trio.lowlevel.reschedule(task, outcome.Error(self._earlier_failure()))
 
-    def _again(self) -> StoreFailed:
-        # an instance of its own for each: a shared exception would collect everybody's tracebacks
+    def _earlier_failure(self) -> StoreFailed:
+        # Each caller gets a new instance, because a shared one would accumulate all tracebacks.
         return StoreFailed(f"an earlier sync failed: {self.failed}")
 
     def statistics(self) -> dict[str, int]:

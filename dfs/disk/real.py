@@ -1,13 +1,11 @@
-"""The real disk: `dfs.env.Disk` on a directory of the kernel's file system.
+"""The production implementation of `dfs.env.Disk`, on a directory of a local file system.
 
-Errors are translated once, here: ENOSPC and EDQUOT become `DiskFull` (and an append is cut back to
-where it began), ENOENT becomes `NotFound`, running out of descriptors becomes `Busy`; everything
-else, above all EIO and any error of fsync, becomes `StoreFailed`.  After a failed fsync the kernel
-marks the pages clean although they never reached the disk (Rebello et al., "Can Applications
-Recover from fsync Failures?", ATC 2020), so a second fsync proves nothing: callers stop.
+ENOSPC and EDQUOT become `DiskFull`, ENOENT becomes `NotFound`, and a lack of descriptors becomes
+`Busy`. All other errors, and every error of fsync, become `StoreFailed`. Callers must then stop:
+after a failed fsync the kernel marks the unwritten pages clean, so a second fsync proves nothing
+(Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
 
-Names are relative to the root, with `/` between parts.  `mkdir` makes the new directory durable at
-once; creations, renames and removals of files are durable after `sync_dir`.
+`mkdir` is durable on return. Creating, renaming or removing a file is durable after `sync_dir`.
 """
 
 import contextlib
@@ -35,17 +33,17 @@ KEEP_SIZE, PUNCH_HOLE = 1, 2  # <linux/falloc.h>
 _UNTRIED, _NONE = -2, -1
 RWF_DONTCACHE = 0x80  # <linux/fs.h>
 ZEROS = bytes(1 << 16)
-SYNCS = 8  # the last ones, whose median tells whether the medium is quick
+SYNCS = 8  # the median of this many recent syncs decides whether the device is fast
 _ALL_SLOW = (1 << SYNCS) - 1
 QUICK_SYNC = 0.001  # seconds
-STALL = 0.02  # seconds of a single sync after which the medium has to prove itself again
+STALL = 0.02  # seconds; one sync this slow moves the following syncs to a thread
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 def translate(error: OSError, doing: str) -> DfsError:
-    """Our error for the kernel's, with what was being done (a path, a size) in its text."""
+    """Convert an `OSError` to a `DfsError` whose message starts with `doing`."""
     text = f"{doing}: {error.strerror or error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(f"{text}; delete data or add capacity")
@@ -96,10 +94,9 @@ class RealFile:
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
         """See `DiskFile.append`.
 
-        What is not to be cached is on its way to the medium at once and its pages are used again
-        for the next of it (RWF_DONTCACHE, Linux 6.14), where the file system can do that: a stream
-        then neither drives out what others read nor touches ever new memory, which is dear on
-        virtual machines, and a later sync finds little left to do.
+        Uncached data is written with RWF_DONTCACHE (Linux 6.14) where supported. A stream then
+        evicts no other data, avoids touching new memory (which is slow on virtual machines), and
+        leaves little for the next sync.
         """
         fd = self._fd
         start = os.lseek(fd, 0, os.SEEK_END)
@@ -117,23 +114,20 @@ class RealFile:
                 done += os.pwritev(fd, _rest(buffers, done), start + done, flags)
         except OSError as e:
             if e.errno in (errno.ENOSPC, errno.EDQUOT):
-                with contextlib.suppress(OSError):  # the first error is the one to tell
+                with contextlib.suppress(OSError):  # report the original error
                     os.ftruncate(fd, start)
             self._fail(e, f"append {total} bytes to")
         return start
 
     def append_pages(self, pages: memoryview) -> int:
-        """See `DiskFile.append_pages`; O_DIRECT where the file system has it.
-
-        That is a quarter of the processor time of a copy into the kernel's cache.
-        """
+        """See `DiskFile.append_pages`; O_DIRECT, where supported, saves 75 % of the CPU time."""
         end = os.lseek(self._fd, 0, os.SEEK_END)
         start = -(-end // PAGE) * PAGE
         try:
             self._write_all_pages(pages, start)
         except OSError as e:
             if e.errno in (errno.ENOSPC, errno.EDQUOT):
-                with contextlib.suppress(OSError):  # the first error is the one to tell
+                with contextlib.suppress(OSError):  # report the original error
                     os.ftruncate(self._fd, end)
             self._fail(e, f"append {len(pages)} bytes to")
         return start
@@ -148,8 +142,8 @@ class RealFile:
     def write_again(self, data: Buffer, offset: int) -> None:
         """See `DiskFile.write_again`; O_DIRECT where the file system has it.
 
-        Through the cache it would not do: ext4 knows the blocks of pages that it failed to write,
-        takes them for written from then on, and shows zeros there after a restart.
+        A cached write is not enough: ext4 considers the blocks of a failed write to be written, and
+        shows zeros there after a restart.
         """
         size, end = self.size(), offset + len(data)
         first, last = offset // PAGE * PAGE, -(-end // PAGE) * PAGE
@@ -186,7 +180,7 @@ class RealFile:
             except OSError as e:
                 if e.errno != errno.EINVAL:
                     raise
-                os.close(self._direct)  # the medium wants more than a page's alignment
+                os.close(self._direct)  # the device needs a larger alignment
                 self._direct = _NONE
         return os.pwrite(self._fd, pages, at)
 
@@ -250,7 +244,7 @@ class RealFile:
                 self._direct = _NONE
 
     def __del__(self) -> None:
-        """Give the descriptor back when nobody did."""
+        """Close the descriptor if the owner did not."""
         self.close()
 
 
@@ -269,7 +263,7 @@ def _rest(buffers: Sequence[Buffer], done: int) -> list[memoryview]:
 
 
 class RealDisk:
-    """A data directory; see `dfs.env.Disk`.  `run` uses a small pool of threads of its own."""
+    """A data directory that implements `dfs.env.Disk`, with its own small thread pool."""
 
     def __init__(self, root: Path, *, threads: int = 3) -> None:
         """Use `root`, which is made if absent; threads start when `run` is first called."""
@@ -277,9 +271,9 @@ class RealDisk:
         self._pool = ThreadPool(threads, name="disk")
         self._lock = -1
         self._slow = _ALL_SLOW  # a bit for each of the last syncs that was not quick
-        self._unproven = SYNCS  # syncs that have yet to show what the medium is
+        self._unproven = SYNCS  # syncs to measure before they may run inline
         self._syncs = 0
-        self._sync_seconds = 0.0  # two threads may add at once and lose one: for people only
+        self._sync_seconds = 0.0  # racing threads may lose an update; used only for metrics
         self._quick = False
         weakref.finalize(self, self._pool.close)
         if not os.path.isdir(self._root):
@@ -419,11 +413,10 @@ class RealDisk:
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
         """See `Disk.sync`.
 
-        Handing a sync to a thread and its end back costs about 150 us of processor time and two
-        wake-ups, as much as a quick medium needs to do it.  So it runs inline as long as most of
-        the last syncs were quick, after every other task had its turn (what they queued is then
-        on its way to other nodes, which work meanwhile) unless the caller saw to that.  One that
-        stalls moves them to a thread until most are quick again.
+        The round trip to a thread costs about 150 us of CPU time and two wake-ups, as much as a
+        sync on a fast device. The sync therefore runs inline while most recent syncs were fast.
+        Other tasks run first, so that their messages are sent and other nodes work in parallel. One
+        stalled sync moves syncs back to a thread until most are fast again.
         """
         if self._quick:
             if turn:
@@ -469,10 +462,10 @@ _named: weakref.WeakValueDictionary[str, Disk] = weakref.WeakValueDictionary()
 
 
 def register(path: str, disk: Disk) -> None:
-    """Let `disk_at(path)` find a disk that is no directory; the simulator's disks do this."""
+    """Register a simulated disk, which has no directory, so that `disk_at(path)` finds it."""
     _named[path] = disk
 
 
 def disk_at(path: str) -> Disk:
-    """The disk whose `path()` is `path`: how a worker process gets at its caller's directory."""
+    """The disk whose `path()` is `path`; a job process opens its daemon's directory with this."""
     return _named.get(path) or RealDisk(Path(path), threads=0)

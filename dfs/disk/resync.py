@@ -1,14 +1,12 @@
-"""Making sure that what a start found is on the medium, before anybody relies on it.
+"""Makes the data that a process finds at start-up durable before the process relies on it.
 
-What a process reads after a start may be in the kernel's cache only.  Usually the next sync writes
-it; but where an earlier sync *failed*, the pages are clean, no sync of a later process writes them
-or says so, and a power loss shows what was there before (Rebello et al., "Can Applications Recover
-from fsync Failures?", ATC 2020).  So whatever nothing proves to be durable is written once more, to
-where it stands, by the process that relies on it; then a sync that succeeds is a proof.
+The data may exist only in the page cache. If an earlier sync *failed*, its pages are marked clean,
+so no later sync writes them or reports an error, and a power loss reverts them (Rebello et al.,
+"Can Applications Recover from fsync Failures?", ATC 2020). Data that is not known to be durable is
+therefore rewritten in place and then synced.
 
-Logs say up to where they were synced when each record was written, by the process that had written
-the rest, so little is left to write: the last batch or so.  `metadata/store/README.md` says why it
-is done this way and not another.
+Each log record states how far the log was synced, so only about the last batch needs this.
+`metadata/store/README.md` discusses the alternatives.
 """
 
 from collections.abc import Iterator
@@ -21,9 +19,9 @@ _ZEROS = bytes(PAGE)
 
 
 def resync(file: DiskFile, offset: int, data: Buffer) -> None:
-    """Make durable what was read from a file at `offset`; blocking.
+    """Rewrite and sync `data`, which was read from the file at `offset`; this blocks.
 
-    Raises `StoreFailed` when it cannot be, `DiskFull` on file systems that write to new places.
+    Raises `StoreFailed`, or `DiskFull` on a copy-on-write file system.
     """
     if data:
         file.write_again(data, offset)
@@ -31,10 +29,10 @@ def resync(file: DiskFile, offset: int, data: Buffer) -> None:
 
 
 def resync_range(file: DiskFile, start: int, end: int) -> None:
-    """The same for all between two offsets of a file that only grows; read it afterwards.
+    """Rewrite and sync a range of an append-only file. Read the range only afterwards.
 
-    Empty pages are left alone: where they are missing they read as zeros too, and holes stay holes.
-    But the last one is written, so that the file is as long as it was.
+    All-zero pages are skipped, because a lost page reads as zeros too and holes should stay holes.
+    The last page is always written, which preserves the file's length.
     """
     for at in range(start // PAGE * PAGE, end, PIECE):
         data = file.pread(min(PIECE, end - at), at)
@@ -44,7 +42,7 @@ def resync_range(file: DiskFile, start: int, end: int) -> None:
 
 
 def _filled(data: bytes, *, whole: bool) -> Iterator[tuple[int, int]]:
-    """(start, end) of the stretches of pages that are not all zeros; `whole`: there is more."""
+    """Yield (start, end) of each run of non-zero pages; `whole` means that more data follows."""
     start = -1
     for at in range(0, len(data), PAGE):
         last = at + PAGE >= len(data) and not whole

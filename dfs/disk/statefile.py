@@ -1,4 +1,4 @@
-"""Small state files in a data directory: the `dfs.base.codec` tuple (format, value), replaced whole."""
+"""Small state files in a data directory; each is a codec tuple (format, value), replaced whole."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar

@@ -1,4 +1,4 @@
-"""What comes out of `dfs.gossip.swim.Swim`: effects, and members as they are known."""
+"""The outputs of `dfs.gossip.swim.Swim`: effects for its driver, and snapshots of members."""
 
 from typing import NamedTuple
 
@@ -7,7 +7,7 @@ from dfs.gossip.messages import ALIVE, STATUSES, Message, Vitals, key_number, ke
 
 
 class LocalVitals(NamedTuple):
-    """What a member tells about itself."""
+    """The values that the driver supplies for this member's `Vitals`."""
 
     epoch: int
     digest: bytes  # 32 bytes, of the cluster map
@@ -17,7 +17,7 @@ class LocalVitals(NamedTuple):
 
 
 class MemberSnapshot(NamedTuple):
-    """One member as it is known here at one moment."""
+    """The locally known state of one member at one moment."""
 
     key: int
     number: int
@@ -47,7 +47,7 @@ class MemberChanged(NamedTuple):
 
 
 class OtherMapSeen(NamedTuple):
-    """Effect: a member has a newer map than we, or another one of the same epoch."""
+    """Effect: a member has a newer map, or a different map with the same epoch."""
 
     address: str
     epoch: int
@@ -64,7 +64,7 @@ Effect = SendGossip | MemberChanged | OtherMapSeen | DuplicateNodeSeen
 
 
 def status_of(member: Member) -> str:
-    """How a member is, in a word; see `MemberSnapshot.status`."""
+    """A member's status as a word; see `MemberSnapshot.status`."""
     claim = member.claim
     return "unknown" if claim.boot == 0 and claim.status == ALIVE else STATUSES[claim.status]
 

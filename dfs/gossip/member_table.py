@@ -1,11 +1,10 @@
-"""`MemberTable`: all members as one of them knows them; which of two claims wins; whom to speak to next.
+"""One member's table of all other members, with the choice of probe targets.
 
-Members that are alive or suspect are *peers*: they are probed in turn, each round in a new random
-order, so that every peer is probed once per round (SWIM, section 4.3).  Dead ones are kept, or old
-gossip would bring them back.
+Members that are alive or suspect are *peers*. Each round probes every peer once, in a new random
+order (SWIM, section 4.3). Dead members stay in the table, because old gossip would revive them.
 
-For comparison with another table every member that is not gone adds a hash of its claim to one of
-`BUCKETS` sums: two tables that differ in a few members differ in a few buckets.
+Each peer adds a hash of its claim to one of `BUCKETS` sums. Two tables that differ in a few members
+therefore differ in only a few buckets.
 """
 
 from collections.abc import Iterable
@@ -32,7 +31,7 @@ _NOT_HERE = -1
 
 
 class RandomSource(Protocol):
-    """As much of `random.Random` as is needed."""
+    """The part of `random.Random` that gossip uses."""
 
     def random(self) -> float:
         """Uniform in [0, 1)."""
@@ -40,7 +39,7 @@ class RandomSource(Protocol):
 
 
 class Member:
-    """One other member as it is known here."""
+    """The table's record of one other member."""
 
     __slots__ = ("at", "claim", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
 
@@ -52,7 +51,7 @@ class Member:
         self.vitals: Vitals | None = None
         self.vitals_raw = b""
         self.mapped = False  # the cluster map names it
-        self.mark = 0  # what it adds to its bucket
+        self.mark = 0  # its contribution to its bucket's sum
         self.at = _NOT_HERE  # index in the list of peers, or of the dead
 
 
@@ -66,10 +65,10 @@ def outranks(new: MemberClaim, old: MemberClaim) -> bool:
 
 
 class MemberTable:
-    """See the module's docstring; `me` is not among the members."""
+    """All known members except the local one, indexed for probing and for comparison."""
 
     def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
-        """Alone."""
+        """Start with no other members."""
         self.members: dict[int, Member] = {}
         self.peers: list[Member] = []
         self.dead: list[Member] = []
@@ -84,7 +83,7 @@ class MemberTable:
     # ------------------------------------------------------------------------------- changing
 
     def set_me(self, me: MemberClaim) -> None:
-        """My own claim, for comparison with other tables."""
+        """Set the local member's claim, which is part of the bucket sums."""
         bucket = me.key % BUCKETS
         mark = _mark(me)
         self._sums[bucket] = (self._sums[bucket] - self._my_mark + mark) & _MASK
@@ -146,7 +145,7 @@ class MemberTable:
             _take_out(before, member)
 
     def assume(self, key: int, node_id: bytes, address: str, now: float) -> Member:
-        """The map names this member: until somebody speaks of it, it is assumed to be alive."""
+        """Add a member from the cluster map, which counts as alive until a claim arrives."""
         claim = MemberClaim(key, node_id, address, 0, 0, ALIVE, NOBODY)
         raw = encode(claim)
         return self.set(decode_claim(raw), raw, now)
@@ -154,7 +153,7 @@ class MemberTable:
     # ------------------------------------------------------------------------------- choosing
 
     def next_peer(self) -> Member | None:
-        """Whom to probe now: each peer once per round."""
+        """The next peer to probe; each peer is returned once per round."""
         order = self._order
         for _ in range(2):
             while self._next < len(order):
@@ -190,7 +189,7 @@ class MemberTable:
         return found
 
     def some_dead(self) -> Member | None:
-        """One of the dead, by chance."""
+        """A random dead member."""
         return self.dead[int(self._chance.random() * len(self.dead))] if self.dead else None
 
     # ------------------------------------------------------------------------------ comparing
@@ -221,7 +220,7 @@ def _take_out(items: list[Member], member: Member) -> None:
 
 
 def _mark(claim: MemberClaim) -> int:
-    # Tables agree although one keeps the dead longer than the other.  Who accuses plays no part.
+    # The hash omits dead members and the accuser, on which two tables may legitimately differ.
     if claim.status >= DEAD:
         return 0
     return hash64(b"swim", pack((claim.key, claim.boot, claim.incarnation, claim.status)))

@@ -1,18 +1,15 @@
-"""SWIM's vocabulary: what members claim about each other, and the messages that carry it.
+"""The messages of the SWIM protocol, and the two kinds of update that they carry.
 
-Two kinds of statement travel, each encoded once and passed on as the same bytes:
+- A `MemberClaim` states that a member is alive, suspect, dead or has left. The claim with the
+  higher (boot, incarnation, status) wins. Only the member itself raises its incarnation, to refute
+  a claim, and its boot number, by restarting.
+- `Vitals` are a member's own report of its map, disk and load, ordered by (boot, heartbeat).
 
-- a `MemberClaim` says that a member is alive, suspect, dead or has left.  Claims about one member are
-  ordered by (boot, incarnation, status), the higher one wins; only the member itself raises its
-  incarnation, to refute what is said about it, and its boot, by starting again;
-- `Vitals` are what a member tells about itself: heartbeat counter, cluster map, disk, load.  They
-  are ordered by (boot, heartbeat).
-
-A message is a `dfs.base.codec` tuple (`VERSION` 1):
+Each update is encoded once and forwarded as the same bytes. A message is a `dfs.base.codec` tuple:
 
     (version, kind, claim, vitals, serial, subject, claims, vitals of others)
 
-`claim` and `vitals` are the sender's own, so that whoever is spoken to knows the speaker.
+`claim` and `vitals` are the sender's own, so that the receiver always learns of the sender.
 
     kind      subject                                  meaning
     PING      key of the member that is meant          answer with ACK
@@ -40,7 +37,7 @@ PING, ACK, NACK, PING_REQ, GOSSIP, SYNC, TABLE = range(1, 8)
 KINDS = ("?", "ping", "ack", "nack", "ping_req", "gossip", "sync", "table")
 ALIVE, SUSPECT, DEAD, LEFT = range(4)
 STATUSES = ("alive", "suspect", "dead", "left")
-NOBODY = -1  # accuser of a claim that nobody made in particular
+NOBODY = -1  # the accuser of a claim that is not an accusation
 BUCKETS = 64
 BUCKET_BYTES = 8
 MAX_KEY = 2 << NODE_BITS
@@ -50,7 +47,7 @@ Message = tuple[Any, ...]
 
 
 class MemberClaim(NamedTuple):
-    """That a member, at this boot and incarnation, has this status."""
+    """A statement of a member's status at one boot number and incarnation."""
 
     key: int  # see `member_key`
     node_id: bytes  # 16 bytes
@@ -62,7 +59,7 @@ class MemberClaim(NamedTuple):
 
 
 class Vitals(NamedTuple):
-    """What a member says of itself."""
+    """A member's own report of its cluster map, disk and load."""
 
     key: int
     boot: int
@@ -90,12 +87,12 @@ def key_role(key: int) -> str:
 
 
 def show(key: int) -> str:
-    """A key for people: `metadata 3`."""
+    """Format a key for messages: `metadata 3`."""
     return f"{key_role(key)} {key >> 1}"
 
 
 def encode(value: MemberClaim | Vitals) -> bytes:
-    """The bytes that travel."""
+    """Encode an update for the wire."""
     return codec.pack(value)
 
 

@@ -1,52 +1,52 @@
-"""`Rumours`: statements still to be passed on, least told first and among those the newest.
+"""The queue of updates that a member still has to spread.
 
-A statement is told a bounded number of times by each member; that is enough to reach everybody
-with high probability and lets a quiet cluster be quiet.  Newest first: under a flood, what just
-happened is not behind what everybody knows (memberlist's `TransmitLimitedQueue`).
+Each member sends an update a bounded number of times. That reaches all members with high
+probability, and leaves an idle cluster quiet. The least-sent updates go first, and among them the
+newest, so that news is not stuck behind a flood (as in memberlist's `TransmitLimitedQueue`).
 """
 
 _OVERHEAD = 3  # bytes that a bytes value in a message costs besides its own
 
 
 class Rumours:
-    """At most one statement per member: a newer one replaces what was to be told about it."""
+    """At most one queued update per member; a newer update replaces the older one."""
 
-    __slots__ = ("_told", "_where")
+    __slots__ = ("_by_sends", "_where")
 
     def __init__(self) -> None:
-        """Nothing to tell."""
-        self._told: list[dict[int, bytes]] = [{}]  # by number of times told: member -> statement
-        self._where: dict[int, int] = {}  # member -> index into _told
+        """Start empty."""
+        self._by_sends: list[dict[int, bytes]] = [{}]  # by number of sends: member -> update
+        self._where: dict[int, int] = {}  # member -> index into _by_sends
 
     def __len__(self) -> int:
-        """Members about whom there is something to tell."""
+        """The number of queued updates."""
         return len(self._where)
 
     def add(self, key: int, raw: bytes) -> None:
-        """Tell this about a member, from now on."""
+        """Queue an update about a member."""
         self.discard(key)
-        self._told[0][key] = raw
+        self._by_sends[0][key] = raw
         self._where[key] = 0
 
     def discard(self, key: int) -> None:
-        """Tell nothing about a member."""
+        """Drop the queued update about a member."""
         at = self._where.pop(key, None)
         if at is not None:
-            del self._told[at][key]
+            del self._by_sends[at][key]
 
     def take(self, room: int, limit: int, avoid: int = -1) -> list[bytes]:
-        """Statements for one message of at most `room` bytes; each is told `limit` times at most.
+        """Return up to `room` bytes of updates for one message; each is sent at most `limit` times.
 
-        Nothing about the member `avoid` is taken: that is the one who reads the message.
+        Updates about `avoid`, the message's recipient, are skipped.
         """
-        told, where = self._told, self._where
+        by_sends, where = self._by_sends, self._where
         if not where:
             return []
-        while len(told) < limit:
-            told.append({})
+        while len(by_sends) < limit:
+            by_sends.append({})
         moves: list[tuple[int, int]] = []
         taken: list[bytes] = []
-        for at, rumours in enumerate(told):
+        for at, rumours in enumerate(by_sends):
             if not rumours:
                 continue
             for key in reversed(rumours):
@@ -62,9 +62,9 @@ class Rumours:
                 break
         # oldest first, so that the order within a level stays the order of arrival
         for at, key in reversed(moves):
-            raw = told[at].pop(key)
+            raw = by_sends[at].pop(key)
             if at + 1 < limit:
-                told[at + 1][key] = raw
+                by_sends[at + 1][key] = raw
                 where[key] = at + 1
             else:
                 del where[key]

@@ -1,11 +1,9 @@
-"""`Suspicion`: how long an accused member has to show that it is alive (Lifeguard, section IV-B).
+"""The time that a suspect has to refute a suspicion (Lifeguard, section IV-B).
 
-One accuser may simply be slow itself, so alone it has to wait long; each independent accuser makes
-an error less likely and the wait shorter:
+A single accuser may be slow itself, so the timeout starts long. It shrinks with each of the c
+further independent accusers, out of k expected:
 
     timeout(c) = max(low, high - (high - low) * log(c + 1) / log(k + 1))
-
-for c accusers after the first out of the k that are expected.
 """
 
 from math import log, log10
@@ -16,7 +14,7 @@ ACCUSERS = 3  # independent accusers, after the first, that make it shortest
 
 
 def shortest(members: int) -> float:
-    """Seconds that a member has at least: time for its answer to reach everybody."""
+    """The minimum timeout in seconds, which lets a refutation reach all members."""
     return MULTIPLE * max(1.0, log10(max(1, members)))
 
 
@@ -45,6 +43,6 @@ class Suspicion:
         return True
 
     def postpone(self, seconds: float) -> None:
-        """The judge slept: that time does not count."""
+        """Extend the timeout by a time for which this process was paused."""
         self.start += seconds
         self.deadline += seconds

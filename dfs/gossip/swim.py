@@ -1,21 +1,19 @@
-"""`Swim`: who is in the cluster and who answers, by SWIM with Lifeguard.  Sans-IO.
+"""The sans-IO state machine of one member in SWIM, with the Lifeguard extensions.
 
-The core of one member.  Events go in (`tick`, `handle`, `refresh`, `configure`, `leave`), effects
-come out; `now` is monotonic seconds, chance is injected.  Nothing here waits or sends.
+Events (`tick`, `handle`, `refresh`, `configure`, `leave`) go in and effects come out. The caller
+supplies the monotonic time and the randomness.
 
-- Every second one peer is asked (PING); if it is silent for half a second, three others are asked
-  to ask it; if that fails too it is *suspect*, and *dead* if it does not refute that in time.
-- What changed is told with every message, and to three more peers every quarter of a second
-  while there is news.
-- Every 30 s two members compare digests of their tables and exchange what differs.
-- Now and then one of the dead is spoken to, so that the halves of a split cluster meet again.
-- Lifeguard: who notices that it is slow itself waits longer before it accuses (`awareness`); the
-  suspect is told first; independent accusers shorten the wait (`dfs.gossip.suspicion`).
-- Who slept (SIGSTOP, a stalled host) does not hold its own absence against others.
+- Each second, the member probes one peer. After half a second without a reply, it asks three others
+  to probe that peer. If they fail too, the peer is *suspect*, and later *dead* unless it refutes
+  that.
+- Updates are piggybacked on all messages, and gossiped to three peers four times a second.
+- Every 30 s, two members compare digests of their tables and exchange the differences.
+- Dead members are contacted occasionally, so that a network partition heals.
+- Lifeguard: a member that is slow itself waits longer before it accuses (`awareness`), a suspect is
+  notified first, and independent accusers shorten the timeout (`suspicion.py`).
+- A member that was paused, for example by SIGSTOP, does not blame others for the gap.
 
-Methods called `rule_*` are the decisions that `dfs.testing.gossip.mutants` breaks one at a time.
-It is longer than most modules because all transitions of a member are in this one place; what it
-says, and when, is in `dfs.gossip.dissemination`, what comes out in `dfs.gossip.effects`.
+The `rule_*` methods are the decisions that the simulator's mutants override.
 """
 
 from collections.abc import Iterable
@@ -61,11 +59,11 @@ from dfs.gossip.suspicion import Suspicion, shortest
 
 PROBE = 1.0  # seconds between probes, for a member that is not slow itself
 TIMEOUT = 0.5  # seconds to answer a PING before others are asked
-NACK_AFTER = 0.4  # seconds after which whoever asks for another says that there is no answer
-RELAYS = 3  # members asked to ask
+NACK_AFTER = 0.4  # seconds after which a relay reports that it got no reply
+RELAYS = 3  # members that are asked for an indirect probe
 SYNC_EVERY = 30.0  # seconds between comparisons of tables
-JOIN_EVERY = 1.0  # seconds between attempts while nobody has answered; doubled up to SYNC_EVERY
-SELDOM = 10.0  # seconds between attempts to reach somebody dead
+JOIN_EVERY = 1.0  # seconds between attempts to join; doubled up to SYNC_EVERY
+SELDOM = 10.0  # seconds between attempts to contact a dead member
 DEAD_KEEP = 3600.0  # seconds a dead member is remembered that the map does not name
 VITALS_EVERY = 10.0  # seconds between vitals, in clusters of up to 50
 VITALS_RATE = 5.0  # vitals per second in the whole of a larger cluster
@@ -76,7 +74,7 @@ FORWARDS_MAX = 1024  # PING_REQs under way for others
 
 
 class _Probe:
-    """The probe of one peer: asked, then asked through others, then judged."""
+    """The state of one probe, which is first direct and then indirect."""
 
     __slots__ = ("acked", "ask_at", "expected", "key", "nacks", "serial")
 
@@ -90,7 +88,7 @@ class _Probe:
 
 
 class Swim(Disseminator):
-    """One member's view of all."""
+    """One member's failure detector and view of the membership."""
 
     def __init__(
         self, number: int, role: str, node_id: bytes, address: str, boot: int, chance: RandomSource
@@ -101,8 +99,8 @@ class Swim(Disseminator):
         key = number * 2 + (role != key_role(0))
         super().__init__(MemberClaim(key, node_id, address, boot, 0, ALIVE, NOBODY), chance)
         self.awareness = 0  # 0: healthy; each step makes one probe period longer
-        self.joined = False  # somebody has spoken to us
-        self.stopped = ""  # why we are silent; "" while we are not
+        self.joined = False  # a message from another member has arrived
+        self.stopped = ""  # why this member has stopped; "" while it runs
         self.refresh_at = 0.0  # when `refresh` is wanted
         self.counts = dict.fromkeys(
             ("probes", "indirect", "failed", "suspected", "declared", "refuted", "refused",
@@ -115,9 +113,9 @@ class Swim(Disseminator):
         self._forwards: dict[int, tuple[float, str, int, int]] = {}
         self._probe: _Probe | None = None
         self._serial = 0
-        self._told_map = (0, b"", -inf)
+        self._reported_map = (0, b"", -inf)
         self._sync_pause = JOIN_EVERY
-        self._probe_at = self._sync_at = self._seldom_at = self._beat_at = inf
+        self._probe_at = self._sync_at = self._contact_dead_at = self._beat_at = inf
 
     # ---------------------------------------------------------------------------------- events
 
@@ -125,9 +123,9 @@ class Swim(Disseminator):
         """Begin; the first effects come from `tick(now)`."""
         self._probe_at = now + PROBE * self._chance.random()
         self._sync_at = now
-        self._seldom_at = now + SELDOM * self._chance.random()
+        self._contact_dead_at = now + SELDOM * self._chance.random()
         self.refresh_at = now
-        self._tell_about_me()
+        self._announce_self()
 
     def configure(
         self,
@@ -135,10 +133,10 @@ class Swim(Disseminator):
         banned: Iterable[tuple[int, bytes]],
         now: float,
     ) -> list[Effect]:
-        """Take the members of the cluster map: (key, node id, address), and (number, id) removed.
+        """Apply the cluster map: its members as (key, node ID, address), and its removed nodes.
 
-        Those nobody has spoken of are assumed to be alive, hence probed, hence found dead if they
-        are.  Removed nodes are forgotten and refused.
+        Unknown members are assumed to be alive and are probed. Removed nodes are forgotten and
+        refused.
         """
         out: list[Effect] = []
         self._out = out
@@ -160,16 +158,16 @@ class Swim(Disseminator):
         return out
 
     def refresh(self, info: LocalVitals, now: float) -> None:
-        """Say how this member is; wanted whenever the map changes and at `refresh_at`."""
+        """Update this member's vitals; call it when the map changes and at `refresh_at`."""
         old = self.vitals
         self.vitals = Vitals(old.key, old.boot, old.heartbeat + 1, *info)
         self.my_vitals_raw = encode(self.vitals)
         self.refresh_at = now + max(VITALS_EVERY, len(self.table.peers) / VITALS_RATE)
         if (info.epoch, info.digest) != (old.epoch, old.digest):
-            self._tell_about_me()
+            self._announce_self()
 
     def handle(self, message: Message, now: float) -> list[Effect]:
-        """A message came; raises `RemoteProtocolError` if it is not one of ours."""
+        """Process a message; raises `RemoteProtocolError` if it is malformed."""
         out: list[Effect] = []
         self._out = out
         if self.stopped:
@@ -237,7 +235,7 @@ class Swim(Disseminator):
         self._beat_at = now + PROBE
         probe = self._probe
         if now >= self._probe_at:
-            self._judge(now)
+            self._finish_probe(now)
             self._start_probe(now)
         elif probe is not None and now >= probe.ask_at:
             self._ask_others(probe)
@@ -247,26 +245,26 @@ class Swim(Disseminator):
                 self._send(address, NACK, theirs, 0, room=0)
         for key, suspicion in list(self._suspicions.items()):
             if now >= suspicion.deadline:
-                self._condemn(key, now)
+                self._declare_dead(key, now)
         if now >= self._gossip_at():
             self._gossip(now)
         if now >= self._sync_at:
             self._sync(now)
-        if now >= self._seldom_at:
-            self._seldom(now)
+        if now >= self._contact_dead_at:
+            self._contact_dead(now)
         return out
 
     def next_deadline(self) -> float:
         """When `tick` is due, in monotonic seconds; an event may bring it forward."""
         if self.stopped:
             return inf
-        found = min(self._watch_at(), self._sync_at, self._seldom_at, self._gossip_at())
+        found = min(self._watch_at(), self._sync_at, self._contact_dead_at, self._gossip_at())
         if self._forwards:
             found = min(found, next(iter(self._forwards.values()))[0])
         return found
 
     def _watch_at(self) -> float:
-        """The next moment at which this process judges others; late then means that it slept."""
+        """The next failure-detection deadline; missing it means that this process was paused."""
         found = min(self._beat_at, self._probe_at)
         if self._probe is not None:
             found = min(found, self._probe.ask_at)
@@ -275,7 +273,7 @@ class Swim(Disseminator):
         return found
 
     def leave(self) -> list[Effect]:
-        """Say good-bye to some peers, who tell the others; be silent from then on."""
+        """Announce the departure to some peers, which spread it, and then stop."""
         out: list[Effect] = []
         self._out = out
         if not self.stopped:
@@ -296,9 +294,9 @@ class Swim(Disseminator):
         return "dead" if text == "left" else text
 
     def is_up(self, key: int) -> bool:
-        """Whether nothing speaks against a member: it is alive, or was not even heard of yet.
+        """Whether a member is alive or not yet probed.
 
-        A suspect is not up: it did not answer this moment, and whoever asks wants an answer soon.
+        A suspect is not up, because the caller wants a node that replies quickly.
         """
         member = self.table.members.get(key)
         return key == self.me.key or (member is not None and member.claim.status == ALIVE)
@@ -314,7 +312,7 @@ class Swim(Disseminator):
         return tuple(snapshot_of(members[key]) for key in sorted(members))
 
     def statistics(self) -> dict[str, int]:
-        """Counters, and how many members are how."""
+        """Counters, and the number of members in each state."""
         return {
             **self.counts,
             "members": len(self.table.members),
@@ -329,7 +327,7 @@ class Swim(Disseminator):
     # ----------------------------------------------------------------------------------- rules
 
     def rule_relays(self) -> int:
-        """How many members are asked to ask a silent one."""
+        """The number of members that are asked for an indirect probe."""
         return RELAYS
 
     def rule_suspicion(self) -> float:
@@ -337,7 +335,7 @@ class Swim(Disseminator):
         return shortest(len(self.table.peers) + 1)
 
     def rule_refuted(self, claim: MemberClaim) -> int:
-        """The incarnation with which a claim about me is refuted."""
+        """The incarnation with which this member refutes a claim about itself."""
         return max(self.me.incarnation, claim.incarnation) + 1
 
     def rule_outranks(self, new: MemberClaim, old: MemberClaim) -> bool:
@@ -345,7 +343,7 @@ class Swim(Disseminator):
         return outranks(new, old)
 
     def rule_usurps(self, claim: MemberClaim) -> bool:
-        """Whether a claim about me was made by another process with my identity."""
+        """Whether a claim about this member comes from another process with its identity."""
         return claim.boot > self.me.boot or (
             claim.boot == self.me.boot and claim.address != self.me.address
         )
@@ -355,7 +353,7 @@ class Swim(Disseminator):
         return member.mapped or now - member.since < DEAD_KEEP
 
     def rule_slow(self, change: int) -> None:
-        """I was late (positive) or in time (negative): wait longer, or less, from now on."""
+        """Raise or lower `awareness` after this member was late or on time."""
         self.awareness = min(AWARE_MAX, max(0, self.awareness + change))
 
     # -------------------------------------------------------------------------------- learning
@@ -378,7 +376,7 @@ class Swim(Disseminator):
         if claim.node_id != old.node_id:
             self.counts["refused"] += 1
         elif self.rule_outranks(claim, old):
-            # What a table tells of a member I knew nothing about is news to nobody but me.
+            # A table entry for a previously unknown member is not news to other members.
             self._adopt(claim, raw, now, relay=relay or old.boot > 0)
         elif (
             claim.status == SUSPECT == old.status
@@ -427,7 +425,7 @@ class Swim(Disseminator):
             self.counts["refuted"] += 1
             self.rule_slow(+1)
             self._set_me(me._replace(incarnation=self.rule_refuted(claim)))
-            self._tell_about_me()
+            self._announce_self()
 
     def _learn_vitals(self, raw: bytes, *, relay: bool) -> None:
         vitals = decode_vitals(raw)
@@ -448,10 +446,10 @@ class Swim(Disseminator):
             return
         if theirs.epoch == mine.epoch and theirs.digest == mine.digest:
             return
-        epoch, digest, when = self._told_map
+        epoch, digest, when = self._reported_map
         if (epoch, digest) == (theirs.epoch, theirs.digest) and now - when < EPOCH_AGAIN:
             return
-        self._told_map = (theirs.epoch, theirs.digest, now)
+        self._reported_map = (theirs.epoch, theirs.digest, now)
         self._out.append(OtherMapSeen(address, theirs.epoch, theirs.digest))
 
     def _forget(self, key: int) -> None:
@@ -487,8 +485,8 @@ class Swim(Disseminator):
         for member in relays:
             self._send(member.claim.address, PING_REQ, probe.serial, subject, to=member)
 
-    def _judge(self, now: float) -> None:
-        """The time of the probe is over."""
+    def _finish_probe(self, now: float) -> None:
+        """End the current probe, and suspect its target if no ACK arrived."""
         probe, self._probe = self._probe, None
         if probe is None or probe.acked:
             return
@@ -527,15 +525,15 @@ class Swim(Disseminator):
         self._forwards[mine] = (now + NACK_AFTER, origin.address, serial, key)
         self._send(address, PING, mine, key, to=self.table.members.get(key))
 
-    def _condemn(self, key: int, now: float) -> None:
-        """A suspect did not refute in time."""
+    def _declare_dead(self, key: int, now: float) -> None:
+        """Declare a suspect dead after it failed to refute the suspicion in time."""
         member = self.table.members[key]
         self.counts["declared"] += 1
         claim = member.claim._replace(status=DEAD, by=self.me.key)
         self._adopt(claim, encode(claim), now, relay=True)
 
     def _slept(self, late: float) -> None:
-        """Nothing that did not arrive meanwhile is anybody's fault."""
+        """Discount a pause of this process, so that no member is blamed for it."""
         self.counts["pauses"] += 1
         self.rule_slow(+1)
         if self._probe is not None:
@@ -548,7 +546,7 @@ class Swim(Disseminator):
 
     def _sync(self, now: float) -> None:
         count = FANOUT
-        if self.joined:  # whoever answered first may be new as well, and know hardly anybody
+        if self.joined:  # the first peer to reply may be new too, and know few members
             count, self._sync_pause = 1, min(2 * self._sync_pause, SYNC_EVERY)
         self._sync_at = now + self._sync_pause * (0.8 + 0.4 * self._chance.random())
         for member in self.table.sample(count):
@@ -562,9 +560,9 @@ class Swim(Disseminator):
         sums = self.table.sums()
         self._send(member.claim.address, SYNC, 0, sums, to=member, room=ROOM - len(sums))
 
-    def _seldom(self, now: float) -> None:
-        """Perhaps speak to one of the dead: all of us to each of them about once per second."""
-        self._seldom_at = now + SELDOM * (0.8 + 0.4 * self._chance.random())
+    def _contact_dead(self, now: float) -> None:
+        """Possibly contact a dead member; the whole cluster contacts each about once a second."""
+        self._contact_dead_at = now + SELDOM * (0.8 + 0.4 * self._chance.random())
         some = self.table.some_dead()
         share = SELDOM * len(self.table.dead) / (len(self.table.peers) + 1)
         if some is not None and self._chance.random() < share:

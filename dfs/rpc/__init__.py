@@ -1,1 +1,1 @@
-"""RPC between clients and daemons: transport, client, server, connection pool and retries."""
+"""RPC between clients and daemons, and the map, blob and grant clients built on it."""

@@ -1,17 +1,14 @@
-"""Immutable blobs on their homes: the quorum logic, for daemons and clients alike.
+"""The quorum client for immutable blobs, which both daemons and clients use.
 
-A blob's name is its BLAKE3 hash, which also says where it lives: the homes of its partition in the
-metadata placement.  A blob never changes, so one verified copy is enough to read, writing it twice
-is harmless, and no conflict exists.
+A blob's name is its BLAKE3 hash, which also selects its partition and so its metadata replicas.
+Blobs never change, so one verified copy is enough for a read, and writes are idempotent.
 
-Writing: every blob goes to all its homes at once, one request per home for many blobs, and
-`put_many` returns as soon as each is durable on W of them.  The other copies finish behind the
-caller's back; what they miss is for repair.  Fallback nodes are no substitute: a reader may find a
-blob only because some W of its N homes have it.
+A write sends batches of blobs to all replicas at once, and returns when each blob is durable on W
+of them. The other writes finish in the background, and repair fills any gaps. Fallback nodes do not
+count towards W, because readers rely on W of the N replicas having the blob.
 
-Reading: the homes in order, then 2N more nodes of the preference list, one after the other; a node
-that keeps a reader waiting is joined by the next one, not awaited.  Nothing runs in tasks: replies
-come as callbacks, and the one waiting task is woken for each.
+A read asks the replicas in order, and then 2N more nodes of the preference list. If a node is slow,
+the next is asked as well. Replies arrive as callbacks, so neither operation starts a task.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -51,7 +48,7 @@ _Answer = tuple[Any, Buffer] | DfsError
 
 
 class BlobClient:
-    """Puts and gets blobs; cheap to share, holds no connection of its own."""
+    """Writes and reads blobs; it is cheap to share and owns no connections."""
 
     def __init__(
         self,
@@ -69,13 +66,13 @@ class BlobClient:
         self.rpc = rpc
         self.get_map = get_map
         self.clock = clock
-        self._silence = unresponsive_nodes_of(rpc, clock)
+        self._unresponsive = unresponsive_nodes_of(rpc, clock)
 
     async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10.0) -> list[bytes]:
-        """Store the blobs; returns their hashes once each is durable on W homes.
+        """Store the blobs, and return their hashes once each is durable on W replicas.
 
-        Raises `NoQuorum`, or `DiskFull` if that is why; the error names the nodes that failed.
-        Blobs may be stored in part then; storing them again is harmless.
+        Raises `NoQuorum` or `DiskFull`, naming the failed nodes. Some blobs may then be stored, and
+        it is safe to retry.
         """
         hashes = [digest(blob) for blob in blobs]
         if hashes:
@@ -97,10 +94,10 @@ class BlobClient:
     async def get_many(
         self, hashes: Iterable[bytes], *, timeout: float = 10.0
     ) -> dict[bytes, bytes]:
-        """The blobs with these hashes, verified.
+        """Fetch and verify the blobs with these hashes.
 
-        Raises `NotFound` (details: the hashes) when all homes of a blob say that they lack it,
-        `NoQuorum` when a blob was not found but some home did not answer.
+        Raises `NotFound`, with the hashes as details, if all replicas report that they lack a blob.
+        Raises `NoQuorum` if a blob was not found and some replica did not reply.
         """
         wanted = dict.fromkeys(hashes)
         if not wanted:
@@ -108,25 +105,25 @@ class BlobClient:
         return await _Get(self, list(wanted), timeout).run()
 
     def learn(self, error: DfsError) -> bool:
-        """Take the map out of a `StaleEpoch`; whether it was newer."""
+        """Adopt the map in a `StaleEpoch` error; return whether it was newer."""
         keeper = self.get_map
         return isinstance(keeper, MapKeeper) and keeper.learn(error)
 
     def trust(self, node: int) -> None:
-        """The node answered."""
-        self._silence.answered(METADATA, node)
+        """Record that the node replied."""
+        self._unresponsive.answered(METADATA, node)
 
     def suspect(self, node: int) -> None:
-        """The node failed or is slow."""
-        self._silence.failed(METADATA, node)
+        """Record that the node failed or is slow."""
+        self._unresponsive.failed(METADATA, node)
 
     def avoids(self, node: int) -> bool:
-        """Whether others are to be asked first."""
-        return bool(self._silence) and self._silence.avoids(METADATA, node)
+        """Whether other nodes should be asked before this one."""
+        return bool(self._unresponsive) and self._unresponsive.avoids(METADATA, node)
 
 
 class _Batch:
-    """What putting and getting share: requests to nodes, their failures, one waiting task."""
+    """The state that writes and reads share: requests, failures and one waiting task."""
 
     def __init__(self, client: BlobClient, timeout: float) -> None:
         self.client = client
@@ -149,7 +146,7 @@ class _Batch:
         client = self.client
         cluster = client.get_map()
         # A lost message must not cost the whole deadline, a slow node must get the time it needs.
-        patience = ATTEMPT * 2.0 ** min(self.attempts.get(node, 0), 10)
+        timeout = ATTEMPT * 2.0 ** min(self.attempts.get(node, 0), 10)
 
         def receive(answer: _Answer) -> None:
             if isinstance(answer, DfsError):
@@ -164,18 +161,18 @@ class _Batch:
             method,
             args,
             data,
-            timeout=max(min(patience, self.deadline - client.clock.monotonic()), 0.001),
+            timeout=max(min(timeout, self.deadline - client.clock.monotonic()), 0.001),
             on_reply=receive,
             priority=Priority.NORMAL,
             epoch=cluster.epoch,
         )
 
-    def homes(self, name: bytes) -> tuple[int, ...]:
-        """All nodes that count: one set of homes, or two while they move."""
+    def replicas(self, name: bytes) -> tuple[int, ...]:
+        """All replicas of a blob, including the old ones during a transition."""
         return tuple(dict.fromkeys(node for row in self.sets(name) for node in row))
 
     def sets(self, name: bytes) -> tuple[tuple[int, ...], ...]:
-        """The sets of homes in each of which a blob needs W copies."""
+        """The replica sets in each of which a blob needs W copies."""
         return self.client.get_map().write_sets(METADATA, partition_of(name))
 
     def failed(self, node: int, error: DfsError) -> None:
@@ -215,7 +212,7 @@ class _Put(_Batch):
         super().__init__(client, timeout)
         self.flight = flight  # charged until the last copy ended, not only W of them
         self.count = len(blobs)
-        self.todo = blobs  # those on fewer than W homes
+        self.todo = blobs  # blobs that are on fewer than W replicas
         self.holders: dict[bytes, set[int]] = {h: set() for h in blobs}
         self.asked: dict[bytes, set[int]] = {h: set() for h in blobs}  # answer outstanding
 
@@ -224,12 +221,12 @@ class _Put(_Batch):
         while self.todo:
             now = clock.monotonic()
             if now >= self.deadline:
-                raise self.verdict()
+                raise self.error()
             for node, group in self.groups(now):
                 if self.has_room(node, group, now):
                     self.put(node, group)
             if any(self.hopeless(name) for name in self.todo):
-                raise self.verdict()
+                raise self.error()
             later = min((t for t in self.retry_at.values() if t > now), default=inf)
             await self.wait(later)
 
@@ -238,7 +235,7 @@ class _Put(_Batch):
         wanted: dict[int, list[bytes]] = {}
         for name in self.todo:
             held, asked = self.holders[name], self.asked[name]
-            for node in self.homes(name):
+            for node in self.replicas(name):
                 if node not in held and node not in asked and self.retry_at.get(node, 0) <= now:
                     wanted.setdefault(node, []).append(name)
         for node, names in wanted.items():
@@ -254,7 +251,7 @@ class _Put(_Batch):
             yield node, group
 
     def has_room(self, node: int, names: list[bytes], now: float) -> bool:
-        """Whether the node may be sent these now; else when to look again is noted."""
+        """Whether the write budget allows sending these blobs to the node; if not, plan a retry."""
         inflight = self.client.inflight
         if inflight.has_room(node, sum(len(self.todo[name]) for name in names), now):
             return True
@@ -293,7 +290,7 @@ class _Put(_Batch):
         self.send(node, "blob.put", args, blobs, answered)
 
     def hopeless(self, name: bytes) -> bool:
-        """Whether too many homes refused for good."""
+        """Whether so many replicas failed permanently that the quorum is out of reach."""
         enough, held = self.client.get_map().w, self.holders[name]
         return any(
             sum(node in held or self.retry_at.get(node, 0) < inf for node in row)
@@ -301,11 +298,11 @@ class _Put(_Batch):
             for row in self.sets(name)
         )
 
-    def verdict(self) -> DfsError:
-        silent = set(self.failures)
+    def error(self) -> DfsError:
+        failed = set(self.failures)
         for name in self.todo:
-            silent.update(set(self.homes(name)) - self.holders[name])
-        why = self.reasons(silent)
+            failed.update(set(self.replicas(name)) - self.holders[name])
+        why = self.reasons(failed)
         full = any(isinstance(e, DiskFull) for e in self.failures.values())
         text = (
             f"{len(self.todo)} of {self.count} blobs are on fewer than {self.client.get_map().w} of"
@@ -345,20 +342,20 @@ class _Get(_Batch):
                 for start in range(0, len(names), GET_COUNT):
                     self.get(node, names[start : start + GET_COUNT])
             if now >= self.deadline:
-                raise self.verdict()
+                raise self.error()
             times = [t for t in (*self.todo.values(), *self.retry_at.values()) if t > now]
             await self.wait(min(times, default=inf))
         return self.found
 
     def nodes(self, name: bytes) -> dict[int, None]:
-        """Those that may be asked, in order."""
+        """The nodes that may be asked for a blob, in order."""
         cluster = self.client.get_map()
         return dict.fromkeys(cluster.preference(METADATA, partition_of(name))[: 3 * cluster.n])
 
     def next_node(self, name: bytes, now: float) -> int | None:
         """The best node that may be asked now; those that failed lately come last."""
         asked, absent, avoids = self.asked[name], self.absent[name], self.client.avoids
-        # The homes come first in the full order too, which takes longer to work out.
+        # The replicas also lead the full preference list, which is slower to compute.
         for node in self.client.get_map().replicas(METADATA, partition_of(name)):
             if node in asked or node in absent or self.retry_at.get(node, 0) > now:
                 continue
@@ -412,9 +409,9 @@ class _Get(_Batch):
                 self.found[name] = blob
 
     def check(self, name: bytes) -> None:
-        """All nodes were asked; raises `NotFound` if that is a proof, or if none is left to ask."""
-        if self.absent[name].issuperset(self.homes(name)):
-            lost = [n for n in self.todo if self.absent[n].issuperset(self.homes(n))]
+        """After all nodes were asked, raise if the blob is provably lost or no retry remains."""
+        if self.absent[name].issuperset(self.replicas(name)):
+            lost = [n for n in self.todo if self.absent[n].issuperset(self.replicas(n))]
             corrupt = {n for n, e in self.failures.items() if isinstance(e, Corrupt)}
             shown = ", ".join(n.hex()[:16] for n in lost[:3])
             text = f"{len(lost)} blobs are on none of their replicas, e.g. {shown}"
@@ -424,13 +421,13 @@ class _Get(_Batch):
         if not any(
             self.retry_at.get(n, 0) < inf for n in self.nodes(name).keys() - self.absent[name]
         ):
-            raise self.verdict()
+            raise self.error()
 
-    def verdict(self) -> DfsError:
-        silent = set(self.failures)
+    def error(self) -> DfsError:
+        failed = set(self.failures)
         for name in self.todo:
-            silent.update(set(self.homes(name)) - self.absent[name])
+            failed.update(set(self.replicas(name)) - self.absent[name])
         return NoQuorum(
             f"{len(self.todo)} of {len(self.asked)} blobs were not found within "
-            f"{self.timeout:g} s: {self.reasons(silent)}"
+            f"{self.timeout:g} s: {self.reasons(failed)}"
         )

@@ -1,17 +1,13 @@
-"""A circuit breaker per peer: one that keeps failing is left alone, and callers hear it at once.
+"""A circuit breaker per peer (Nygard, "Release It!", 2007), as a pure state machine.
 
-A peer that hangs costs every request its whole timeout.  After ten errors within a minute, if fewer
-answers than errors came meanwhile, the breaker *opens*: requests fail at once, with the breaker
-named.  After a pause, drawn at random so that not everybody returns in the same moment, and longer
-each time, it is *half open*: one request a second may try, its answer closes the breaker, its
-failure opens it again.
+A hung peer costs every request its full timeout. After ten errors within a minute, with fewer
+replies than errors in between, the breaker *opens* and requests fail immediately. After a jittered,
+growing pause it is *half open* and allows one request per second. A reply then closes the breaker,
+and a failure opens it again.
 
-An error is a timeout, of a request or of connecting, or a connection that broke.  A refusal by the
-peer's handler is an answer; a refused connection costs nobody time and is no error here.  Priority
-`HIGH` is never refused, since gossip and heartbeats are how anybody finds out that a peer is back:
-an answer to one of those ends the pause, but only an answer to ordinary work closes the breaker.
-
-A pure state machine; see M. Nygard, "Release It!", 2007.
+Timeouts and broken connections are errors. An error reply counts as a reply, and a refused
+connection is ignored because it costs no time. Requests of priority `HIGH` always pass, because
+gossip and heartbeats detect a peer's return. A reply to one only ends the pause.
 """
 
 from collections import deque
@@ -22,13 +18,13 @@ ERRORS = 10
 WINDOW = 60.0  # seconds
 PAUSE = (1.0, 5.0)  # seconds: first and longest
 PROBE = 1.0  # seconds between requests let through while half open
-BRIEF = 0.25  # seconds; a request with less patience proves nothing by its timeout
+BRIEF = 0.25  # seconds; a shorter timeout does not count as an error
 
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half open"
 
 
 class CircuitBreaker:
-    """The state of one peer; `now` is monotonic seconds."""
+    """The circuit breaker of one peer; all times are monotonic seconds."""
 
     __slots__ = (
         "_failures", "_pause", "_probe_at", "_random", "_since", "_until", "answers", "errors",
@@ -36,7 +32,7 @@ class CircuitBreaker:
     )  # fmt: skip
 
     def __init__(self, random: Random) -> None:
-        """Closed."""
+        """Start closed."""
         self._random = random
         self._failures: deque[tuple[float, int]] = deque(maxlen=ERRORS)  # (when, answers by then)
         self._pause = PAUSE[0]
@@ -50,7 +46,7 @@ class CircuitBreaker:
         self.refused = 0
 
     def refuse(self, now: float) -> str:
-        """Why a request may not be sent now; "" if it may.  Asked only unless closed."""
+        """Return why a request may not be sent now, or "". Not called while closed."""
         if self.state == OPEN and now >= self._until:
             self.state = HALF_OPEN
             self._probe_at = float("-inf")
@@ -67,10 +63,7 @@ class CircuitBreaker:
         )
 
     def answered(self, now: float, *, urgent: bool) -> None:
-        """Something was answered; `urgent`: only a request of priority `HIGH` was.
-
-        Called only unless closed.
-        """
+        """Record a reply; `urgent` means priority `HIGH`. Not called while closed."""
         if urgent:
             self._until = min(self._until, now)
         else:
@@ -79,7 +72,7 @@ class CircuitBreaker:
             self._failures.clear()
 
     def failed(self, now: float) -> None:
-        """Connecting took too long, the connection broke, or a request got no answer."""
+        """Record a connect timeout, a broken connection or a request timeout."""
         self.errors += 1
         if self.state == CLOSED:
             failures = self._failures

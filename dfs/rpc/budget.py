@@ -1,9 +1,8 @@
-"""Bytes in memory: of requests that are served (`RequestBudget`), of writes under way (`WriteBudget`).
+"""Memory limits for incoming requests (`RequestBudget`) and outgoing writes (`WriteBudget`).
 
-A request that is served counts from the allocation of its buffer until its handler is done.  Only
-requests with their own buffer count; small ones are limited by number.  Answers are never held back
-by a budget (whoever asked has room for them), so a full server always drains: no cycle of waiting
-servers.
+An incoming request is charged from the allocation of its buffer until its handler ends. Small
+requests have no buffer of their own and are limited by number instead. Replies are never charged,
+so a full server always drains, and servers cannot deadlock by waiting for each other.
 """
 
 from collections import deque
@@ -18,7 +17,7 @@ from dfs.errors import Busy
 
 
 class ConnectionShare:
-    """What one connection uses of a `RequestBudget`."""
+    """One connection's limit and usage within a `RequestBudget`."""
 
     __slots__ = ("limit", "used")
 
@@ -29,24 +28,24 @@ class ConnectionShare:
 
 
 class RequestBudget:
-    """A first-come-first-served byte semaphore with shares."""
+    """A FIFO semaphore of bytes, with an additional limit per connection."""
 
     __slots__ = ("_waiters", "limit", "used")
 
     def __init__(self, limit: int) -> None:
-        """`limit` bytes for everybody together."""
+        """`limit` is the total for all connections, in bytes."""
         self.limit = limit
         self.used = 0
         self._waiters: deque[tuple[Task, ConnectionShare, int]] = deque()
 
     def _fits(self, share: ConnectionShare, size: int) -> bool:
-        # Whoever uses nothing yet may always take one request, however large its limit is.
+        # A limit with no usage admits one request of any size.
         return (not self.used or self.used + size <= self.limit) and (
             not share.used or share.used + size <= share.limit
         )
 
     def acquire_nowait(self, share: ConnectionShare, size: int) -> bool:
-        """Take `size` bytes if they are free and nobody waits; whether that worked."""
+        """Take `size` bytes if they are free and no task waits; return whether that succeeded."""
         if self._waiters or not self._fits(share, size):
             return False
         self._take(share, size)
@@ -71,7 +70,7 @@ class RequestBudget:
         await wait_task_rescheduled(give_up)
 
     def release(self, share: ConnectionShare, size: int) -> None:
-        """Give bytes back; wakes those who wait, passing over connections at their own limit."""
+        """Return bytes and wake the waiters, except connections that are at their own limit."""
         share.used -= size
         self.used -= size
         if self._waiters:
@@ -87,18 +86,17 @@ class RequestBudget:
 
 
 class WriteBudget:
-    """Bytes of replica writes under way: a limit for the process and one for each peer.
+    """Limits the bytes of replica writes in flight, per process and per peer.
 
-    A value is charged once for the process and once for each peer it is sent to, until the *last*
-    copy ended, however early its caller got a quorum: otherwise a fast majority hides a slow peer
-    whose copies pile up in our memory.  A peer that stays full for five seconds is `slow`; callers
-    do not wait for it but leave a hint.  `now` is monotonic seconds.
+    A value stays charged until its *last* replica write ends, even after a quorum has replied.
+    Otherwise, writes to a slow peer would pile up in memory. A peer that stays at its limit for
+    `slow_after` seconds is `slow`, and callers store a hint instead of waiting for it.
     """
 
     def __init__(
         self, limit: int = 256 << 20, per_peer: int = 32 << 20, patience: float = 5.0
     ) -> None:
-        """Limits in bytes; `patience` in seconds."""
+        """The limits are in bytes, and `slow_after` is in seconds."""
         self.limit = limit
         self.per_peer = per_peer
         self.slow_after = patience
@@ -110,7 +108,7 @@ class WriteBudget:
         self._listeners: list[Callable[[int], None]] = []
 
     def on_ended(self, listener: Callable[[int], None]) -> None:
-        """Call `listener(peer)` whenever a copy for the peer ended, so that it may have room."""
+        """Call `listener(peer)` whenever a write to the peer ends and frees part of its budget."""
         self._listeners.append(listener)
 
     def check(self, size: int) -> None:
@@ -124,7 +122,7 @@ class WriteBudget:
             )
 
     def charge(self, size: int) -> "WriteCharge":
-        """Charge the process, whatever its limit: for what was let in already."""
+        """Charge the process without checking its limit, for a write that is already admitted."""
         self.used += size
         return WriteCharge(self, size)
 
@@ -141,19 +139,19 @@ class WriteBudget:
         return self.acquire_nowait(size)
 
     def has_room(self, peer: int, size: int, now: float) -> bool:
-        """Whether the peer may be sent `size` bytes now; a refusal starts its clock."""
+        """Whether `size` bytes may be sent to the peer now; a refusal starts the `slow` timer."""
         used = self._peers.get(peer, 0)
         if not used or used + size <= self.per_peer:
             return True
         first, last = self._full.get(peer, (now, now))
-        # nobody was refused for long: it was not full, or nobody tried
+        # After a long time without a refusal, the timer starts again.
         self._full[peer] = (first if now - last <= self.slow_after else now, now)
         return False
 
     def slow(self, peer: int, now: float) -> bool:
-        """Whether the peer has been full for so long that nobody should wait for it.
+        """Whether the peer has been at its limit for so long that callers should not wait.
 
-        Ends after five seconds without anybody who tried, so that it is tried again.
+        The state expires after `slow_after` seconds without a refusal, so the peer is tried again.
         """
         full = self._full.get(peer)
         return (
@@ -184,7 +182,7 @@ class WriteBudget:
             self._peers[peer] = left
         else:
             del self._peers[peer]
-        # Half empty, not merely below the limit: one that swallows a value now and then stays slow.
+        # Require half the budget to be free, so that a peer that barely progresses stays slow.
         if left * 2 <= self.per_peer:
             self._full.pop(peer, None)
         self._room.unpark_all()
@@ -206,38 +204,36 @@ class WriteBudget:
 
 
 class WriteCharge:
-    """One value on its way to its replicas; see `WriteBudget`."""
+    """The `WriteBudget` charge for one value, or one batch, on its way to its replicas."""
 
-    __slots__ = ("_all", "_closed", "_copies", "_size")
+    __slots__ = ("_budget", "_closed", "_copies", "_size")
 
-    # Copies may be parts: a request with some of the values that were charged together.
-
-    def __init__(self, everything: WriteBudget, size: int) -> None:
+    def __init__(self, budget: WriteBudget, size: int) -> None:
         """Made by `WriteBudget.acquire`."""
-        self._all = everything
+        self._budget = budget
         self._size = size
         self._copies: dict[int, int] = {}
         self._closed = False
 
     def send(self, peer: int, size: int | None = None) -> None:
-        """A copy leaves for the peer (one more, if some did before); `size`: a part of it."""
+        """Charge the peer for one more write: of the whole value, or of `size` bytes of it."""
         self._copies[peer] = self._copies.get(peer, 0) + 1
-        self._all._send(peer, self._size if size is None else size)
+        self._budget._send(peer, self._size if size is None else size)
 
     def ended(self, peer: int, size: int | None = None) -> None:
-        """A copy, or the part of `size` bytes, was answered, refused or given up."""
+        """Release the charge of one `send`, whose request has succeeded or failed."""
         self._copies[peer] -= 1
         if not self._copies[peer]:
             del self._copies[peer]
-        self._all._ended(peer, self._size if size is None else size)
+        self._budget._ended(peer, self._size if size is None else size)
         self._finish()
 
     def close(self) -> None:
-        """No more copies will leave; gives back the process's bytes once the last one ended."""
+        """Allow no more sends, and release the process's charge once the last write has ended."""
         self._closed = True
         self._finish()
 
     def _finish(self) -> None:
         if self._closed and not self._copies and self._size >= 0:
             size, self._size = self._size, -1
-            self._all._release(size)
+            self._budget._release(size)

@@ -1,10 +1,9 @@
-"""The calling side: one `Link` per peer and class of traffic, and the requests that wait on it.
+"""The client side of RPC: one `Link` per peer and traffic class, and its pending requests.
 
-A link connects when the first request needs it and stays.  Requests wait in `_held` until the
-connection is open and the send queue has room; what waits there is dropped at its deadline, so a
-peer that stopped reading costs its callers' timeouts and no memory.  When connecting fails or the
-connection breaks, everything that waits fails with `Unreachable` at once; while the back-off runs
-new requests fail with the reason of the last failure.
+A link connects on first use and stays connected. Requests wait in a backlog until the connection is
+open and the send queue has space. They are dropped at their deadline, so a peer that stops reading
+does not use up memory. If connecting fails or the connection breaks, all pending requests fail with
+`Unreachable`. During the back-off, new requests fail with the same reason.
 """
 
 import logging
@@ -48,17 +47,17 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT = 3.0  # seconds for connecting and greeting
 QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
 BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
-STUCK = 1.0  # seconds without an acknowledged byte below which a lossy network is given time
-_JIFFIES = 0.01  # seconds, how coarse the kernel tells that
+STUCK = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
+_JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
 OnReply = Callable[[tuple[Any, Buffer] | DfsError], None]
 
 
 class PendingRequest:
-    """A request that waits for its answer, or a cast that waits to be sent.
+    """A request that waits for its reply, or a one-way message (cast) that waits to be sent.
 
-    Exactly one of `task` and `on_reply` is set for a request, none for a cast.
+    A request has exactly one of `task` and `on_reply`. A cast has neither.
     """
 
     __slots__ = (
@@ -99,7 +98,7 @@ class PendingRequest:
         self.link: Link | None = None
 
     def finish(self, answer: tuple[Any, Buffer] | DfsError) -> None:
-        """Hand the answer to whoever waits."""
+        """Deliver the reply or error to the waiting task or the callback."""
         self.timer = None
         self.data = self.meta = b""
         task = self.task
@@ -114,11 +113,11 @@ class PendingRequest:
                 log.exception("the callback of %s failed", self.method)
 
 
-FEW = 3  # requests under way up to which each is sent at once instead of with others
+FEW = 3  # with at most this many requests in flight, each is sent at once instead of batched
 
 
 class Link:
-    """A connection to one peer for one class of traffic, made when needed."""
+    """An on-demand connection to one peer for one traffic class."""
 
     def __init__(
         self,
@@ -135,10 +134,10 @@ class Link:
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
     ) -> None:
-        """Not connected; `greet` makes the client side of a new connection.
+        """Start unconnected; `greet` creates the client side of a new connection.
 
-        `trust`: whose servers are believed on this machine; with a `credential` those of other
-        machines must have one of the same cluster, which `welcome` does not revoke.
+        A local server must run as a user in `trust`. With a `credential`, a remote server needs a
+        certificate from the same cluster that passes the revocation check `welcome`.
         """
         self.address = address
         self.bulk = bulk
@@ -151,22 +150,20 @@ class Link:
         self._trust = trust
         self._credential = credential
         self._welcome = welcome
-        self._server: PeerIdentity | None = (
-            None  # whose certificate the last connection was made with
-        )
+        self._server: PeerIdentity | None = None  # the server of the last TLS connection
         self._now = current_clock()
-        self._shown: object = None  # which one, for this connection
+        self._credential_stamp: object = None  # the credential version that this connection used
         self._answers = 0
         self._seconds = 0.0  # from request to answer, summed up
         self._channel: Channel | None = None  # open and greeted
         self._running = False
         self._streams: dict[int, PendingRequest] = {}
-        self._held: deque[PendingRequest] = deque()
-        self._held_bytes = 0
+        self._backlog: deque[PendingRequest] = deque()
+        self._backlog_bytes = 0
         self._stream = 0
         self._failures = 0
         self._retry_at = 0.0
-        self._why: DfsError = Unreachable(f"{address} was not tried")
+        self._last_error: DfsError = Unreachable(f"{address} was not tried")
 
     def statistics(self) -> dict[str, Any]:
         """State of the link, for status pages."""
@@ -176,7 +173,7 @@ class Link:
             "bulk": self.bulk,
             "connected": channel is not None,
             "in_flight": len(self._streams),
-            "held": len(self._held),
+            "held": len(self._backlog),
             "queued_bytes": channel.connection.queue.size if channel else 0,
             "failures": self._failures,
             "breaker": self._breaker.state,
@@ -187,42 +184,46 @@ class Link:
     # -------------------------------------------------------------------------------- requests
 
     def submit(self, pending: PendingRequest) -> None:
-        """Send, or hold back, or fail from the timer task; raises `LocalProtocolError` only."""
+        """Send or queue a request, or fail it from the timer task; raises `LocalProtocolError`."""
         now = self._now()
         pending.link = self
         pending.deadline = deadline = now + pending.timeout
         channel = self._channel
-        wanted = not pending.cast
+        wants_reply = not pending.cast
         breaker = self._breaker
         if (
             breaker.state is not CLOSED
             and pending.priority != Priority.HIGH
             and (why := breaker.refuse(now))
         ):
-            if wanted:
+            if wants_reply:
                 refused = Unreachable(f"{self.address} was not contacted: {why}")
                 pending.timer = self._timers.at(now, self._fail, pending, refused)
             return
-        if channel is not None and not self._held and channel.connection.queue.size < QUEUE_LIMIT:
-            self._send(channel, pending, now, at_once=len(self._streams) + wanted <= FEW)
-            if wanted:
+        if (
+            channel is not None
+            and not self._backlog
+            and channel.connection.queue.size < QUEUE_LIMIT
+        ):
+            self._send(channel, pending, now, at_once=len(self._streams) + wants_reply <= FEW)
+            if wants_reply:
                 pending.timer = self._timers.at(deadline, self._expire, pending)
             return
         if not self._running and now < self._retry_at:
-            if wanted:
+            if wants_reply:
                 pending.timer = self._timers.at(now, self._fail, pending, self._reason())
             return
-        if self._held_bytes + pending.size > BACKLOG_LIMIT:
-            if wanted:
+        if self._backlog_bytes + pending.size > BACKLOG_LIMIT:
+            if wants_reply:
                 busy = Busy(
-                    f"{self.address} is slow: {self._held_bytes} bytes are already queued for it"
+                    f"{self.address} is slow: {self._backlog_bytes} bytes are already queued for it"
                 )
                 pending.timer = self._timers.at(now, self._fail, pending, busy)
             return
-        if wanted:
+        if wants_reply:
             pending.timer = self._timers.at(deadline, self._expire, pending)
-        self._held.append(pending)
-        self._held_bytes += pending.size
+        self._backlog.append(pending)
+        self._backlog_bytes += pending.size
         if not self._running:
             self._running = True
             self._nursery.start_soon(self._run)
@@ -230,7 +231,7 @@ class Link:
     def _send(
         self, channel: Channel, pending: PendingRequest, now: float, *, at_once: bool
     ) -> None:
-        """`at_once`: and not with what else is queued until the sender has its turn."""
+        """With `at_once`, write to the socket now instead of leaving that to the sender task."""
         connection, priority = channel.connection, pending.priority
         milliseconds = min(max(int((pending.deadline - now) * 1000), 1), 0xFFFFFFFF)
         kind, stream = (CAST, 0) if pending.cast else (REQUEST, self._stream + 1)
@@ -252,16 +253,16 @@ class Link:
             self._stream = pending.stream = stream
             self._streams[stream] = pending
 
-    def _promote(self) -> None:
-        """Send what was held back, as far as there is room."""
+    def _drain_backlog(self) -> None:
+        """Move requests from the backlog to the send queue while it has space."""
         channel = self._channel
         if channel is None:
             return
-        held, queue = self._held, channel.connection.queue
+        backlog, queue = self._backlog, channel.connection.queue
         now = self._now()
-        while held and queue.size < QUEUE_LIMIT:
-            pending = held.popleft()
-            self._held_bytes -= pending.size
+        while backlog and queue.size < QUEUE_LIMIT:
+            pending = backlog.popleft()
+            self._backlog_bytes -= pending.size
             pending.size = 0
             if pending.deadline > now and (pending.cast or pending.timer is not None):
                 try:
@@ -283,18 +284,18 @@ class Link:
         if pending.timeout >= BRIEF:
             self._breaker.failed(self._now())
         if pending.stream and self._channel is not None:
-            self._give_up_what_is_stuck(pending.deadline - pending.timeout, self._channel)
+            self._abort_if_stuck(pending.deadline - pending.timeout, self._channel)
         pending.finish(
             DeadlineExceeded(
                 f"{pending.method} to {self.address}: no answer within {pending.timeout:g} s{state}"
             )
         )
 
-    def _give_up_what_is_stuck(self, since: float, channel: Channel) -> None:
-        """End the connection if the peer's host acknowledged nothing after the time `since`.
+    def _abort_if_stuck(self, since: float, channel: Channel) -> None:
+        """Abort the connection if the peer's host has acknowledged nothing after the time `since`.
 
-        Else the kernel would deliver a request when the network heals, long after the caller was
-        told that it failed: a late put without a context then supersedes what others wrote.
+        Otherwise the kernel would deliver the request when the network heals, long after it was
+        reported as failed. A late put without a context would then overwrite newer values.
         """
         if channel is not self._channel:
             return
@@ -304,7 +305,7 @@ class Link:
             return
         if silent < STUCK:
             again = now + STUCK - silent + _JIFFIES
-            self._timers.at(again, self._give_up_what_is_stuck, since, channel)
+            self._timers.at(again, self._abort_if_stuck, since, channel)
             return
         log.info("%s acknowledged nothing for %.1f s", self.address, silent)
         channel.abort()
@@ -315,23 +316,23 @@ class Link:
             pending.finish(error)
 
     def forget(self, pending: PendingRequest) -> None:
-        """Nobody waits for this request any more; a late answer is dropped."""
+        """Abandon a request; a late reply is dropped."""
         if pending.timer is not None:
             self._timers.cancel(pending.timer)
             pending.timer = None
         if pending.stream:
             self._streams.pop(pending.stream, None)
             return
-        held = self._held
-        self._held_bytes -= pending.size
+        backlog = self._backlog
+        self._backlog_bytes -= pending.size
         pending.size = 0
         pending.data = b""
-        while held and held[0].timer is None and not held[0].cast:
-            held.popleft()
+        while backlog and backlog[0].timer is None and not backlog[0].cast:
+            backlog.popleft()
 
     def _reason(self) -> DfsError:
         """A fresh copy of the last failure: an exception is raised in one place only."""
-        return type(self._why)(str(self._why), *self._why.details)
+        return type(self._last_error)(str(self._last_error), *self._last_error.details)
 
     # ------------------------------------------------------------------------------ connection
 
@@ -339,30 +340,29 @@ class Link:
         """Connect, move bytes until the connection ends, then fail what still waits."""
         why: DfsError = Unreachable(f"{self.address}: this node is shutting down")
         try:
-            why = await self._converse()
+            why = await self._connect_and_read()
         finally:
             self._running = False
             self._channel = None
-            self._why = why
+            self._last_error = why
             self._fail_all()
 
-    async def _converse(self) -> DfsError:
+    async def _connect_and_read(self) -> DfsError:
         channel: Channel | None = None
         opened = silent = False
         why: DfsError = Unreachable(f"the connection to {self.address} ended")
         try:
             with trio.fail_after(CONNECT_TIMEOUT):
                 sock = await connect(self.address, bulk=self.bulk)
-                channel = await self._secured(sock)
+                channel = await self._open_channel(sock)
                 await self._handshake(channel)
             opened = True
             self._failures = 0
             self._counts["connects"] += 1
-            channel.on_progress = self._progress
             self._channel = channel
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(channel.send_loop)
-                self._promote()
+                self._drain_backlog()
                 while True:
                     if channel.trickles:
                         await channel.deliver(self._handle)
@@ -381,7 +381,7 @@ class Link:
                 f"the connection to {self.address} broke: {explain(first_error(group))}"
             )
         except* DfsError as group:
-            why = self._judge(first_error(group))
+            why = self._connection_error(first_error(group))
         finally:
             self._channel = None
             if channel is not None:
@@ -392,12 +392,12 @@ class Link:
             self._failures += 1
             self._retry_at = self._now() + pause
             self._counts["failures"] += 1
-        if opened or silent:  # a refused connection costs nobody anything; the back-off is enough
+        if opened or silent:  # a refused connection costs no time; the back-off is enough
             self._breaker.failed(self._now())
         log.debug("%s: %s", self.address, why)
         return why
 
-    def _judge(self, error: DfsError) -> DfsError:
+    def _connection_error(self, error: DfsError) -> DfsError:
         if isinstance(error, WrongCluster | WrongVersion | Unreachable | InvalidArgument):
             return error
         if isinstance(error, Forbidden):
@@ -407,21 +407,22 @@ class Link:
             return Unreachable(f"closed the connection to {self.address}: {error}")
         return Unreachable(f"{self.address} ended the connection: {error}")
 
-    async def _secured(self, sock: socket.socket) -> Channel:
-        """The channel over a new connection: encrypted where others could listen."""
+    async def _open_channel(self, sock: socket.socket) -> Channel:
+        """Wrap a new socket in a channel, with TLS if the peer is remote."""
         credential = self._credential
         if credential is None or (is_local(self.address) and not credential.everywhere):
-            return Channel(sock, self._greet())
+            return Channel(sock, self._greet(), self._progress)
         credential.refresh()
-        self._shown = credential.stamp
-        channel = TlsChannel(sock, self._greet(), credential.client, server=False)
+        self._credential_stamp = credential.stamp
+        channel = TlsChannel(sock, self._greet(), credential.client, self._progress, server=False)
         try:
             await channel.handshake()
             self._server = credential.check_server(channel.tls)
         except BaseException as e:
             channel.close()
             if credential.lenient and isinstance(e, DoesNotEncrypt | EOFError | OSError):
-                return Channel(await connect(self.address, bulk=self.bulk), self._greet())
+                sock = await connect(self.address, bulk=self.bulk)
+                return Channel(sock, self._greet(), self._progress)
             raise
         return channel
 
@@ -429,15 +430,16 @@ class Link:
         channel.flush()  # HELLO always fits into an empty socket buffer
         while channel.connection.state is ConnectionState.GREETING:
             await channel.receive()
-        # Not before: a connection that nobody has accepted yet seems to be root's.
-        # Nor for host names: what they stand for is the business of networks, as in containers.
+        # The user is checked only after the greeting, because an unaccepted socket appears to
+        # belong to root. Host names are not checked, because the network defines them, as in
+        # containers.
         if isinstance(channel, TlsChannel):
             if why := self._revoked():  # `Unreachable`, so that callers go to other replicas
                 raise Unreachable(f"the certificate of {self.address} is revoked: {why}")
             return
-        if is_local(self.address) and (stranger := await self._trust.find_untrusted(channel.sock)):
+        if is_local(self.address) and (untrusted := await self._trust.find_untrusted(channel.sock)):
             raise Forbidden(
-                f"the port is served by {stranger}, which is neither root nor your user, so no"
+                f"the port is served by {untrusted}, which is neither root nor your user, so no"
                 " request was sent; another program may have taken the port. If the daemon is"
                 f" meant to run as that user, add the user to {VARIABLE}"
             )
@@ -451,11 +453,11 @@ class Link:
             self._channel.abort()
 
     def _progress(self) -> None:
-        if self._held:
-            self._promote()
+        if self._backlog:
+            self._drain_backlog()
 
     def _handle(self, events: list[Event]) -> bool:
-        """Hand out answers; True, as there is always room for more."""
+        """Deliver replies; always returns True, because a client can accept any number."""
         streams, cancel = self._streams, self._timers.cancel
         breaker = self._breaker
         now = self._now()
@@ -474,27 +476,27 @@ class Link:
                 pending.finish((value, data))
             elif kind == ERROR:
                 if isinstance(value, Forbidden):
-                    self._come_again_if_renewed()
+                    self._reconnect_if_renewed()
                 pending.finish(value)
             else:
                 raise RemoteProtocolError(f"unexpected frame of kind {kind}")
         return True
 
-    def _come_again_if_renewed(self) -> None:
-        """Connect anew if the credential that was refused has been replaced since."""
+    def _reconnect_if_renewed(self) -> None:
+        """Reconnect if the refused credential has since been replaced."""
         credential, channel = self._credential, self._channel
         if credential is not None and isinstance(channel, TlsChannel):
             credential.refresh()
-            if credential.stamp != self._shown:
+            if credential.stamp != self._credential_stamp:
                 channel.abort()
 
     def _fail_all(self) -> None:
-        streams, held = self._streams, self._held
-        self._streams, self._held, self._held_bytes = {}, deque(), 0
+        streams, backlog = self._streams, self._backlog
+        self._streams, self._backlog, self._backlog_bytes = {}, deque(), 0
         for pending in streams.values():
-            text = f"{pending.method}: {self._why} (the outcome of the request is unknown)"
+            text = f"{pending.method}: {self._last_error} (the outcome of the request is unknown)"
             self._fail(pending, Unreachable(text))
-        for pending in held:
+        for pending in backlog:
             self._fail(pending, self._reason())
 
 

@@ -1,25 +1,21 @@
-"""Open files handed to processes of the same host, so that they read without the server.
+"""Descriptor passing for short-circuit local reads, as in HDFS (HDFS-347).
 
-A server whose files never change under their readers (what is in them proves itself) listens at an
-abstract unix socket beside its address.  A process of the same machine connects, asks for files by
-number and is sent descriptors, opened for reading (SCM_RIGHTS); from then on it reads as fast as
-the kernel can copy.  This is HDFS' "short-circuit local reads" (HDFS-347).
+A server with immutable, checksummed files listens on an abstract Unix socket. A local client
+requests files by number and receives read-only descriptors (SCM_RIGHTS), with which it reads
+directly.
 
-The connection stays open for two reasons.  When the server removes a file it says so, and the
-client closes its descriptor at once: until then the space is not free.  When the server ends, the
-client sees that and closes all of them.  A descriptor that is still held is no danger for anybody's
-data: bytes are believed only when they match their digests.
+The connection stays open, so that the client can close a descriptor when the server removes the
+file or exits. The space is not freed until then. A stale descriptor cannot return wrong data,
+because the client verifies all bytes against their digests.
 
-One message is one packet (SOCK_SEQPACKET), a `dfs.base.codec` tuple, golden in tests/data:
+Each message is one SOCK_SEQPACKET packet with a `dfs.base.codec` tuple (golden in tests/data):
 
-    client    (1, number, token)    may I have this file?
-    server    (1, number, True)     here it is: a descriptor, and perhaps a second one of the same
-                                    file that reads past the kernel's cache (O_DIRECT)
-              (1, number, False)    no; and unasked: it is removed, close it
+    client    (1, number, token)    requests a file
+    server    (1, number, True)     carries its descriptor, and perhaps a second with O_DIRECT
+              (1, number, False)    refuses; if unsolicited, the file was removed
 
-The token is what `chunk.door` answers to whoever may use the server's other methods: an abstract
-socket has no permissions of its own.  Whoever has it may read everything in those files, if he is
-also a user whom the server trusts (`dfs.auth.local_trust`).
+An abstract socket has no permissions. A client therefore needs the token that `chunk.door` returns,
+and must run as a trusted user (`dfs.auth.local_trust`). It can then read all the files.
 """
 
 import contextlib
@@ -45,7 +41,7 @@ _BACKLOG = 64
 
 
 def boot_id() -> bytes:
-    """Which run of which kernel this is, the same for all processes of a host; b"" = unknown."""
+    """The kernel's boot ID, which all processes of a host share; b"" if it is unknown."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
     except OSError:
@@ -53,7 +49,7 @@ def boot_id() -> bytes:
 
 
 def encode(number: int, word: bytes | bool) -> bytes:
-    """A message about file `number`: a token asks, a truth value answers."""
+    """Encode a message about file `number`: a token for a request, a bool for a reply."""
     return pack((VERSION, number, word))
 
 
@@ -74,14 +70,14 @@ def decode(packet: bytes) -> tuple[int, bytes | bool]:
 
 
 class DescriptorServer:
-    """Hands out descriptors of numbered files."""
+    """Passes descriptors of numbered files to local clients."""
 
     def __init__(
         self, open_file: Callable[[int], list[int]], random: Random, trust: LocalTrust | None = None
     ) -> None:
-        """`open_file` returns one or two new read-only descriptors, see above.
+        """`open_file` returns one or two new read-only descriptors, or raises `NotFound`.
 
-        It raises `NotFound` for a removed file.  `trust`: who gets any; default: root and we.
+        `trust` defaults to root and the current user.
         """
         self._trust = LocalTrust.of_environment() if trust is None else trust
         self._open_file = open_file
@@ -134,7 +130,7 @@ class DescriptorServer:
                     return
                 await self._give(sock, number)
         except (OSError, DfsError):
-            return  # one client that broke the rules or went away; it reads through the server
+            return  # the client falls back to reading through RPC
         finally:
             del self._clients[sock]
             sock.close()
@@ -149,7 +145,7 @@ class DescriptorServer:
         numbers = self._clients[sock]
         numbers.add(number)
         try:
-            while number in numbers:  # else it was removed meanwhile, and that was told
+            while number in numbers:  # otherwise `revoke` has notified the client
                 try:
                     socket.send_fds(sock, [encode(number, True)], fds)
                 except BlockingIOError:
@@ -169,15 +165,15 @@ class DescriptorServer:
                 numbers.discard(number)
                 try:
                     sock.send(packet)
-                except OSError:  # one that does not read: cut off, which closes all it has
+                except OSError:  # disconnect a stuck client, which then closes everything
                     with contextlib.suppress(OSError):
                         sock.shutdown(socket.SHUT_RDWR)
 
 
 class Descriptor:
-    """A file of another process; closed when it is revoked and nobody reads from it.
+    """A received descriptor, which is closed once it is revoked and no read is using it.
 
-    `direct` is a descriptor opened with O_DIRECT, -1 if there is none.
+    `direct` is a second descriptor with O_DIRECT, or -1.
     """
 
     __slots__ = ("_users", "direct", "fd", "revoked")
@@ -199,7 +195,7 @@ class Descriptor:
         self._close()
 
     def revoke(self) -> None:
-        """Nobody begins to read from it any more."""
+        """Allow no new reads."""
         self.revoked = True
         self._close()
 
@@ -211,13 +207,13 @@ class Descriptor:
             self.fd = self.direct = -1
 
     def __del__(self) -> None:
-        """Give the descriptors back when nobody did."""
+        """Close the descriptors if the owner did not."""
         self._users = 0
         self.revoke()
 
 
 class DescriptorClient:
-    """A connection to a `DescriptorServer` and what it gave."""
+    """A connection to a `DescriptorServer`, with an LRU cache of the received descriptors."""
 
     def __init__(self, sock: socket.socket, token: bytes, limit: int) -> None:
         """Use `connect`."""
@@ -255,7 +251,7 @@ class DescriptorClient:
             while True:
                 await trio.lowlevel.wait_readable(sock)
                 packet, fds, _, _ = socket.recv_fds(sock, _PACKET, 2, socket.MSG_CMSG_CLOEXEC)
-                file = Descriptor(*fds[:2]) if fds else None  # closes itself if nobody takes it
+                file = Descriptor(*fds[:2]) if fds else None  # closes itself if it is dropped
                 if not packet:
                     return
                 number, given = decode(packet)
@@ -282,7 +278,7 @@ class DescriptorClient:
             sock.close()
 
     async def get(self, number: int) -> Descriptor | None:
-        """The file, asked for if it is not here; None when it cannot be had."""
+        """Return the file's descriptor, requesting it if necessary; None if it is unavailable."""
         file = self._files.pop(number, None)
         if file is not None:
             self._files[number] = file

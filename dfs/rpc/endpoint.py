@@ -1,4 +1,4 @@
-"""`RpcEndpoint`: the `dfs.env.Endpoint` of production, over TCP and unix sockets."""
+"""The production implementation of `dfs.env.Endpoint`, over TCP and Unix sockets."""
 
 from collections.abc import Callable
 from random import Random
@@ -26,7 +26,7 @@ from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 
 SERVER_LIMIT = 256 << 20  # bytes of large requests in memory, all connections together
-_CAST_PATIENCE = 5.0  # seconds a cast may wait for a connection before it is dropped
+_CAST_TIMEOUT = 5.0  # seconds a cast may wait for a connection before it is dropped
 
 
 def _no_epoch() -> int:
@@ -34,14 +34,15 @@ def _no_epoch() -> int:
 
 
 class RpcEndpoint:
-    """Calls other nodes and serves them; start `run` before use.
+    """An RPC client and server. Start `run` before use.
 
-    `epoch` gives the map epoch for requests whose caller names none.  `secret` must be the same at
-    both ends; a server without one listens on loopback and unix sockets only, unless `insecure`.
-    `trust`: the users of this machine who may be at the other end, see `dfs.auth.local_trust`.
-    `credential`: who we are to other machines, see `dfs.auth.credentials`; `welcome` says which
-    certificates, of clients and of servers, are revoked, and `users` what users may do.  `audit`
-    records who did what.
+    - `epoch` returns the map epoch for requests whose caller gives none.
+    - `secret` must match at both ends. A server with no secret and no credential listens only on
+      local addresses, unless it is `insecure`.
+    - `trust` lists the local users that may be at the other end.
+    - `credential` authenticates this process to other machines, and `welcome` checks the
+      certificates of clients and servers for revocation.
+    - `users` supplies the grants of users, and `audit` records their requests.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class RpcEndpoint:
         self._audit = audit
         self._servers: list[RpcServer] = []
         self._timers = Timers()
-        self._turn = MessageBatch()
+        self._batch = MessageBatch()
         self._budget = RequestBudget(SERVER_LIMIT)
         self._pool: LinkPool | None = None
         self._closed = False
@@ -213,11 +214,11 @@ class RpcEndpoint:
     ) -> None:
         """See `dfs.env.Rpc.cast`; raises only for values that have no encoding."""
         if not self._closed:
-            self._submit(to, method, args, data, _CAST_PATIENCE, priority, epoch, None, None)
+            self._submit(to, method, args, data, _CAST_TIMEOUT, priority, epoch, None, None)
 
     def later(self, fn: Callable[[], None]) -> bool:
         """See `dfs.env.Rpc.later`; requests and casts count, answers do not."""
-        return self._turn.later(fn)
+        return self._batch.later(fn)
 
     # ----------------------------------------------------------------------------------- serving
 
@@ -240,7 +241,7 @@ class RpcEndpoint:
                 clock=self._clock,
                 counts=self._counts,
                 methods=self._methods,
-                turn=self._turn,
+                turn=self._batch,
                 trust=self.trust,
                 credential=self.credential,
                 welcome=self._welcome,
@@ -255,11 +256,11 @@ class RpcEndpoint:
                 self._servers.remove(server)
 
     def connected(self) -> set[str]:
-        """Users who are."""
+        """The users that are connected, as NAME/ID."""
         return set().union(*(server.connected() for server in self._servers))
 
     def plain(self) -> set[str]:
-        """Who of other machines is connected without a credential."""
+        """The remote peers that are connected without a credential."""
         return {str(session) for server in self._servers for session in server.plain}
 
     def review(self) -> None:

@@ -1,4 +1,4 @@
-"""`GrantCache`: what a daemon knows of the users that are connected to it."""
+"""A daemon's cache of the grants of its connected users."""
 
 import logging
 from collections.abc import Callable
@@ -18,21 +18,21 @@ from dfs.errors import DfsError, Forbidden, Unreachable
 log = logging.getLogger(__name__)
 
 FRESH = 10.0  # seconds after which a record is read again
-TIMEOUT = 2.0  # seconds metadata nodes are given: who connects waits for 3
-HEAD_START = 0.3  # seconds after which the next is asked as well: who comes waits for the answer
-UNKNOWN = "unknown user"  # in the details of an error: the node is there, others are not
+TIMEOUT = 2.0  # seconds for a lookup; a connecting client waits for 3
+HEAD_START = 0.3  # seconds before the next metadata node is asked as well
+UNKNOWN = "unknown user"  # error detail: this node is up, but could not read the grants
 
 
 class GrantCache:
-    """Records of users, read by quorum through any metadata node.
+    """The records of connected users, read by quorum through any metadata node.
 
-    While no quorum answers, what was known goes on: who was let in works on, others wait outside.
+    Without a quorum, connected users keep their cached grants, and new connections are refused.
     """
 
     def __init__(
         self, rpc: Rpc, get_map: Callable[[], ClusterMap], clock: Clock, random: Random
     ) -> None:
-        """Know nobody."""
+        """Start empty."""
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
@@ -40,11 +40,11 @@ class GrantCache:
         self._known: dict[str, Grants | None] = {}
 
     async def find(self, name: str) -> None:
-        """Learn of a user who comes; raises `Unreachable` when nobody can tell."""
+        """Load the record of a connecting user; raises `Unreachable` without a quorum."""
         self._known[name] = await self._read(name)
 
     def granted(self, who: str) -> Grants:
-        """What the holder of a credential, `NAME/ID`, may do; raises `Forbidden`."""
+        """The grants for the credential `NAME/ID`; raises `Forbidden`."""
         name, _, credential = who.rpartition("/")
         grants = self._known.get(name)
         if grants is None or grants.credential.hex() != credential:
@@ -54,7 +54,7 @@ class GrantCache:
         return grants
 
     async def run(self, connected: Callable[[], set[str]], changed: Callable[[], None]) -> None:
-        """Read the records of those who are `connected` again and again; until cancelled."""
+        """Periodically reload the records of the connected users, until cancelled."""
         while True:
             await trio.sleep(FRESH * self._random.uniform(0.75, 1.0))
             names = {who.rpartition("/")[0] for who in connected()}

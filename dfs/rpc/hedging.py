@@ -1,8 +1,7 @@
-"""Asking several nodes for one thing, so that one that hangs costs a moment and not its timeout.
+"""Hedged requests, so that a hung node costs a short delay instead of a full timeout.
 
-Who is down refuses at once.  Who hangs, or whose machine does, says nothing, and nobody can tell
-that from an answer that takes long.  So others are asked meanwhile, or are not made to wait.  See
-"The Tail at Scale", J. Dean and L. A. Barroso, CACM 2013.
+A node that is down refuses the connection at once, but a hung node looks like a slow one. See Dean
+and Barroso, "The Tail at Scale", CACM 2013.
 """
 
 import math
@@ -15,76 +14,76 @@ from dfs.errors import DeadlineExceeded, DfsError
 
 K = TypeVar("K")
 T = TypeVar("T")
-HEAD_START = 0.5  # seconds that one is given before the next is asked as well
-STRAGGLER_TIMEOUT = 1.5  # seconds that others are given once enough have answered
+HEAD_START = 0.5  # seconds before the next node is asked as well
+STRAGGLER_TIMEOUT = 1.5  # seconds to wait for the rest after enough nodes have replied
 
 
 async def first_answer(
-    whom: Iterable[K], ask: Callable[[K], Awaitable[T]], failures: dict[K, DfsError]
+    nodes: Iterable[K], ask: Callable[[K], Awaitable[T]], failures: dict[K, DfsError]
 ) -> tuple[K, T] | None:
-    """Who answered first, and what; None if all failed.
+    """Return the first node that replies, and its reply; None if all fail.
 
-    Each is asked when those before him have failed, or were silent for `HEAD_START`.  `failures`
-    gets why each that was asked in vain did not answer.
+    Each node is asked once the previous one has failed or `HEAD_START` has passed. `failures`
+    receives the error of every other node that was asked.
     """
     found: list[tuple[K, T]] = []
     asked: list[K] = []
-    news = trio.lowlevel.ParkingLot()
+    progress = trio.lowlevel.ParkingLot()
 
-    async def attempt(one: K) -> None:
+    async def attempt(node: K) -> None:
         try:
-            found.append((one, await ask(one)))
+            found.append((node, await ask(node)))
         except DfsError as e:
-            failures[one] = e
-        news.unpark_all()
+            failures[node] = e
+        progress.unpark_all()
 
     async with trio.open_nursery() as nursery:
-        for one in whom:
-            asked.append(one)
-            nursery.start_soon(attempt, one)
+        for node in nodes:
+            asked.append(node)
+            nursery.start_soon(attempt, node)
             with trio.move_on_after(HEAD_START):
-                while not found and one not in failures:
-                    await news.park()
+                while not found and node not in failures:
+                    await progress.park()
             if found:
                 break
         while not found and len(failures) < len(asked):
-            await news.park()
+            await progress.park()
         nursery.cancel_scope.cancel()
     if not found:
         return None
-    for one in asked:
-        if one != found[0][0] and one not in failures:
-            failures[one] = DeadlineExceeded("no answer, although another node answered")
+    for node in asked:
+        if node != found[0][0] and node not in failures:
+            failures[node] = DeadlineExceeded("no answer, although another node answered")
     return found[0]
 
 
 async def all_answers(
-    whom: Iterable[K], ask: Callable[[K], Awaitable[T]], *, enough: int = 1
+    nodes: Iterable[K], ask: Callable[[K], Awaitable[T]], *, enough: int = 1
 ) -> dict[K, T | DfsError]:
-    """What each of them says, or why it does not; all are asked at once.
+    """Ask all nodes at once, and return each node's reply or error.
 
-    When `enough` have answered, the others are given `STRAGGLER_TIMEOUT` more.
+    After `enough` replies, the other nodes have `STRAGGLER_TIMEOUT` more seconds.
     """
     found: dict[K, T | DfsError] = {
-        one: DeadlineExceeded(
+        node: DeadlineExceeded(
             f"no answer within {STRAGGLER_TIMEOUT:g} s after the other nodes answered"
         )
-        for one in whom
+        for node in nodes
     }
     answers = 0
 
-    async def attempt(one: K, scope: trio.CancelScope) -> None:
+    async def attempt(node: K, scope: trio.CancelScope) -> None:
         nonlocal answers
         try:
-            found[one] = await ask(one)
+            found[node] = await ask(node)
         except DfsError as e:
-            found[one] = e
+            found[node] = e
         else:
             answers += 1
             if answers >= enough and scope.deadline == math.inf:
                 scope.deadline = trio.current_time() + STRAGGLER_TIMEOUT
 
     async with trio.open_nursery() as nursery:
-        for one in found:
-            nursery.start_soon(attempt, one, nursery.cancel_scope)
+        for node in found:
+            nursery.start_soon(attempt, node, nursery.cancel_scope)
     return found

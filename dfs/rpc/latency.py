@@ -1,15 +1,13 @@
-"""How slowly nodes have answered lately, so that timeouts can grow with the load.
+"""Estimates of each node's recent response time, so that timeouts can grow with the load.
 
-A fixed timeout makes overload permanent.  Once the queue at a node is longer than the timeout, each
-answer arrives after its caller has given up and sent the request again, so the node works for
-nobody and its queue keeps growing.  Callers therefore wait several times as long as the slowest
-recent answer took (compare the retransmission timer of TCP, RFC 6298).
+A fixed timeout makes overload permanent: once a node's queue exceeds the timeout, callers resend
+every request before it is answered, and the queue keeps growing. Callers therefore wait several
+times as long as the slowest recent reply took (compare TCP's retransmission timer, RFC 6298).
 
-Only answers raise an estimate, silence never does.  So a node that has died, or is cut off, is
-detected within the usual timeout.  A caller whose requests all time out gets no answers to measure;
-it sends a ping with a longer timeout instead (`Latencies.probe`).
+Only replies raise an estimate, so a dead or partitioned node is detected within the usual timeout.
+A caller whose requests all time out measures with a slow ping instead (`Latencies.probe`).
 
-No safety property depends on these estimates.  Leases and freshness have fixed lengths.
+No safety property depends on these estimates. Leases and freshness have fixed lengths.
 """
 
 from collections.abc import Callable

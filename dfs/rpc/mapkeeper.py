@@ -1,20 +1,17 @@
-"""The map keeper: where a process has its cluster map from, and how it comes to know newer ones.
+"""Holds a process's cluster map, fetches newer ones, and fences requests by their epoch.
 
-A newer map is taken from any member of the cluster, after it was decoded, validated and found to
-belong to this cluster; nothing in a message can make an older one come back.  It is *persisted
-before it is used*: a node that refused an old epoch refuses it after a restart too, which is what
-makes "this node is fenced at epoch e" a statement others may build on.
+A newer map is accepted from any member once it is validated and belongs to this cluster. It is
+*persisted before it is used*. A node that has refused an old epoch therefore also refuses it after
+a restart, and other nodes can rely on its being fenced.
 
-Maps form a chain.  Two maps of one epoch, or a successor that does not name the map here as its
-predecessor, cannot come out of the consensus; seeing one means that a disk was restored, that
-somebody edited a file, or a defect.  It sets `forked`: writes are refused from then on, in words,
-restarts included, until an operator has settled which map is right.  Guessing would be worse.
+Maps form a hash chain. Consensus cannot produce two maps of one epoch, or a successor with another
+predecessor; they indicate a restored disk, an edited file or a bug. The keeper then sets `forked`
+and refuses writes, even after a restart, until an operator has chosen the right map.
 
-A *guard* around a handler compares the epoch of each request with the map here: newer means that
-this node is behind and fetches the map first; older than the last change of what the request
-touches is refused with `StaleEpoch`, which carries the map, so that the caller needs no other node
-to learn it.  Requests that are under way while the map changes were judged by the map before, so
-`fenced` counts them: it is the epoch below which nothing is being worked on here any more.
+`MapKeeper.guard` compares each request's epoch with the current map. For a newer epoch, the node
+fetches that map first. An epoch before the last change of the affected partitions is refused with
+`StaleEpoch`, which carries the map. Requests in progress were admitted under an earlier map, so
+`fenced` reports the oldest epoch under which any work is still running.
 """
 
 import logging
@@ -38,18 +35,17 @@ CATCH_UP = 2.0  # seconds a request waits for the map it was made with
 ASK_EVERY = 0.25  # seconds between two rounds of asking others for the map
 ASK_COUNT = 3  # of them at once
 FETCH_TIMEOUT = 3.0
-POLL = 5.0  # seconds between looks at a random member: a net below gossip
+POLL = 5.0  # seconds between polls of a random member, as a fallback for gossip
 REMEMBERED = 64  # digests of recent epochs, to notice a fork in the past
 
 Subscriber = Callable[[ClusterMap, ClusterMap], None]
 
 
 class MapKeeper:
-    """Holds the newest known map; calling the keeper returns it.
+    """Holds the newest known cluster map; calling the keeper returns it.
 
-    `save` makes the encoded map durable and returns when it is; None: nothing to keep (clients).
-    Without `rpc`, `clock` and `random` the keeper cannot ask others, which tests of single parts
-    do not need.  `seeds` are addresses to ask besides those in the map.
+    `save` stores an encoded map durably; clients pass None. Fetching maps needs `rpc`, `clock` and
+    `random`. `seeds` are addresses to ask besides those in the map.
     """
 
     def __init__(
@@ -65,14 +61,13 @@ class MapKeeper:
         alarm: str = "",
         note: Callable[[str], None] | None = None,
     ) -> None:
-        """Begin with `initial`, which is durable already; `own` is an address never asked.
+        """Start with `initial`, which is already durable; `own` is an address that is never asked.
 
-        `note` keeps the words about a fork where the next start finds them and gives them back as
-        `alarm`: a restart alone settles nothing.
+        `note` saves the message about a fork, and the next start passes that message as `alarm`.
         """
         self.current = initial
         self.forked = bool(alarm)
-        self.alarm = alarm  # what is wrong, for people; "" when nothing is
+        self.alarm = alarm  # the message about a fork, or ""
         self._note = note
         self.behind = 0  # newest epoch heard of
         self.seeds = tuple(seeds)
@@ -95,11 +90,10 @@ class MapKeeper:
     # ---------------------------------------------------------------------------------- learning
 
     def offer(self, new: ClusterMap | Buffer) -> bool:
-        """Take a map that somebody has; whether it became the current one.
+        """Adopt a map if it is newer, and return whether it was adopted.
 
-        Raises `Corrupt`, `WrongVersion` or `WrongCluster` for what is no map of this cluster,
-        `ForkedMap` when it contradicts the chain (and refuses writes from then on), and what `save`
-        raises: then the old map stays.
+        Raises `Corrupt`, `WrongVersion` or `WrongCluster` for an invalid map, and `ForkedMap` if it
+        contradicts the chain. If `save` raises, the old map stays current.
         """
         old = self.current
         if not isinstance(new, ClusterMap):
@@ -133,9 +127,9 @@ class MapKeeper:
         return True
 
     def _stay_behind(self) -> None:
-        """A client keeps its map across a forced recovery, so that the nodes keep refusing it.
+        """Keep a client's old map across a forced recovery, so that nodes keep refusing it.
 
-        Its caches and sessions may rest on changes that the recovered cluster does not have.
+        The client's caches and sessions may depend on changes that the recovered cluster has lost.
         """
         if not self._left_behind:
             self._left_behind = True
@@ -145,10 +139,9 @@ class MapKeeper:
             )
 
     def heard(self, epoch: int, map_digest: bytes, source: str = "") -> bool:
-        """Somebody says which map it has; whether that one is newer than the one here.
+        """Record which map a peer has, and return whether it is newer than the current one.
 
-        Another map of an epoch that is known here sets `forked`; it raises nothing, because what
-        carries such news (gossip, pings) must not fail for it.
+        A conflicting digest sets `forked` without raising, because gossip and pings must not fail.
         """
         known = self._digests.get(epoch)
         if known is not None and map_digest and known != map_digest:
@@ -157,9 +150,9 @@ class MapKeeper:
         return epoch > self.current.epoch
 
     def learn(self, error: DfsError) -> bool:
-        """Take the map out of a `StaleEpoch`; whether it was newer, so that a retry makes sense.
+        """Adopt the map in a `StaleEpoch` error; return whether it was newer, so a retry can help.
 
-        What is wrong with such a map is logged, not raised: the caller already has an error.
+        An unusable map is only logged, because the caller already has an error.
         """
         if not isinstance(error, StaleEpoch) or not error.details:
             return False
@@ -173,10 +166,7 @@ class MapKeeper:
             return False
 
     def subscribe(self, fn: Subscriber) -> Callable[[], None]:
-        """Call `fn(old, new)` after each switch, from the loop; returns what ends it.
-
-        `fn` must not raise.
-        """
+        """Call `fn(old, new)`, which must not raise, for each new map; return an unsubscriber."""
         self._subscribers.append(fn)
         return lambda: self._subscribers.remove(fn)
 
@@ -223,7 +213,7 @@ class MapKeeper:
         return self.offer(data)
 
     async def wait_for(self, epoch: int) -> ClusterMap:
-        """Wait until the map is of `epoch` at least; asks nobody."""
+        """Wait until the map has at least this epoch, without fetching it."""
         while self.current.epoch < epoch:
             await self._switched.wait()
         return self.current
@@ -268,7 +258,7 @@ class MapKeeper:
             )
 
     def _others(self) -> list[str]:
-        """Addresses to ask: a voter first, who are the first to know, then anybody."""
+        """The addresses to ask: voters first, because they learn of a new map first."""
         assert self._random is not None  # noqa: S101 - the caller checked
         nodes = self.current.nodes
         voters = [n.metadata_addr for n in nodes if n.number in self.current.voters]
@@ -291,7 +281,7 @@ class MapKeeper:
 
     async def poll(self, every: float = POLL) -> None:
         """Until cancelled: ask a random member for its map now and then."""
-        assert self._random is not None  # noqa: S101 - who polls gave a source of randomness
+        assert self._random is not None  # noqa: S101 - required for polling
         while True:
             await trio.sleep(self._random.uniform(0.5, 1.5) * every)
             addresses = self._others()
@@ -300,7 +290,7 @@ class MapKeeper:
             try:
                 await self.fetch(self._random.choice(addresses))
             except ForkedMap:
-                pass  # noted and told by `offer`
+                pass  # `offer` has recorded and logged the fork
             except DfsError as e:
                 log.debug("the request for the cluster map failed: %s", e)
 
@@ -308,12 +298,12 @@ class MapKeeper:
 
     @property
     def fenced(self) -> int:
-        """Epoch of the map by which every request that is being worked on here was judged."""
+        """The oldest map epoch under which any request is still running on this node."""
         return min((*self._working, self.current.epoch))
 
     @contextmanager
     def admitted(self) -> Iterator[ClusterMap]:
-        """Work of this node's own that depends on the map, as `fenced` has to know of it."""
+        """Include this node's own map-dependent work in `fenced` for the duration of a block."""
         epoch = self._enter()
         try:
             yield self.current
@@ -332,15 +322,15 @@ class MapKeeper:
         else:
             del self._working[epoch]
 
-    def _follow(self, made: Deferred, epoch: int) -> Deferred:
-        """An answer that comes later, counted until it is there."""
+    def _follow(self, result: Deferred, epoch: int) -> Deferred:
+        """Include a deferred reply in `fenced` until it is answered."""
         outer = Deferred()
 
         def answered(answer: Reply | Exception) -> None:
             self._leave(epoch)
             outer.answer(answer)
 
-        made.bind(answered)
+        result.bind(answered)
         return outer
 
     def check(
@@ -361,7 +351,7 @@ class MapKeeper:
                 raise stale_epoch_error(current, epoch, changed)
 
     def rule_stale(self, epoch: int, changed: int) -> bool:
-        """A caller that does not know the last change of the homes counts the wrong ones."""
+        """Whether the caller predates the last replica change, and so counts the wrong nodes."""
         return epoch < changed
 
     def guard(
@@ -372,10 +362,10 @@ class MapKeeper:
         role: str = METADATA,
         writes: bool = True,
     ) -> Handler:
-        """`handler`, called only for requests that this map and the caller's agree about.
+        """Wrap `handler` so that it runs only if the caller's map agrees with the current map.
 
-        `partitions_of(args)` names the partitions a request touches; it may raise what is wrong
-        with the arguments.  Plain functions stay plain as long as nothing has to be awaited.
+        `partitions_of(args)` returns the partitions of a request, and may reject the arguments. A
+        plain handler stays synchronous unless a newer map must be fetched.
         """
 
         def guarded(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
@@ -384,17 +374,17 @@ class MapKeeper:
             if self.forked or ctx.epoch < self.current.epoch:
                 self.check(ctx.epoch, partitions_of(args), role, writes=writes)
             epoch = self._enter()
-            made: Any = ()
+            result: Any = ()
             try:
-                made = handler(ctx, args, data)
+                result = handler(ctx, args, data)
             finally:
-                if isinstance(made, tuple):
+                if isinstance(result, tuple):
                     self._leave(epoch)
-            if isinstance(made, tuple):
-                return made
-            if isinstance(made, Deferred):
-                return self._follow(made, epoch)
-            return _Admitted(self, made, epoch)
+            if isinstance(result, tuple):
+                return result
+            if isinstance(result, Deferred):
+                return self._follow(result, epoch)
+            return _Admitted(self, result, epoch)
 
         async def late(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             await self.catch_up(ctx.epoch)
@@ -418,9 +408,9 @@ class MapKeeper:
         return found
 
 
-async def await_reply(made: Any) -> Reply:
+async def await_reply(result: Any) -> Reply:
     """Wait for what a handler returned, whatever it is: a reply, a `Deferred` or an awaitable."""
-    if isinstance(made, Deferred):
+    if isinstance(result, Deferred):
         done = trio.Event()
         found: list[Reply | Exception] = []
 
@@ -428,41 +418,41 @@ async def await_reply(made: Any) -> Reply:
             found.append(answer)
             done.set()
 
-        made.bind(answered)
+        result.bind(answered)
         await done.wait()
         if isinstance(found[0], Exception):
             raise found[0]
         return found[0]
-    reply: Reply = made if isinstance(made, tuple) else await made
+    reply: Reply = result if isinstance(result, tuple) else await result
     return reply
 
 
 class _Admitted:
-    """The coroutine of a handler, counted until it has ended; a server may also close it unrun."""
+    """A handler's coroutine, which counts in `fenced` until it ends or is closed unstarted."""
 
-    __slots__ = ("_epoch", "_keeper", "_made")
+    __slots__ = ("_epoch", "_keeper", "_result")
 
-    def __init__(self, keeper: MapKeeper, made: Any, epoch: int) -> None:
+    def __init__(self, keeper: MapKeeper, result: Any, epoch: int) -> None:
         self._keeper = keeper
-        self._made = made
+        self._result = result
         self._epoch = epoch
 
     def __await__(self) -> Generator[Any, Any, Reply]:
         """Await the handler."""
         try:
-            reply: Reply = yield from self._made.__await__()
+            reply: Reply = yield from self._result.__await__()
             return reply
         finally:
             self._keeper._leave(self._epoch)
 
     def close(self) -> None:
         """Drop a handler that was not started."""
-        self._made.close()
+        self._result.close()
         self._keeper._leave(self._epoch)
 
 
 def stale_epoch_error(current: ClusterMap, epoch: int, changed: int) -> StaleEpoch:
-    """The refusal of a request of `epoch`, with the map that the caller lacks."""
+    """The error for a request with an outdated `epoch`; it carries the current map."""
     return StaleEpoch(
         f"epoch {epoch} is older than the last change of replica placement, in epoch {changed}:"
         " the newer map comes with this error",

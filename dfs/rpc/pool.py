@@ -1,7 +1,4 @@
-"""Two links per peer: control for small and urgent requests, bulk for the rest.
-
-Apart, so that a heartbeat never queues behind megabytes.
-"""
+"""Two links per peer, control and bulk, so that a heartbeat never queues behind megabytes."""
 
 from collections.abc import Callable
 from random import Random

@@ -1,23 +1,16 @@
-"""The serving side: accepts connections and answers their requests.
+"""The server side of RPC: accepts connections, authorizes their requests and runs the handlers.
 
-A handler that is a plain function is answered inline, and all answers to one batch of requests
-leave in one system call; so do those of `Deferred`s that are answered in one turn; a coroutine runs
-in a task of the server, not of the connection, so that work once begun ends even if the caller goes
-away.  Whatever is wrong with one connection closes that connection, with a logged reason, and
-touches no other.
+A plain handler runs inline, and all replies to one batch of requests are sent with one system call.
+A coroutine handler runs in a task of the server, so it finishes even if the caller disconnects. An
+error on one connection is logged and closes only that connection.
 
-Limits: connections that have not greeted (the oldest makes room for the next), bytes of large
-requests in memory (`budget`), tasks per connection, bytes of answers that the peer does not fetch
-(its next requests then stay in its own kernel).  A large request without room for it within two
-seconds is read without being kept and refused with `Busy`.  Memory is held for nobody who stands
-still: a peer that sends nothing of a large request it began, or takes nothing of its answers, is
-cut off after a minute, when its callers have long been told of a failure.
+The constants below bound the memory that a peer can use. A large request that finds no memory
+within `ADMIT_WAIT` is discarded and refused with `Busy`. The server stops reading from a peer that
+does not read its replies, and disconnects a peer that stalls for `STALL_TIMEOUT`.
 
-Who is at the other end decides what he may send (`dfs.wire.catalogue`): on this machine the kernel
-knows him, else his certificate says so.  A server without a credential takes everybody for what he
-says he is.
-
-The module is longer than most because limits, rights and answers meet in each connection.
+The caller's identity decides which methods it may send (`dfs.wire.catalogue`). The kernel
+identifies a local caller, and a certificate identifies a remote one. A server without a credential
+does not authenticate remote callers.
 """
 
 import errno
@@ -73,10 +66,10 @@ log = logging.getLogger(__name__)
 CONNECTION_LIMIT = 64 << 20  # bytes of large requests of one connection
 ADMIT_WAIT = 2.0  # seconds a large request waits for room
 HANDSHAKE_TIMEOUT = 10.0
-GREETING_LIMIT = 1024  # connections that have not greeted
-STALL_TIMEOUT = 60.0  # seconds without a byte that we have memory for
+GREETING_LIMIT = 1024  # connections before their greeting; a new one evicts the oldest
+STALL_TIMEOUT = 60.0  # seconds without progress while a peer holds memory
 REPLY_LIMIT = 64 << 20  # bytes of answers queued before no more requests are read
-_WHERE = (
+_HOW_TO_GET_CREDENTIAL = (
     f": use a user's cluster file (`dfs user add` writes one), copy {FILE} from the directory of"
     " the cluster file on a machine where it works, or join as a node with an invitation (`dfs"
     " cluster invite`)"
@@ -86,7 +79,7 @@ _ENDED = (errno.ECONNRESET, errno.EPIPE)
 
 
 class RpcServer:
-    """Handlers behind one listening socket."""
+    """Serves a set of handlers on one listening socket."""
 
     def __init__(
         self,
@@ -104,12 +97,10 @@ class RpcServer:
         users: GrantCache | None,
         audit: AuditLog | None = None,
     ) -> None:
-        """`greet` makes the server side of a new connection; `trust` says who of here may come in.
+        """`greet` creates the server side of a new connection; see also `RpcEndpoint`.
 
-        With a `credential` other machines need one, too, and must be `welcome`.  `users` knows what
-        those of the cluster may do; without it none is let in.
-
-        `methods` counts: method -> [requests, those served by a task, their seconds].
+        Without `users`, all users are refused. `methods` collects statistics: method -> [requests,
+        requests served by a task, their seconds].
         """
         self.handlers = handlers
         self.greet = greet
@@ -123,13 +114,15 @@ class RpcServer:
         self.welcome = welcome
         self.users = users
         self.audit = audit
-        self._certified: dict[_Session, PeerIdentity] = {}
-        self.plain: set[_Session] = set()  # from other machines, while that is still allowed
+        self._certified: dict[_ServerConnection, PeerIdentity] = {}
+        self.plain: set[_ServerConnection] = (
+            set()
+        )  # from other machines, while that is still allowed
         self._greeting: dict[object, trio.CancelScope] = {}  # oldest first
 
     @contextmanager
     def greeting(self) -> Iterator[None]:
-        """While a connection has not greeted; raises `trio.TooSlowError` when it has to go."""
+        """Limit a connection's handshake; raises `trio.TooSlowError` on timeout or eviction."""
         if len(self._greeting) >= GREETING_LIMIT:
             self._greeting.pop(next(iter(self._greeting))).cancel()
         me = object()
@@ -141,8 +134,8 @@ class RpcServer:
             self._greeting.pop(me, None)
 
     @contextmanager
-    def serving(self, session: "_Session", peer: PeerIdentity) -> Iterator[None]:
-        """While somebody with a certificate is connected."""
+    def serving(self, session: "_ServerConnection", peer: PeerIdentity) -> Iterator[None]:
+        """Register a connection with a certificate for the duration of a block."""
         self._certified[session] = peer
         try:
             yield
@@ -150,15 +143,15 @@ class RpcServer:
             del self._certified[session]
 
     def connected(self) -> set[str]:
-        """Users who are."""
+        """The users that are connected, as NAME/ID."""
         return {peer.name for peer in self._certified.values() if peer.kind == USER}
 
     def review(self) -> None:
-        """Judge anew who is welcome of those that are connected."""
+        """Authorize all connected peers again, after a change of the map or of grants."""
         for session, peer in list(self._certified.items()):
-            session.judge(peer)
+            session.authorize(peer)
             if peer.kind == OPERATOR:
-                session.end_if_unwelcome()
+                session.close_if_revoked()
 
     async def run(self, listener: socket.socket) -> None:
         """Accept and serve until cancelled."""
@@ -172,15 +165,15 @@ class RpcServer:
                     log.error("cannot accept a connection: %s", explain(e))  # noqa: TRY400 - no traceback: the system lacks something
                     await trio.sleep(0.2)
                     continue
-                nursery.start_soon(_Session(self, nursery, sock, source).run)
+                nursery.start_soon(_ServerConnection(self, nursery, sock, source).run)
 
 
-class _Session:
-    """One connection of a server."""
+class _ServerConnection:
+    """One accepted connection."""
 
     __slots__ = (
-        "_channel", "_charge", "_closed", "_drained", "_grants", "_nursery", "_peer", "_senders",
-        "_server", "_share", "_tasks", "_unwelcome", "_who",
+        "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_nursery", "_peer",
+        "_revoked", "_senders", "_server", "_share", "_tasks",
     )  # fmt: skip
 
     def __init__(
@@ -189,11 +182,11 @@ class _Session:
         self._server = server
         self._nursery = nursery
         self._peer = source
-        self._channel = Channel(sock, server.greet())
-        self._senders = CallerRole.ANYBODY  # as whom the peer may ask
-        self._grants: Grants | None = None  # what of that a user may
-        self._who = ""  # who is at the other end, as far as that is proven
-        self._unwelcome = ""  # why he may not any more
+        self._channel = Channel(sock, server.greet(), self._progress, STALL_TIMEOUT)
+        self._senders = CallerRole.ANYBODY  # the roles in which the peer may send
+        self._grants: Grants | None = None  # further restricts a user
+        self._identity = ""  # the authenticated identity, if any
+        self._revoked = ""  # why the peer's access was revoked
         self._share = ConnectionShare(CONNECTION_LIMIT)
         self._charge = 0  # bytes taken from the budget for the frame that is being received
         self._tasks = 0
@@ -201,7 +194,7 @@ class _Session:
         self._drained: trio.Event | None = None
 
     def __str__(self) -> str:
-        """Who is at the other end, for people."""
+        """The peer's name and address, for messages."""
         return self._peer
 
     async def run(self) -> None:
@@ -215,8 +208,6 @@ class _Session:
                     if certified is not None:
                         stack.enter_context(server.serving(self, certified))
                     channel = self._channel
-                    channel.on_progress = self._progress
-                    channel.send_timeout = STALL_TIMEOUT
                     events: list[Event] = []
                     while channel.connection.state is ConnectionState.GREETING:
                         events = await channel.receive()
@@ -224,14 +215,14 @@ class _Session:
                 self._peer = f"{peer.name if peer else '?'}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)
-                    await self._converse(events[1:])  # what came right behind HELLO
+                    await self._serve_requests(events[1:])  # what came right behind HELLO
         except* EOFError:
             log.debug("%s closed its connection", self._peer)
         except* trio.TooSlowError:
             log.warning("closed the connection of %s: no handshake was received", self._peer)
         except* OSError as group:
             error = first_error(group)
-            # Clients end by a reset (`transport.connect`), so that is no news.
+            # Clients close with a reset (`transport.connect`), so a reset is normal.
             level = logging.DEBUG if error.errno in _ENDED else logging.INFO
             log.log(level, "lost the connection of %s: %s", self._peer, explain(error))
         except* DfsError as group:
@@ -247,35 +238,37 @@ class _Session:
             self._channel.close()
 
     async def _identify(self) -> PeerIdentity | None:
-        """Find out who is at the other end, and have him refused if he may not come in.
+        """Authenticate the peer, and return its identity if it uses TLS.
 
-        Returns who has a certificate.
+        A peer that is not admitted gets `connection.refusal` in reply to its greeting.
         """
         server, sock, connection = self._server, self._channel.sock, self._channel.connection
         credential = server.credential
         if credential is not None and await peek(sock) == HANDSHAKE:
-            channel = TlsChannel(sock, connection, credential.server, server=True)
+            channel = TlsChannel(
+                sock, connection, credential.server, self._progress, STALL_TIMEOUT, server=True
+            )
             self._channel = channel
             await channel.handshake()
             peer = PeerIdentity.of(channel.tls.getpeercert())
-            self._who = str(peer)
+            self._identity = str(peer)
             if peer.kind == USER and server.users is not None:
                 try:
                     await server.users.find(peer.name.rpartition("/")[0])
                 except Unreachable as e:
                     connection.refusal = e
                     return None
-            self.judge(peer)
+            self.authorize(peer)
             return peer
         if server.audit is not None:
-            self._who = _of_this_machine(sock)
-        if stranger := await server.trust.find_untrusted(sock):
-            connection.refusal = _refusal(stranger)
+            self._identity = _local_identity(sock)
+        if untrusted := await server.trust.find_untrusted(sock):
+            connection.refusal = _refusal(untrusted)
         elif credential is not None and credential.lenient and not is_loopback(sock):
             server.plain.add(self)
         elif credential is not None and not is_loopback(sock):
             connection.refusal = Forbidden(
-                f"connections from other machines need a credential{_WHERE}"
+                f"connections from other machines need a credential{_HOW_TO_GET_CREDENTIAL}"
             )
         return None
 
@@ -286,22 +279,24 @@ class _Session:
     def _forbidden(self, method: str, why: str = "") -> Forbidden:
         log.warning("refused %s to %s", method, self._peer)
         if (audit := self._server.audit) is not None:
-            audit.refused(self._who, self._peer, method)
-        if self._unwelcome:
-            return Forbidden(self._unwelcome)
+            audit.refused(self._identity, self._peer, method)
+        if self._revoked:
+            return Forbidden(self._revoked)
         if CallerRole.STRANGER in self._senders:
-            return Forbidden(f"connections from other machines need a credential{_WHERE}")
+            return Forbidden(
+                f"connections from other machines need a credential{_HOW_TO_GET_CREDENTIAL}"
+            )
         if self._grants is not None:
-            user = self._who.rpartition("/")[0]  # which of his credentials that is helps nobody
+            user = self._identity.rpartition("/")[0]  # omit the credential ID
             return Forbidden(f"{method} is not permitted for {user}: {why or FOR_OPERATORS}")
         return Forbidden(
             f"{method} is not permitted for {self._peer}: {why or 'it requires other permissions'}"
         )
 
-    def judge(self, peer: PeerIdentity) -> None:
-        """Have somebody ask what his certificate allows, or next to nothing if he is unwelcome."""
+    def authorize(self, peer: PeerIdentity) -> None:
+        """Set the peer's permissions from its certificate; a revoked peer keeps almost none."""
         users, senders = self._server.users, peer.senders
-        self._unwelcome, self._grants = self._server.welcome(peer), None
+        self._revoked, self._grants = self._server.welcome(peer), None
         if peer.kind == USER:
             try:
                 if users is None:
@@ -310,15 +305,15 @@ class _Session:
                 self._grants = None if grants.admin else grants
                 senders = OPERATORS if grants.admin else senders
             except Forbidden as e:
-                self._unwelcome = str(e)
-        self._senders = CallerRole.FORMER if self._unwelcome else senders
+                self._revoked = str(e)
+        self._senders = CallerRole.FORMER if self._revoked else senders
 
-    def end_if_unwelcome(self) -> None:
-        """Whoever has another credential by now comes again with it."""
-        if self._unwelcome:
+    def close_if_revoked(self) -> None:
+        """Disconnect a revoked peer, so that it can reconnect with a new credential."""
+        if self._revoked:
             self._channel.abort()
 
-    async def _converse(self, events: list[Event]) -> None:
+    async def _serve_requests(self, events: list[Event]) -> None:
         channel = self._channel
         connection = channel.connection
         self._handle(events)
@@ -330,14 +325,14 @@ class _Session:
                 self._drained = trio.Event()
                 await self._drained.wait()
             if self._charge:
-                self._take_turn(await self._receive_more())
+                self._handle_batch(await self._receive_more())
             elif channel.trickles:
-                await channel.deliver(self._take_turn)
+                await channel.deliver(self._handle_batch)
             else:
-                self._take_turn(await channel.receive())
+                self._handle_batch(await channel.receive())
 
-    def _take_turn(self, events: list[Event]) -> bool:
-        """Handle what came together; whether there is room for the answers to more."""
+    def _handle_batch(self, events: list[Event]) -> bool:
+        """Handle a batch of messages; return whether the reply queue has space for more."""
         channel, turn = self._channel, self._server.turn
         if events:
             turn.begin()
@@ -349,7 +344,7 @@ class _Session:
         return channel.connection.queue.size <= REPLY_LIMIT
 
     async def _receive_more(self) -> list[Event]:
-        """Of a large request."""
+        """Receive the next part of a large request."""
         with trio.move_on_after(STALL_TIMEOUT):
             return await self._channel.receive()
         raise DeadlineExceeded(
@@ -363,13 +358,13 @@ class _Session:
             drained.set()
 
     async def _admit(self, connection: Connection) -> None:
-        """Take room for a large request, or have it discarded."""
+        """Reserve memory for a large request, or discard the request."""
         budget, size = self._server.budget, connection.waiting
         if not budget.acquire_nowait(self._share, size):
-            patience = ADMIT_WAIT
+            timeout = ADMIT_WAIT
             if connection.waiting_deadline:
-                patience = min(patience, connection.waiting_deadline / 1000)
-            with trio.move_on_after(patience) as scope:
+                timeout = min(timeout, connection.waiting_deadline / 1000)
+            with trio.move_on_after(timeout) as scope:
                 await budget.acquire(self._share, size)
             if scope.cancelled_caught:
                 connection.discard()
@@ -390,11 +385,11 @@ class _Session:
         charge, self._charge = self._charge, 0  # a large frame is the only one in its batch
         for kind, stream, priority, epoch, milliseconds, value, data in events:
             counts["requests"] += 1
-            wanted = kind == REQUEST
+            wants_reply = kind == REQUEST
             if value is None:
                 counts["refused"] += 1
                 busy = Busy("the server has no memory for more large requests now; try again")
-                self._refuse(wanted, stream, priority, "a large request", busy)
+                self._refuse(wants_reply, stream, priority, "a large request", busy)
                 continue
             method, args = value
             handler = handlers.get(method)
@@ -403,7 +398,7 @@ class _Session:
                     f"the server does not know the method {method!r}; it may have another version"
                     " or role"
                 )
-                self._refuse(wanted, stream, priority, method, error)
+                self._refuse(wants_reply, stream, priority, method, error)
                 continue
             served = methods.get(method)
             if served is None:  # handlers may be added while serving
@@ -412,7 +407,7 @@ class _Session:
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
             context = RequestContext(self._peer, epoch, deadline, priority, grants)
             if senders is not CallerRole.ANYBODY and not SENDERS[method] & senders:
-                self._refuse(wanted, stream, priority, method, self._forbidden(method))
+                self._refuse(wants_reply, stream, priority, method, self._forbidden(method))
                 continue
             check = CHECKS.get(method)
             try:
@@ -421,44 +416,46 @@ class _Session:
                 if grants is not None:
                     self._permit(grants, method, args)
                 if audit is not None and method in audit.methods:
-                    audit.note(self._who, self._peer, method, args)
-                made = handler(context, args, data)
-            except Exception as e:  # judged there
-                self._refuse(wanted, stream, priority, method, e)
+                    audit.note(self._identity, self._peer, method, args)
+                outcome = handler(context, args, data)
+            except Exception as e:  # `_refuse` logs an unexpected error
+                self._refuse(wants_reply, stream, priority, method, e)
                 continue
-            if isinstance(made, tuple):
-                if wanted:
-                    self._reply(stream, priority, method, made, at_once=len(events) == 1)
+            if isinstance(outcome, tuple):
+                if wants_reply:
+                    self._reply(stream, priority, method, outcome, at_once=len(events) == 1)
             elif self._tasks >= TASK_LIMIT:
-                if not isinstance(made, Deferred):
-                    made.close()  # type: ignore[attr-defined]  # what is neither is a coroutine
+                if not isinstance(outcome, Deferred):
+                    outcome.close()  # type: ignore[attr-defined]  # what is neither is a coroutine
                 busy = Busy(f"{self._tasks} requests of this connection are in flight; try again")
-                self._refuse(wanted, stream, priority, method, busy)
+                self._refuse(wants_reply, stream, priority, method, busy)
             else:
                 self._tasks += 1
                 taken, charge = charge, 0
-                if isinstance(made, Deferred):
-                    made.bind(partial(self._answered, wanted, stream, priority, method, taken))
+                if isinstance(outcome, Deferred):
+                    outcome.bind(
+                        partial(self._answered, wants_reply, stream, priority, method, taken)
+                    )
                     continue
                 self._nursery.start_soon(
-                    self._finish, made, wanted, stream, priority, method, taken
+                    self._finish, outcome, wants_reply, stream, priority, method, taken
                 )
         if charge:
             self._uncharge(charge)
 
     def _answered(
         self,
-        wanted: bool,
+        wants_reply: bool,
         stream: int,
         priority: int,
         method: str,
         charge: int,
         answer: Reply | Exception,
     ) -> None:
-        """Somebody answered a `Deferred`; where many are, they leave together in the next turn."""
+        """Send the answer of a `Deferred`; under load, answers are batched by the sender task."""
         if isinstance(answer, Exception):
-            self._refuse(wanted, stream, priority, method, answer)
-        elif wanted:
+            self._refuse(wants_reply, stream, priority, method, answer)
+        elif wants_reply:
             self._reply(stream, priority, method, answer)
         self._tasks -= 1
         self._uncharge(charge)
@@ -469,8 +466,8 @@ class _Session:
 
     async def _finish(
         self,
-        made: Awaitable[Reply],
-        wanted: bool,
+        outcome: Awaitable[Reply],
+        wants_reply: bool,
         stream: int,
         priority: int,
         method: str,
@@ -479,11 +476,11 @@ class _Session:
         now = self._server.clock.monotonic
         began = now()
         try:
-            reply = await made
-        except Exception as e:  # judged there
-            self._refuse(wanted, stream, priority, method, e)
+            reply = await outcome
+        except Exception as e:  # `_refuse` logs an unexpected error
+            self._refuse(wants_reply, stream, priority, method, e)
         else:
-            if wanted:
+            if wants_reply:
                 self._reply(stream, priority, method, reply)
         finally:
             self._tasks -= 1
@@ -499,7 +496,7 @@ class _Session:
     def _reply(
         self, stream: int, priority: int, method: str, reply: Reply, *, at_once: bool = False
     ) -> None:
-        """Queue an answer; `at_once`: there is no other to wait for."""
+        """Queue a reply, or with `at_once` send it without waiting for others."""
         if self._closed:
             return
         try:
@@ -514,12 +511,12 @@ class _Session:
             self._refuse(True, stream, priority, method, e)
 
     def _refuse(
-        self, wanted: bool, stream: int, priority: int, method: str, error: Exception
+        self, wants_reply: bool, stream: int, priority: int, method: str, error: Exception
     ) -> None:
-        """Answer with an error; one that nobody foresaw is logged with its traceback."""
+        """Reply with an error, and log an unexpected one with its traceback."""
         if not isinstance(error, DfsError) or isinstance(error, LocalProtocolError):
             log.error("%s of %s failed", method, self._peer, exc_info=error)
-        if not wanted or self._closed:
+        if not wants_reply or self._closed:
             return
         try:
             meta = encode_value(to_wire(error))
@@ -532,14 +529,14 @@ class _Session:
             connection.send(ERROR, stream, meta, priority=priority)
 
 
-def _of_this_machine(sock: socket.socket) -> str:
+def _local_identity(sock: socket.socket) -> str:
     uid = find_user(sock) if is_loopback(sock) else None
     return "" if uid is None else f"uid {uid}"
 
 
-def _refusal(stranger: str) -> Forbidden:
-    """What somebody of this machine is told who may not come in."""
+def _refusal(untrusted: str) -> Forbidden:
+    """The error for a local user that is not trusted."""
     return Forbidden(
-        f"this daemon accepts only root and its own user, not {stranger}: use a mount, or start"
+        f"this daemon accepts only root and its own user, not {untrusted}: use a mount, or start"
         " the daemon with --local-users USER"
     )

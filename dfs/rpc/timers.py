@@ -1,13 +1,10 @@
-"""One heap of timers for a whole endpoint, served by one task.
+"""One timer heap per endpoint, served by one task.
 
-A deadline per request as a trio cancel scope costs 7 us; a heap entry costs 0.5 us.  Most timers
-are cancelled long before they are due, so cancelling only marks the entry and the heap is rebuilt
-once half of it is dead: memory stays proportional to the live timers, the cost is amortised.
+A trio cancel scope per request costs 7 us, and a heap entry 0.5 us. Most timers are cancelled
+early, so cancelling only marks the entry, and the heap is rebuilt once half of it is dead.
 
-A cancelled timer wakes nobody: the task's alarm is set anew when the timer that it was set for is
-cancelled.  That costs 5 us, which is much for each of thousands of requests a second and nothing
-for a few; so it is done `_ALARMS` times a second at most.  What is left of a busy second is one
-alarm for nothing.
+Cancelling the earliest timer also moves the task's alarm, which avoids a useless wake-up. That
+costs 5 us, so it is done at most `_ALARMS` times a second.
 """
 
 from collections.abc import Callable

@@ -1,12 +1,13 @@
-"""`TlsChannel`: a channel between machines, encrypted and with certificates of both ends.
+"""A `Channel` with mutual TLS 1.3, for connections between machines.
 
-TLS 1.3 through memory buffers, so that many small frames leave in one record and one system call,
-and bulk arrives in large pieces.  An exception of `ssl` costs as much as a small message, so
-nothing is read that is not there.
+TLS runs through memory buffers, so that many small frames share one record and one system call. The
+code avoids reads that would fail, because an `ssl` exception costs as much as a small message.
 """
 
 import socket
 import ssl
+from collections.abc import Callable
+from math import inf
 from typing import cast
 
 import trio
@@ -20,23 +21,30 @@ HANDSHAKE = b"\x16"  # the first byte of TLS; frames begin with another one
 _PIECE = 256 << 10  # bytes that are encrypted, or received, at a time
 _RECORD = 16 << 10  # bytes of a record at most
 _NOWHERE = memoryview(b"")
-_BEGUN = 2 * _RECORD  # more than is ever kept of a record that has not come completely
+_BEGUN = 2 * _RECORD  # an upper bound on the buffered part of an incomplete record
 
 
 class DoesNotEncrypt(Forbidden):
-    """The other end answers in plain frames."""
+    """The peer replied with plain frames instead of TLS."""
 
 
 class TlsChannel(Channel):
-    """See the module's docstring and `Channel`; call `handshake` first."""
+    """An encrypted `Channel`. Call `handshake` first."""
 
     __slots__ = ("_incoming", "_more", "_outgoing", "_read", "_rest", "_write", "tls")
 
     def __init__(
-        self, sock: socket.socket, connection: Connection, context: ssl.SSLContext, *, server: bool
+        self,
+        sock: socket.socket,
+        connection: Connection,
+        context: ssl.SSLContext,
+        on_progress: Callable[[], None] | None = None,
+        send_timeout: float = inf,
+        *,
+        server: bool,
     ) -> None:
         """Take over a connected, non-blocking socket."""
-        super().__init__(sock, connection)
+        super().__init__(sock, connection, on_progress, send_timeout)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         # What `SSLObject` wraps: a call through it costs a message one more microsecond.
@@ -46,7 +54,7 @@ class TlsChannel(Channel):
         self._more = False  # the last record that was decrypted may not have been read to its end
 
     async def handshake(self) -> None:
-        """Prove who we are and have the peer do so; raises `Forbidden`, `EOFError`, `OSError`."""
+        """Authenticate both ends; raises `Forbidden`, `EOFError` or `OSError`."""
         while True:
             done = False
             refused: ssl.SSLError | None = None
@@ -104,9 +112,10 @@ class TlsChannel(Channel):
         await super()._wait(wanted - _BEGUN)
 
     def _fill(self, buffer: memoryview) -> bool:
-        """Hand what the kernel has to the decryption; False if that is nothing.
+        """Feed received bytes to TLS; return False if the kernel has none.
 
-        It passes through `buffer`, where what is decrypted of it goes later, if that is large.
+        A large `buffer` serves as scratch space for the ciphertext before it receives the
+        plaintext.
         """
         try:
             if len(buffer) < _RECORD:
@@ -140,7 +149,7 @@ class TlsChannel(Channel):
                 await trio.lowlevel.checkpoint()
 
     async def _send_rest(self) -> None:
-        """Until the kernel has all that is encrypted."""
+        """Send until the kernel has accepted all pending ciphertext."""
         if not self._rest:
             self._rest = self._outgoing.read()
         while self._rest:
@@ -200,7 +209,7 @@ class TlsChannel(Channel):
 
 
 def _explained(error: ssl.SSLError) -> Forbidden:
-    """What went wrong between two certificates, for people."""
+    """Convert a TLS error to a `Forbidden` with a readable message."""
     reason = error.reason or str(error)
     if "VERIFY" in reason or "UNKNOWN_CA" in reason:
         return Forbidden(

@@ -1,7 +1,7 @@
-"""Sockets: addresses, connecting, listening, and the pump that moves a `Connection`'s bytes.
+"""Sockets: addresses, connecting, listening, and the `Channel` that moves a connection's bytes.
 
-Plain non-blocking sockets with trio's `wait_readable` and `wait_writable`: twice as fast as trio's
-streams for small messages, and bulk data is received straight into its final buffer.
+Plain non-blocking sockets are twice as fast as trio's streams for small messages, and let bulk data
+be received directly into its final buffer.
 """
 
 import errno
@@ -92,8 +92,8 @@ async def _connect_one(family: int, target: Any, *, bulk: bool) -> socket.socket
         sock.setblocking(False)
         _tune(sock, bulk=bulk)
         if family != socket.AF_UNIX:
-            # Nobody waits for an answer once a caller closes, or dies.  What the kernel still holds
-            # must not be delivered when a cut network heals: the callers were told of a failure.
+            # Discard unsent data when the caller closes or dies. Its requests were reported as
+            # failed, so they must not be delivered when a network partition heals.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ABORT)
         code = sock.connect_ex(target)
         if code == errno.EINPROGRESS:
@@ -109,7 +109,7 @@ async def _connect_one(family: int, target: Any, *, bulk: bool) -> socket.socket
 
 
 def unacknowledged(sock: socket.socket) -> float:
-    """Seconds for which the peer's host acknowledged nothing of what is under way; 0 = all is."""
+    """Seconds since the peer's host last acknowledged data; 0 if no data is outstanding."""
     if sock.family == socket.AF_UNIX:
         return 0.0
     info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
@@ -118,7 +118,7 @@ def unacknowledged(sock: socket.socket) -> float:
 
 
 def explain(error: OSError) -> str:
-    """Cause and next step of a connection's error, for people."""
+    """Describe the cause of a socket error and the next step."""
     if isinstance(error, socket.gaierror):
         return f"the host name is unknown ({error.strerror}); check the address and DNS"
     hint = {
@@ -139,9 +139,9 @@ def explain(error: OSError) -> str:
 
 @contextmanager
 def listening(address: str) -> Iterator[tuple[socket.socket, str]]:
-    """A listening socket and its actual address; raises `ConfigError` if it cannot be bound.
+    """Yield a listening socket and its actual address; raises `ConfigError` if binding fails.
 
-    A unix socket that a dead process left behind is replaced; one that somebody serves is not.
+    A stale Unix socket is replaced, but one that another process serves is not.
     """
     try:
         where = parse_address(address)
@@ -215,7 +215,7 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
 
 
 async def peek(sock: socket.socket) -> bytes:
-    """The first byte that the peer sends, which stays to be received; b"" at its end."""
+    """Return the peer's first byte without consuming it; b"" at the end of the stream."""
     while True:
         try:
             return sock.recv(1, socket.MSG_PEEK)
@@ -227,25 +227,35 @@ async def peek(sock: socket.socket) -> bytes:
 
 
 class Channel:
-    """A socket and its `Connection`: one task receives, one task runs `send_loop`.
+    """A socket and its `Connection`. One task receives, and another runs `send_loop`.
 
-    `wake()` is called after queueing; the sender then runs at the scheduler's next turn, so that
-    everything queued meanwhile leaves in one system call.  `flush()` sends at once instead, for a
-    receiver that has just answered a whole batch; `send_now` is both for a frame that comes alone.
+    After queueing frames, call `wake` to have the sender task write them in one system call on the
+    next scheduler pass, or `flush` to write them now. `send_now` writes a single frame directly.
     """
 
     __slots__ = (
-        "_blocked", "_drained", "_low", "_sender", "connection", "on_progress", "send_timeout", "sock",
+        "_blocked", "_drained", "_low", "_sender", "connection", "on_progress", "send_timeout",
+        "sock",
     )  # fmt: skip
 
-    def __init__(self, sock: socket.socket, connection: Connection) -> None:
-        """Take over a connected, non-blocking socket."""
+    def __init__(
+        self,
+        sock: socket.socket,
+        connection: Connection,
+        on_progress: Callable[[], None] | None = None,
+        send_timeout: float = inf,
+    ) -> None:
+        """Take over a connected, non-blocking socket.
+
+        The sender calls `on_progress` after each write, and waits `send_timeout` seconds for the
+        peer.
+        """
         self.sock = sock
         self.connection = connection
-        self.on_progress: Callable[[], None] | None = None  # called after bytes left
+        self.on_progress = on_progress
         self._sender: Task | None = None  # parked: nothing to send
-        self.send_timeout = inf  # seconds for which the peer may take nothing of what waits for it
-        self._drained = False  # the last receive took little
+        self.send_timeout = send_timeout
+        self._drained = False  # the last receive was small, so the socket is probably empty
         # SO_RCVLOWAT: bytes that make the socket readable; 0 = cannot be set.
         self._low = 0 if sock.family == socket.AF_UNIX else 1
         self._blocked = False  # the kernel's buffer is full, the sender waits for it
@@ -256,7 +266,7 @@ class Channel:
         self.connection.release()
 
     def abort(self) -> None:
-        """End both directions: whoever receives meets the end of the stream."""
+        """Shut down both directions, so that the receiver sees the end of the stream."""
         with suppress(OSError):  # broken already: the receiver meets that
             self.sock.shutdown(socket.SHUT_RDWR)
 
@@ -274,13 +284,13 @@ class Channel:
 
     @property
     def trickles(self) -> bool:
-        """Whether small messages came last and all of them are out: the time for `deliver`."""
+        """Whether only small messages are arriving, so that `deliver` can be used."""
         return self._drained and self._low <= 1 and self.connection.idle
 
     async def deliver(self, handle: Callable[[list[Event]], bool]) -> None:
-        """Hand events to a function while it `trickles` and that says True; raises as `receive`.
+        """Pass events to `handle` while the channel `trickles` and `handle` returns True.
 
-        The task need not be woken for them: see `dfs.system.poller`.
+        This avoids waking the task (`dfs.system.poller`). Errors are as for `receive`.
         """
         connection = self.connection
 
@@ -291,7 +301,7 @@ class Channel:
         await current_poller().serve(self.sock.fileno(), read)
 
     def _receive_nowait(self) -> int:
-        """Fill the connection's buffer: with how many bytes, -1 if there are none now."""
+        """Receive into the connection's buffer; return the byte count, or -1 if none are ready."""
         try:
             n = self.sock.recv_into(self.connection.next_buffer())
         except BlockingIOError:
@@ -305,7 +315,7 @@ class Channel:
         return n
 
     async def _wait(self, wanted: int) -> None:
-        """Wait for bytes; within a large frame for many, or the loop wakes for every 100 KiB."""
+        """Wait for data; within a large frame, wait for a large piece to reduce wake-ups."""
         if self._low:
             low = min(wanted, _GATHER) if wanted > _LARGE else 1
             if low != self._low:
@@ -314,9 +324,9 @@ class Channel:
         await trio.lowlevel.wait_readable(self.sock)
 
     async def send_loop(self) -> None:
-        """Send whatever is queued until cancelled or the socket fails (`OSError`).
+        """Send the queued frames until cancelled or the socket fails with `OSError`.
 
-        Raises `DeadlineExceeded` when the peer takes nothing for `patience` seconds.
+        Raises `DeadlineExceeded` if the peer accepts no data for `send_timeout` seconds.
         """
         queue, sock = self.connection.queue, self.sock
         sends = 0
@@ -356,7 +366,7 @@ class Channel:
         return Abort.SUCCEEDED
 
     def wake(self) -> None:
-        """Something was queued."""
+        """Wake the sender task after queueing a frame."""
         sender = self._sender
         if sender is not None:
             self._sender = None

@@ -1,9 +1,8 @@
-"""Who did not answer lately: whoever has a choice asks them last.
+"""Remembers which nodes were recently unresponsive, so that callers try them last.
 
-There is one memory for each endpoint, whatever it is used for: a node that is stopped costs its
-deadline once, not once for keys, once for volumes and once for tree nodes.  `dfs.rpc.breaker` is
-about single connections, which it tries again; this only changes an order.  Nodes are remembered by
-role and number: an answer may come after a map in which its node is no more, or is elsewhere.
+All users of an endpoint share one record, so a stopped node costs its timeout only once. Unlike the
+circuit breaker, this only changes the order of attempts. Nodes are identified by role and number,
+because a reply can arrive after a new map has moved or removed the node.
 """
 
 from collections.abc import Callable
@@ -16,7 +15,7 @@ AVOIDED = 5.0  # seconds
 
 
 class UnresponsiveNodes:
-    """False when everybody answers, as far as is known."""
+    """The nodes that recently failed to reply; false if there are none."""
 
     __slots__ = ("_monotonic", "_until")
 
@@ -26,20 +25,20 @@ class UnresponsiveNodes:
         self._until: dict[tuple[str, int], float] = {}
 
     def __bool__(self) -> bool:
-        """Whether anybody may have to be asked last."""
+        """Whether any node may have to be tried last."""
         return bool(self._until)
 
     def failed(self, role: str, node: int) -> None:
-        """It did not answer, or much later than others do."""
+        """Record that the node did not reply, or was much slower than others."""
         self._until[role, node] = self._monotonic() + AVOIDED
 
     def answered(self, role: str, node: int) -> None:
-        """It is there."""
+        """Record that the node replied."""
         if self._until:
             self._until.pop((role, node), None)
 
     def avoids(self, role: str, node: int) -> bool:
-        """Whether to ask it last."""
+        """Whether the node should be tried last."""
         until = self._until.get((role, node))
         if until is None:
             return False
@@ -53,7 +52,7 @@ _of_endpoints: "WeakKeyDictionary[Rpc, UnresponsiveNodes]" = WeakKeyDictionary()
 
 
 def unresponsive_nodes_of(rpc: Rpc, clock: Clock) -> UnresponsiveNodes:
-    """The memory of an endpoint."""
+    """The record that all users of an endpoint share."""
     found = _of_endpoints.get(rpc)
     if found is None:
         found = _of_endpoints[rpc] = UnresponsiveNodes(clock.monotonic)

@@ -1,13 +1,8 @@
-"""Settings of the C library's allocator for processes that move megabytes all the time.
+"""Tuning of glibc's allocator for processes that constantly handle large buffers.
 
-By default glibc takes every buffer of more than 128 KiB from the kernel and gives it back at once:
-each chunk of 4 MiB then costs a thousand page faults.  Kept for reuse, writing a file with three
-copies takes about a fifth less processor time of all processes together.  What was kept and is
-free at the moment goes back to the kernel once a minute, also from between what is in use: else a
-process that was busy once would be large for ever.
-
-The garbage collector is due after so many new objects in our processes (hours, in a quiet one) that
-the cycles which each ended connection leaves, of tracebacks and tasks, are looked for then, too.
+By default, glibc maps and unmaps every buffer above 128 KiB, so each 4 MiB chunk costs a thousand
+page faults. Reusing the buffers saves about a fifth of the total CPU time of a write with three
+replicas. Free memory returns to the kernel once a minute, so that a process shrinks after a burst.
 """
 
 import ctypes
@@ -20,7 +15,7 @@ LARGEST_KEPT = 32 << 20  # bytes of one buffer, the most that glibc accepts
 TRIM_ABOVE = 256 << 20  # bytes free at the top of the heap before the kernel gets some back
 TOP_PAD = 16 << 20  # bytes asked for at a time
 ARENAS = 2
-TRIM_INTERVAL = 60.0  # seconds between times that free memory is given back
+TRIM_INTERVAL = 60.0  # seconds
 
 
 def tune_allocator() -> bool:
@@ -39,19 +34,19 @@ def tune_allocator() -> bool:
 
 
 def trim_heap() -> bool:
-    """Give the kernel what is free now; whether there was any (never where it is not glibc).
+    """Return free heap memory to the kernel; the result is False if there was none, or no glibc.
 
-    Takes some 20 ms for each 100 MiB that is in use, and 50 ms for each that is given back.
+    This takes about 20 ms per 100 MiB in use, and 50 ms per 100 MiB returned.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     return trim is not None and trim(0) == 1
 
 
 async def trim_heap_periodically() -> None:
-    """Do so every minute, until cancelled; first free the cycles of what is not old.
+    """Once a minute, collect young reference cycles and trim the heap, until cancelled.
 
-    That looks at what was made since the last time and is still there, 15 ms for 100,000 objects.
-    What is older is left to the collector's own rule: a full collection takes too long.
+    Every closed connection leaves cycles, and a quiet daemon's collector may not run for hours.
+    Collecting the young generations takes 15 ms per 100,000 objects; a full collection is too slow.
     """
     while True:
         await trio.sleep(TRIM_INTERVAL)

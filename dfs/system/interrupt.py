@@ -1,7 +1,7 @@
-"""Ctrl-C ends our programs in a line or in none, but never in a traceback, whenever it comes.
+"""Makes Ctrl-C end a program with at most one line of output, and never with a traceback.
 
-Most of a short command is loading modules, so this one imports nothing that Python has not loaded
-itself, and programs import everything else inside a `QuietInterrupt`.
+A short command spends most of its time loading modules. Programs therefore do their other imports
+inside `QuietInterrupt`, and this module imports only what Python has already loaded.
 """
 
 import os
@@ -11,17 +11,17 @@ INTERRUPTED = 130  # exit status, as of shells
 
 
 class QuietInterrupt:
-    """A block that is the whole life of a process; ends the process if it is interrupted."""
+    """A context manager around a whole program, which exits the process on Ctrl-C."""
 
     def __init__(self, line: str = "") -> None:
-        """`line` is said on stderr then."""
+        """`line` is written to stderr after an interrupt."""
         self._line = line
 
     def __enter__(self) -> None:
         """Nothing to do: Python raises `KeyboardInterrupt`."""
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Take no notice of an interrupt any more: what there was to do is done, or given up."""
+        """Ignore further interrupts, and exit if the block was interrupted."""
         import signal
 
         signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -29,8 +29,7 @@ class QuietInterrupt:
             if self._line:
                 sys.stderr.write(self._line + "\n")
             sys.stderr.flush()
-            # not by way of the interpreter's end, which would wait for threads and print what
-            # the interrupt broke
+            # A normal exit would wait for threads and print the errors that the interrupt caused.
             os._exit(INTERRUPTED)
 
 

@@ -1,8 +1,8 @@
 """Linux system calls and constants that some builds of Python leave out.
 
-Python offers only what the C library of its build machine had.  Portable builds, such as those of
-conda-forge, are made against an old glibc and lack these names, although the running kernel has the
-calls.  This module imports only the standard library, because `dfs.fuse.survive.supervisor` uses it.
+Portable builds, such as conda-forge's, are made against an old glibc and lack these names, although
+the running kernel has the calls. The mount supervisor uses this module, so it imports only the
+standard library.
 """
 
 import ctypes

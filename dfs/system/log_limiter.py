@@ -1,8 +1,4 @@
-"""A limit for log lines that others can cause at will.
-
-Whoever reaches a port can have a line written for each of his connections, and so fill the disk
-that a node needs.
-"""
+"""A rate limit for log lines, so that a remote peer cannot fill a node's disk by causing them."""
 
 import logging
 
@@ -11,10 +7,7 @@ MINUTE = 60.0  # seconds
 
 
 class LogLimiter(logging.Filter):
-    """Lets each message pass `LINES` times a minute, whatever its arguments.
-
-    The last one says that more are left out.
-    """
+    """A filter that passes each message template `LINES` times a minute, and notes the cut-off."""
 
     def __init__(self) -> None:
         """Nothing was logged yet."""

@@ -1,4 +1,4 @@
-"""How processes that stay log: with UTC time stamps, so that lines of several machines compare."""
+"""Logging setup for long-running processes. Timestamps are UTC, so machines can be compared."""
 
 import logging
 import time

@@ -1,8 +1,7 @@
-"""What is mounted on this machine, as the kernel tells in /proc/PID/mountinfo.
+"""A reader for the mount table in /proc/PID/mountinfo.
 
-Names are bytes: only spaces, tabs, newlines and backslashes are escaped there, so a line ends at a
-newline and nowhere else.  Nothing here looks at a mount point itself: one whose server is stopped
-would keep the caller.
+The file is parsed as bytes, because only spaces, tabs, newlines and backslashes are escaped. The
+functions never access a mount point, because a stopped FUSE server would block the caller.
 """
 
 import os
@@ -16,26 +15,26 @@ _ESCAPED = re.compile(rb"\\([0-7]{3})")  # space, tab, newline and backslash in 
 
 
 class MountEntry(NamedTuple):
-    """One mounted file system; `str` names it for people."""
+    """One line of the mount table."""
 
     device: str  # major:minor
     point: str
     kind: str  # fuse.dfs, ext4 ...
     source: str  # dfs:VOLUME, /dev/sda1 ...
-    number: int = 0  # its own in this kernel, as in /proc/PID/fdinfo
-    parent: int = 0  # number of what it is mounted on
+    number: int = 0  # the mount ID, as in /proc/PID/fdinfo
+    parent: int = 0  # the mount ID of the parent
     root: str = "/"  # which directory of the file system is seen there
     options: str = ""  # of this mount: ro,nosuid ...
 
     def __str__(self) -> str:
-        """What and of which type."""
+        """The source and the type, for messages."""
         return f"{self.source} ({self.kind})"
 
 
 def mounts(pid: int | str = "self") -> list[MountEntry]:
-    """Everything that a process sees mounted; of several at one place the visible one is the last.
+    """All mounts that a process sees; of several at one path, the last is the visible one.
 
-    Raises `OSError` if the process has ended, or may not be looked at.
+    Raises `OSError` if the process has exited or is not accessible.
     """
     return parse(Path(f"/proc/{pid}/mountinfo").read_bytes())
 
@@ -47,9 +46,9 @@ def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
 
 
 def canonical(path: Path) -> Path:
-    """The path without symbolic links, without a look at what is mounted there.
+    """Resolve the symbolic links in a path without accessing a file system mounted there.
 
-    `Path.resolve` asks for its attributes, and a mount without a quorum answers in half a minute.
+    `Path.resolve` would call stat, which takes 30 s on a mount that has no quorum.
     """
     path = Path(os.path.abspath(path))  # noqa: PTH100 - see above
     for _ in range(LINKS):

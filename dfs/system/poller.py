@@ -1,22 +1,21 @@
-"""Poller: waiting for busy descriptors without a pass of the scheduler.
+"""Waiting for busy file descriptors without a pass through trio's scheduler.
 
-A process that answers one small message after the other spends a quarter of its Python calls on
-going to sleep in trio and waking up again.  So a task that is about to wait while no other can run
-*leads*: it waits in poll(2) itself, for its own descriptor, for those of the few readers that were
-busy lately, and for trio's epoll descriptor, which stands for all the rest.  What comes for another
-reader it hands to that one's function, whose task sleeps on (Schmidt et al., "Leader/Followers",
-PLoP 2000).
+A process that answers small messages one by one spends a quarter of its Python calls on sleeping
+and waking in trio. So a task that is about to wait, while no other task can run, becomes the
+*leader* (Schmidt et al., "Leader/Followers", PLoP 2000). It calls poll(2) on its own descriptor, on
+those of a few recently busy readers, and on trio's epoll descriptor, which stands for all others.
+When another reader's descriptor is ready, the leader calls that reader's callback directly.
 
-The leader goes to sleep in trio, as it would have, as soon as
+The leader falls back to waiting in trio when:
 
-- a task can run, a deadline is reached, or it is cancelled;
-- nothing is ready but trio's descriptor: another socket, a thread that is done, a signal;
-- that was ready `STREAK` times in a row beside others.  Followers wait in trio as well, so it may
-  only have meant them; but busy connections must not starve the rest.
+- a task can run, a deadline is reached, or the leader is cancelled;
+- only trio's descriptor is ready, because of another socket, a finished thread or a signal;
+- trio's descriptor was ready `STREAK` times in a row together with others. It may only signal the
+  followers, which also wait in trio, but busy connections must not starve the rest.
 
-Nothing depends on a leader.  There is none before `Poller.enable`, which daemons and mounts call:
-it needs the real clock, a thread that is trio's alone, and to read three things that trio does not
-publish.  Where a version of trio has them elsewhere, that is logged and all wait in trio.
+This is only an optimisation, which daemons and mounts turn on with `Poller.enable`. It needs the
+real clock, a thread that runs only trio, and three private attributes of trio. If those attributes
+are missing, the poller logs a warning and stays off.
 """
 
 import logging
@@ -35,7 +34,7 @@ _LONGEST = 3600.0  # seconds of one poll
 
 
 class _Reader:
-    """A function to be called when its descriptor is readable, until it says no or fails."""
+    """A callback for a readable descriptor; it is called until it returns False or raises."""
 
     __slots__ = ("error", "over", "read", "scope")
 
@@ -49,16 +48,16 @@ class _Reader:
         try:
             if self.read():
                 return
-        except Exception as e:  # raised in the reader's task, whichever this is
+        except Exception as e:  # the reader's own task raises it
             self.error = e
         self.over = True
         self.scope.cancel()
 
 
 class _Runnable:
-    """An instrument that keeps a set of the tasks that can run.
+    """A trio instrument that maintains the set of runnable tasks.
 
-    Trio's queue would not do: it lacks those that are still to come in the present pass.
+    Trio's run queue is not enough, because it lacks the tasks that remain in the current pass.
     """
 
     def __init__(self, tasks: set[Task]) -> None:
@@ -67,10 +66,10 @@ class _Runnable:
 
 
 class Poller:
-    """Of one trio run: see `current_poller`."""
+    """The poller of one trio run; `current_poller` returns it."""
 
     def __init__(self) -> None:
-        """Nobody leads."""
+        """Start disabled."""
         self._poll = select.poll()
         self._watched: dict[int, _Reader | None] = {}  # oldest first; None: only its task reads it
         self._runnable: set[Task] = set()
@@ -91,20 +90,20 @@ class Poller:
             return
         instrument: Any = _Runnable(self._runnable)
         trio.lowlevel.add_instrument(instrument)
-        for _ in range(2):  # until those have run that it was not told of: this pass and the next
+        for _ in range(2):  # tasks scheduled before the instrument run in this pass or the next
             await trio.lowlevel.checkpoint()
         self._poll.register(epoll, select.POLLIN)
         self._epoll = epoll
 
     async def wait_readable(self, fd: int) -> None:
-        """As trio's, but other tasks get a turn only if there is something for them to do."""
+        """Like trio's `wait_readable`, but yield only if another task can run."""
         if not self._lead(fd, None):
             await wait_readable(fd)
 
     async def serve(self, fd: int, read: Callable[[], bool]) -> None:
-        """Call `read` whenever `fd` is readable, until it returns False; raises what it raises.
+        """Call `read` whenever `fd` is readable, until it returns False or raises.
 
-        It may be called in another task, and may find nothing to read.
+        `read` may be called in another task, and may find nothing to read.
         """
         reader = _Reader(read)
         try:
@@ -120,7 +119,7 @@ class Poller:
 
     @enable_ki_protection
     def _lead(self, fd: int, mine: _Reader | None) -> bool:
-        """Serve the others until `fd` is readable; False if it is the scheduler's turn before."""
+        """Serve other readers until `fd` is readable; return False if trio must run first."""
         epoll, watched, runnable = self._epoll, self._watched, self._runnable
         if epoll < 0:
             return False
@@ -164,7 +163,7 @@ _poller: RunVar[Poller] = RunVar("poller")
 
 
 def current_poller() -> Poller:
-    """The one of this trio run."""
+    """The poller of the current trio run."""
     try:
         return _poller.get()
     except LookupError:

@@ -1,7 +1,6 @@
-"""When our programs let Python's collector of reference cycles run: seldom.
+"""Makes Python's cyclic garbage collector run rarely in the programs of dfs.
 
-Programs only: who uses the client as a library keeps the settings that he has.  This module is
-loaded before all others, so it imports nothing of weight.
+The client library leaves the collector alone. This module is loaded first, so it imports little.
 """
 
 import atexit
@@ -12,15 +11,15 @@ SERVING = 50_000
 
 
 def tune_for_startup() -> None:
-    """Collect neither while modules are loaded nor when the process ends: it frees nothing."""
+    """Skip collections while modules load and when the process exits; they would free nothing."""
     gc.set_threshold(LOADING, 20, 100)
     atexit.register(gc.freeze)
 
 
 def freeze_startup_objects() -> None:
-    """Keep what start-up and recovery built out of every later collection.
+    """Exclude the objects from start-up and recovery from all later collections.
 
-    A full collection of 600,000 objects takes 0.17 s, in which a node answers nobody.
+    A full collection of 600,000 objects blocks a daemon for 0.17 s.
     """
     gc.collect()
     gc.freeze()

@@ -1,20 +1,17 @@
-"""What a program tells systemd about itself, by sd_notify(3): lines to the socket NOTIFY_SOCKET.
-
-Whoever was not started by a unit with `Type=notify` has no such socket, and tells nobody.
-"""
+"""The sd_notify(3) protocol, for processes that a unit with `Type=notify` has started."""
 
 import os
 import socket
 
 SOCKET, WATCHDOG = "NOTIFY_SOCKET", "WATCHDOG_USEC"
-VARIABLES = frozenset((SOCKET, WATCHDOG, "WATCHDOG_PID"))  # for who was started, not for others
-SEND_TIMEOUT = 1.0  # seconds that systemd may take to read what was told before
+VARIABLES = frozenset((SOCKET, WATCHDOG, "WATCHDOG_PID"))  # children must not inherit these
+SEND_TIMEOUT = 1.0  # seconds for systemd to read earlier messages
 
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 
 
 def notify(*lines: str) -> None:
-    """Tell systemd, if it wants to know; nothing is wrong with us if it does not listen."""
+    """Send lines to systemd, if it listens; a failure to send is harmless and ignored."""
     address = os.environ.get(SOCKET, "")
     if not address:
         return
@@ -34,7 +31,7 @@ def status(text: str) -> str:
 
 
 def watchdog() -> float:
-    """Within how many seconds `ALIVE` is to be told again and again; 0.0: never."""
+    """The interval in seconds within which systemd expects each `ALIVE`; 0.0 if it expects none."""
     pid, microseconds = os.environ.get("WATCHDOG_PID", ""), os.environ.get(WATCHDOG, "")
     if pid not in ("", str(os.getpid())) or not microseconds.isdecimal():
         return 0.0

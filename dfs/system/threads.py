@@ -1,9 +1,8 @@
-"""A few threads for calls that may really block, with completions handed over in batches.
+"""A small thread pool for blocking calls, which delivers completions in batches.
 
-`trio.to_thread.run_sync` costs about 85 us a call: it asks a limiter, starts or wakes a thread with
-a lock, and wakes the loop once per completion.  Here the threads take jobs from one queue, and a
-thread that finishes wakes the loop only when no wake-up is under way; the loop then collects
-everything that is finished at once.
+`trio.to_thread.run_sync` costs about 85 us per call and wakes the event loop for each completion.
+Here a thread wakes the loop only if no wake-up is pending, and the loop collects all results at
+once.
 """
 
 import queue
@@ -20,10 +19,10 @@ _Job = tuple[trio.lowlevel.TrioToken, trio.lowlevel.Task, Callable[..., Any], tu
 
 
 class ThreadPool:
-    """Runs blocking functions on up to `size` threads, first come first served.
+    """Runs blocking functions in FIFO order on up to `size` threads.
 
-    A pool may serve several trio runs, one after the other.  Threads start when they are needed
-    and are daemons, so that a forgotten pool does not keep the process.
+    A pool can serve several consecutive trio runs. Threads start on demand and are daemon threads,
+    so a pool that is never closed does not keep the process alive.
     """
 
     def __init__(self, size: int, *, name: str) -> None:

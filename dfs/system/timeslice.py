@@ -1,13 +1,12 @@
-"""How long a process wants to compute before others get their turn (Linux 6.12 and newer).
+"""Requests a short scheduler time slice from Linux 6.12 and later; older kernels ignore it.
 
-Whoever answers messages computes for a fraction of a millisecond and sleeps again.  If it asks for
-turns as short as that, the scheduler lets it in when it wakes up; otherwise it waits until whoever
-computes has had a turn of milliseconds, be it a fold of our own.  A commit waits for three
-processes in a row.  With two that compute on two processors, the median of synced appends is 0.57
-of what it was, and the mean 0.56.  Nobody gets a larger share by it, and nobody needs privileges.
+A process that answers messages runs for a fraction of a millisecond at a time. With a slice that
+short, it preempts CPU-bound processes, such as our own checkpointing, instead of waiting for
+milliseconds. A commit passes through three processes. With two CPU-bound processes on two CPUs, the
+median latency of synced appends falls by 43 % and the mean by 44 %.
 
-Threads and children inherit the wish; a child that computes takes it back.  Older kernels take no
-notice.
+The request needs no privileges and does not increase the CPU share. Threads and children inherit
+it, so a CPU-bound child restores the default.
 """
 
 import ctypes
@@ -15,7 +14,7 @@ import platform
 from struct import Struct
 
 SHORT = 100_000  # ns, the least that the kernel takes
-DEFAULT = 0  # what everybody gets who has no wish
+DEFAULT = 0  # the kernel's own choice
 
 # struct sched_attr: size, policy, flags, nice, priority, runtime, deadline, period, clamps
 _ATTRIBUTES = Struct("=IIQiIQQQII")
@@ -26,17 +25,17 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def get_timeslice() -> int | None:
-    """The turn of the calling thread in ns; None where that cannot be known."""
+    """The calling thread's time slice in ns; None if the system does not report it."""
     found = _attributes()
     return None if found is None else int(found[_RUNTIME])
 
 
-def set_timeslice(turn: int) -> bool:
-    """Ask for turns of `turn` ns for the calling thread; whether the system takes that."""
+def set_timeslice(nanoseconds: int) -> bool:
+    """Request a time slice in ns for the calling thread; return whether the call succeeded."""
     found = _attributes()
     if found is None:
         return False
-    wanted = _ATTRIBUTES.pack(*found[:_RUNTIME], turn, *found[_RUNTIME + 1 :])
+    wanted = _ATTRIBUTES.pack(*found[:_RUNTIME], nanoseconds, *found[_RUNTIME + 1 :])
     return _call(0, wanted)
 
 

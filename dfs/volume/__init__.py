@@ -1,1 +1,1 @@
-"""State of one file system: items, prolly tree, view, effects, extents (pure)."""
+"""A volume's data model, without I/O: items, the prolly tree, views, effects and extents."""

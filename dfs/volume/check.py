@@ -1,9 +1,9 @@
-"""Consistency check of a whole volume state, as a pure function of its items.
+"""The consistency check of a volume, as a pure function of its items.
 
-`check` reads every item once, in key order, and compares what is stored twice: names against
-inodes, link counts and usage against a recount, extents against sizes.  It is the judge of
-invariants V1 (every directory reaches the root and has one parent) and V2 (link counts and usage
-equal a recount); the caller adds V3 (tree) and C1 (chunk copies), which need more than the items.
+`check` reads every item once and compares redundant information: names with inodes, link counts and
+usage with a recount, and extents with sizes. It covers the invariants V1 (every directory has one
+parent and reaches the root) and V2 (counts equal a recount). The caller checks V3 (the tree) and C1
+(chunk replicas), which need more than the items.
 """
 
 from collections.abc import Iterable
@@ -21,7 +21,7 @@ Range = tuple[int, int, int]  # inode, offset, length
 
 @dataclass(slots=True)
 class Findings:
-    """What a check found: counts, chunk references, and a line for each problem."""
+    """The result of a check: counts, chunk references, and a message for each problem."""
 
     inodes: int = 0
     directories: int = 0
@@ -29,7 +29,7 @@ class Findings:
     items: int = 0
     chunks: dict[bytes, int] = field(default_factory=dict)  # chunk id -> plain length
     problems: list[tuple[str, str]] = field(default_factory=list)  # (invariant, text)
-    # What refers to a chunk, and ranges of files that nobody can make good: (ino, offset, length).
+    # The file ranges that use each chunk, and the ranges that cannot be repaired.
     references: dict[bytes, list[Range]] = field(default_factory=dict)
     damaged: list[tuple[Range, str]] = field(default_factory=list)
     links: dict[int, set[tuple[int, bytes]]] = field(default_factory=dict)
@@ -39,7 +39,7 @@ class Findings:
         self.problems.append((invariant, text))
 
     def path(self, ino: int) -> str:
-        """A path of an inode, or what stands for one."""
+        """A path of the inode, or "inode N" if it has none."""
         parts: list[bytes] = []
         at = ino
         while at != ROOT_INO:

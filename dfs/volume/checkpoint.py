@@ -1,4 +1,4 @@
-"""Fold: the tree that holds a tree's items after some more effects; how checkpoints are made."""
+"""Builds the tree of a checkpoint by applying effects to an older tree."""
 
 from collections.abc import Iterable
 
@@ -12,9 +12,9 @@ from dfs.volume.treeedit import Nodes, missing
 def build_checkpoint(
     get_node: GetNode, root: bytes, salt: bytes, wanted: Iterable[Effect], target: int = TARGET
 ) -> tuple[bytes, Nodes]:
-    """(new root, new nodes) of the tree `root` after the effects, in order.
+    """Apply the effects to the tree `root` in order; return the new root and the new nodes.
 
-    Raises `Missing`, naming what is missing for all of them: fetch it and call again.
+    Raises `Missing` with the nodes that the effects need. Fetch them and call again.
     """
     wanted = list(wanted)
     absent = missing(get_node, root, sorted({effect[1] for effect in wanted}))

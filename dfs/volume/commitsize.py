@@ -1,9 +1,9 @@
-"""How large a commit may be. The volume's leader and its clients both measure with this module.
+"""The size limit of a commit, which the leader and its clients both check with this module.
 
-A client that holds the delegation acknowledges an operation before the leader has seen it. If the
-leader then refused the commit, the client could only give up its session and every change that is
-not committed. So the client calls `check` first, and an oversized operation fails before it has
-any effect. Operations whose size depends on their input work in several transactions.
+A client with the write lease acknowledges an operation before the leader has seen it. If the leader
+then refused the commit, the client would lose its session and all uncommitted changes. The client
+therefore calls `check` first, so that an oversized operation fails before it has any effect.
+Operations whose size depends on their input use several transactions.
 """
 
 import errno

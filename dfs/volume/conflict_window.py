@@ -1,15 +1,12 @@
-"""Conflict window: which keys and groups were written since when, in bounded memory.
+"""The recent writes of a volume, in bounded memory, for optimistic concurrency control.
 
-Optimistic concurrency asks one question: was anything that a transaction read written by a commit
-after the sequence number it read at?  The window remembers the last writer of each key and group.
-When it is full it forgets its oldest half and raises its `floor`: a transaction that read below
-the floor counts as conflicting, since nobody knows any more.  Two windows that recorded the same
-journal from the same floor with the same limit give the same answers.
+The window stores the last sequence number that wrote each key and group. When it is full, it drops
+its older half and raises `floor`. A transaction that read below the floor counts as conflicting.
+Two windows with the same journal, floor and limit give the same answers.
 
-Most of what is recorded is never asked for: who is alone commits without being judged, and what a
-checkpoint covers is forgotten.  So entries wait, as they are, and are indexed when somebody asks or
-when there are many; one that is forgotten before that was never looked at, and of many that write
-the same item only the last is entered.  No answer depends on when that happens.
+Most writes are never queried, because a lease holder's commits are not validated and checkpoints
+raise the floor. Entries are therefore indexed lazily: on a query, or when many have accumulated. No
+answer depends on when that happens.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,17 +15,17 @@ from operator import itemgetter
 from dfs.volume.effects import DELETE_RANGE, PATCH, PUT, Effect, commutes
 from dfs.volume.items import COMPANY_KEY, GROUP_SIZE, ROUND_KEY
 
-WAITING = 512  # effects that are not indexed; they are kept whole, so not too many,
-HELD = 1 << 20  # nor with values of more bytes than this
+WAITING = 512  # the most effects that stay unindexed
+HELD = 1 << 20  # the most bytes of values in unindexed effects
 _operand = itemgetter(-1)
 _MARKED = ((PUT, ROUND_KEY, b""),)
 _OPENED = ((PUT, COMPANY_KEY, b""),)
 
 
 class ConflictWindow:
-    """Last writers of keys and groups with sequence numbers above `floor`.
+    """The last write above `floor` of each key and group.
 
-    An item without a suffix, as an INODE is, is its group's only one: it is among the keys only.
+    An item without a suffix, such as an INODE, is alone in its group and is recorded only as a key.
     """
 
     __slots__ = (
@@ -37,9 +34,9 @@ class ConflictWindow:
     )  # fmt: skip
 
     def __init__(self, floor: int, limit: int = 200_000, *, brief: bool = False) -> None:
-        """An empty window that knows everything after `floor`; holds up to `limit` writers.
+        """Start empty at `floor`, with room for `limit` keys and groups.
 
-        A `brief` one ends soon: it has no limit, and everything waits until somebody asks.
+        A `brief` window is short-lived, so it has no limit and indexes only on a query.
         """
         self._brief = brief
         self.floor = floor
@@ -47,7 +44,7 @@ class ConflictWindow:
         self.limit = limit
         self._keys: dict[bytes, int] = {}
         self._groups: dict[bytes, int] = {}
-        self._ranges: dict[bytes, int] = {}  # groups that lost keys nobody listed
+        self._ranges: dict[bytes, int] = {}  # groups with a range deletion
         self._entries: list[tuple[int, Sequence[Effect]]] = []  # those that are not indexed
         self._waiting = 0  # effects of them
         self._held = 0  # bytes of their values
@@ -71,11 +68,11 @@ class ConflictWindow:
             self._index()
 
     def mark(self, seq: int) -> None:
-        """Entry `seq` is a MARK: whoever read the round before it has to look again."""
+        """Record a MARK, which conflicts with transactions that depend on the GC cycle."""
         self.record(seq, _MARKED)
 
     def opened(self, seq: int) -> None:
-        """Entry `seq` opens a session: whoever relied on being alone has to look again."""
+        """Record a new session, which conflicts with transactions that assume no other writer."""
         self.record(seq, _OPENED)
 
     def _index(self) -> None:

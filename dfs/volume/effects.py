@@ -1,4 +1,4 @@
-"""Effects: what a transaction does to the items of a volume, as data.
+"""Effects: the changes that a transaction makes to the items of a volume, as data.
 
 An effect is a tuple that starts with its operation:
 
@@ -7,14 +7,12 @@ An effect is a tuple that starts with its operation:
     (DELETE, key)                              remove an item; fine if it is absent
     (DELETE_RANGE, start, end)                 remove the items in [start, end) of one group
 
-The operations of a PATCH are SET (assign), ADD (to an integer) and LAST (assign, for times: the
-journal's order decides and nobody cares who was overwritten).  A PATCH of an absent item does
-nothing: the item was deleted by an earlier commit and stays deleted.  So do operations that the
-value's shape does not allow; sums saturate at 64 bits.  No effect can fail, since by the time it is
-applied it has been agreed upon and every replica must come to the same state.
+The operations of a PATCH are SET, ADD and LAST. LAST assigns like SET but causes no conflict, and
+is used for timestamps. Effects are applied after they are committed, and all replicas must reach
+the same state, so no effect can fail. A PATCH does nothing if the item is absent or the field does
+not fit, and sums saturate at 64 bits.
 
-`apply` is the only interpreter: transactions see their own effects through it, views follow the
-journal through it and checkpoints fold the journal through it.
+`apply` is the only interpreter; transactions, views and checkpoints all use it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,7 +31,7 @@ Change = tuple[int, int, Any]  # (field, op, operand)
 
 
 class EffectTarget(Protocol):
-    """What effects are applied to."""
+    """A mutable set of items to which effects can be applied."""
 
     def get(self, key: bytes) -> bytes | None:
         """Current value, with the effects so far; may raise `Missing`."""

@@ -1,32 +1,27 @@
-"""Journal entries of a volume: what they are made of and how they are encoded.
+"""The encoding of a volume's journal entries.
 
-An entry is the unit of consensus; its bytes are encoded once, by the home that proposes it, and go
-unchanged to the acceptors, into the log files and to every watching client.  Layout: a tuple that
-starts with `(VERSION, kind, stamp_ns, ...)`:
+An entry is the unit of consensus. The leader encodes it once, and the same bytes go to the
+acceptors, the log files and the clients. It is a tuple that starts with
+`(VERSION, kind, stamp_ns)`:
 
-    DATA        (..., ((sid, no, verdicts, effects), ...))  effects of the session's accepted
-                transactions, in order, as in `dfs.volume.effects`; verdicts: one bool a transaction
-    CONFIG      (..., version, members)            members: node numbers; journal membership
-    SESSION     (..., sid, mode, nonce, name)      a session opens; mode "rw", "ro", or "rwx" for
-                the only one that writes
-    CLOSE       (..., (sid, ...))                  sessions end; the delegation ends with its holder
-                (..., (sid,), -2, heir)            another one takes the place of one that ends; a
-                plain CLOSE to programs that know no such thing
-    MARK        (..., (), round)                   a state is kept, and the collector's round, if it
-                is a new one, begins here; a CLOSE of nobody to programs that know no rounds
-    FLUSH       (..., (), -1)                      sessions shall commit what they hold back; to
-                programs that know no such thing a CLOSE of nobody
-    GENESIS     (..., params, version, members)    seq 1 of every journal; params: map str -> value
+    DATA        (..., ((sid, no, results, effects), ...))  the effects of each session's accepted
+                transactions, in order (`dfs.volume.effects`); results: one bool per transaction
+    CONFIG      (..., version, members)            the node numbers of the journal's replicas
+    SESSION     (..., sid, mode, nonce, name)      a session opens: "rw", "ro", or "rwx" (exclusive)
+    CLOSE       (..., (sid, ...))                  sessions end, and with them their write lease
+                (..., (sid,), -2, successor)       a session ends, and a successor replaces it
+    MARK        (..., (), cycle)                   a restore point; a new GC cycle begins here
+    FLUSH       (..., (), -1)                      sessions must commit their buffered changes
+    GENESIS     (..., params, version, members)    entry 1 of every journal; params: str -> value
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
-                control: the home's control state at this entry: a take-over reads no tree.
-                If its parameter "timeline" is the number of this very entry, the volume is rolled
-                back: `root` is older, and nothing up to here is in it
-    DELEGATION  (..., epoch, sid or 0, closed)     granted to sid, or returned / revoked;
-                closed: the session that ends by being revoked, or absent; if it is granted at the
-                same time, to who takes the place of that one
+                control: the leader's control state, so that a failover reads no tree. If its
+                parameter "timeline" is this entry's number, the volume is rolled back to `root`
+    DELEGATION  (..., epoch, sid or 0, closed)     the write lease is granted to sid, or it ends;
+                closed: optionally the session that the revocation ends, whose successor is sid
 
-Each grant, return, revocation and close of the holder makes the delegation's epoch one higher.
-`stamp_ns` is the proposer's wall clock, made to grow strictly along the journal.
+MARK, FLUSH and succession are encoded as CLOSE, so that older releases can read them. The lease
+epoch grows with each grant, return, revocation and close of the holder. `stamp_ns` is the leader's
+wall clock, adjusted to increase strictly along the journal.
 """
 
 from typing import Any, NamedTuple
@@ -36,20 +31,20 @@ from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
 
 VERSION = 1
-# Nonces of sessions whose commits tell a round (`metadata/gc/README.md`) begin with this.
+# The nonce prefix of sessions whose commits report a GC cycle (`metadata/gc/README.md`).
 REPORTS_GC_CYCLE = b"rnd1"
-# And those of sessions that also tell which files without a name they have open.
+# The prefix of sessions that also report their open orphans.
 REPORTS_ORPHANS = REPORTS_GC_CYCLE + b"hld"
-# And those that may lock files, too, and tell what they have (`dfs.metadata.leader.lock_service`).
+# The prefix of sessions that also take file locks and report them.
 REPORTS_LOCKS = REPORTS_ORPHANS + b"2"
 # A parameter of volumes whose inode numbers may be those of another cluster (`dfs/client/backup`).
 FOREIGN = "foreign"
 DATA, CONFIG, SESSION, CLOSE, GENESIS, CHECKPOINT, DELEGATION = range(7)
 MARK = FLUSH = CLOSE
 FLUSH_BODY = ((), -1)
-SUCCEEDED = -2  # where a MARK has its round
-# What is asked for instead of a round: the one that is, the next one; and the one that is, but with
-# an entry in any case.
+SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
+# Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
+# with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
 TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
 
@@ -68,7 +63,7 @@ def encode(kind: int, stamp: int, *body: Any) -> bytes:
 
 
 def decode(data: Buffer) -> JournalEntry:
-    """Decode an entry; raises `Corrupt` when it is none of ours or of a newer version."""
+    """Decode an entry; raises `Corrupt` if it is malformed or of a newer version."""
     value = unpack(data)
     if not isinstance(value, tuple) or len(value) < 3 or value[0] != VERSION:
         raise Corrupt(f"not a journal entry of version {VERSION}: {bytes(data[:16])!r}...")
@@ -76,13 +71,13 @@ def decode(data: Buffer) -> JournalEntry:
 
 
 def marked(entry: JournalEntry) -> int:
-    """The round in a MARK; -1 for any other entry."""
+    """The GC cycle in a MARK; negative for any other entry."""
     kind, _, body = entry
     return body[1] if kind == CLOSE and len(body) > 1 else -1
 
 
 def flushes(entry: JournalEntry) -> bool:
-    """Whether sessions shall commit what they hold back."""
+    """Whether the entry asks sessions to commit their buffered changes."""
     return entry.kind == FLUSH and entry.body == FLUSH_BODY
 
 

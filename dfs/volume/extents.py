@@ -1,9 +1,8 @@
-"""Extents: which bytes of a file live where, as pure planners.
+"""Extents, which map file ranges to data, and pure planners for reading and writing them.
 
-A file's content is its EXTENT items, which never overlap and are at most `MAX_EXTENT` long; what
-none covers, up to the file's size, reads as zeros.  A planner is given the extents that overlap a
-range and answers with effects, or with what to read or upload; it does nothing itself.  To find all
-extents that overlap a range one has to look `MAX_EXTENT` before it: see `bounds`.
+A file's EXTENT items never overlap and are at most `MAX_EXTENT` long. Uncovered ranges read as
+zeros. A planner takes the extents that overlap a range, and returns effects or the pieces to read
+or upload. `bounds` gives the key range that contains all overlapping extents.
 """
 
 from bisect import bisect_left
@@ -33,7 +32,7 @@ SMALL_GAP = 4 << 10  # bytes of hole that compaction fills with zeros
 
 
 class Extent(NamedTuple):
-    """A piece of a file: its own bytes (`data`), or a part of a chunk (`data` is None)."""
+    """A file range whose content is inline (`data`) or part of a chunk (`data` is None)."""
 
     offset: int
     length: int
@@ -65,7 +64,7 @@ class Extent(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """What to read for one part of a range: a HOLE of zeros, INLINE bytes or a part of a CHUNK."""
+    """One part of a planned read: a HOLE of zeros, INLINE bytes or part of a CHUNK."""
 
     kind: int
     offset: int  # in the file
@@ -105,7 +104,7 @@ def decode(items: Iterable[tuple[bytes, bytes]]) -> list[Extent]:
 
 
 def shared(some: Sequence[Extent], others: Sequence[Extent]) -> int:
-    """How many bytes of a file both cover; each in order, and none overlaps one of its own."""
+    """The number of bytes that two sorted lists of non-overlapping extents both cover."""
     total = at = 0
     for extent in some:
         start, end = extent.offset, extent.end

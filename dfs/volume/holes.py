@@ -1,10 +1,10 @@
-"""How much of a file is holes: a number in INODE.flags, so that `stat` need not look at extents.
+"""The number of hole bytes in a file, cached in INODE.flags so that `stat` reads no extents.
 
     flags = bytes of holes u48 | dataver u12, its lowest bits | u4 for flags
 
-Whoever changes content counts it anew and notes of which `dataver` it is.  Programs that do not
-know of it change `dataver` and leave the number alone: from then on it does not count, and the file
-passes for full, as do those with more holes than the number has room for.
+A client that changes the content stores the new count together with the new `dataver`. An older
+client changes only `dataver`, which invalidates the count. A file with an invalid or oversized
+count is reported as having no holes.
 """
 
 _FLAGS = 0xF
@@ -13,16 +13,16 @@ _MOST = (1 << 48) - 1
 
 
 def plain(flags: int) -> int:
-    """The flags without the number."""
+    """The flags without the hole count."""
     return flags & _FLAGS
 
 
 def known(flags: int, dataver: int) -> int:
-    """Bytes of a file that are holes; 0 if there are none, or nobody knows."""
+    """The bytes of holes in a file; 0 if there are none or the count is invalid."""
     return flags >> 16 if flags > _FLAGS and (flags >> 4 ^ dataver) & _VERSIONS == 0 else 0
 
 
 def noted(flags: int, dataver: int, holes: int) -> int:
-    """The flags of a file that has so many bytes of holes since its content is `dataver`."""
+    """The flags with a hole count that is valid for this `dataver`."""
     flags &= _FLAGS
     return holes << 16 | (dataver & _VERSIONS) << 4 | flags if 0 < holes <= _MOST else flags

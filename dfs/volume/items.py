@@ -1,9 +1,8 @@
-"""Items, the unit of a volume's state: how keys are built and values encoded.
+"""The keys and values of items, which make up the state of a volume.
 
-A volume is an ordered map from key to value, both bytes.  A key is `ino:u64be | type:u8 | suffix`,
-so that everything about one inode is adjacent and a directory's entries or a file's extents are one
-contiguous *group*, named by the 9-byte prefix `(ino, type)`.  A value is a canonical msgpack tuple
-that starts with its version.
+A volume is an ordered map from bytes to bytes. A key is `ino:u64be | type:u8 | suffix`, so all
+items of an inode are adjacent. The items with one 9-byte prefix `(ino, type)` form a *group*, such
+as a directory's entries. A value is a canonical msgpack tuple that starts with its version.
 
     type      suffix                      value
     INODE     -                           (1, kind, mode, uid, gid, rdev, size, nlink, atime, mtime,
@@ -28,9 +27,8 @@ that starts with its version.
     STATE     volume_id, seq u64          (1, time, root, (writer, ...))  on ino 2: kept by policy
     SNAPSHOT  volume_id, name             (1, seq, time, root, made_by)   on ino 2: kept by name
 
-kind is `S_IFMT(st_mode) >> 12`, mode the permission bits 07777, times are nanoseconds since the
-epoch; flags also say how much of a file is holes (`dfs.volume.holes`).  Extents of a file never
-overlap; what no extent covers reads as zeros.
+kind is `S_IFMT(st_mode) >> 12`, mode is the permission bits 07777, and times are nanoseconds since
+the epoch. flags also caches the size of a file's holes (`dfs.volume.holes`).
 """
 
 import struct
@@ -102,11 +100,6 @@ def group_end(prefix: bytes) -> bytes:
     return prefix[:8] + bytes((prefix[8] + 1,))
 
 
-def group_of(key: bytes) -> bytes:
-    """Group that a key belongs to."""
-    return key[:GROUP_SIZE]
-
-
 def split_key(key: bytes) -> tuple[int, int, bytes]:
     """(ino, type, suffix) of a key; raises `Corrupt` when it is too short to be one."""
     if len(key) < GROUP_SIZE:
@@ -164,12 +157,12 @@ def volume_key(name: bytes) -> bytes:
 
 
 def state_key(volume_id: bytes, seq: int) -> bytes:
-    """Key of a state that a volume's history keeps."""
+    """Key of a restore point in a volume's history."""
     return _head.pack(REGISTRY_INO, STATE) + volume_id + _u64.pack(seq)
 
 
 def snapshot_key(volume_id: bytes, name: bytes) -> bytes:
-    """Key of a named state of a volume."""
+    """Key of a volume's named snapshot."""
     return _head.pack(REGISTRY_INO, SNAPSHOT) + volume_id + name
 
 
@@ -181,8 +174,7 @@ def suffix_u64(key: bytes) -> int:
 def name_hash(salt: bytes, name: bytes, bits: int = HASH_BITS) -> int:
     """Salted hash of a file name, 3 .. 2**bits - 1: orders a directory and is its readdir cookie.
 
-    Keyed by the volume's salt, so that nobody who does not know it can make names collide; fewer
-    bits make collisions on purpose, for tests.
+    Provoking collisions requires the volume's salt. Tests use fewer bits to get collisions.
     """
     value = hash64(salt, name) >> (64 - bits)
     return value if value >= FIRST_HASH else value + FIRST_HASH
@@ -279,7 +271,7 @@ class Inode:
     __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
-        """For people."""
+        """All fields with their names."""
         inner = ", ".join(f"{name}={getattr(self, name)}" for name in self.__slots__)
         return f"Inode({inner})"
 
@@ -395,7 +387,7 @@ def encode_copies(number: int) -> bytes:
 
 
 def decode_copies(value: Buffer) -> int:
-    """How many copies there are to be of each chunk that is written, 0: as the cluster keeps."""
+    """The volume's replication factor for new chunks; 0 means the cluster's default."""
     _, number = decode(value, 2)
     return int(number)
 

@@ -1,9 +1,7 @@
-"""LocalTxn: a transaction that nobody will judge.
+"""Transactions that the leader does not validate: reads, and writes under the write lease.
 
-Who only looks, or holds the volume's delegation, is in nobody's way: what such a transaction read
-need not be known afterwards, and its writes become part of the view as final values, not as effects
-on what others may have made of the items.  So it keeps its changes by key and records nothing else.
-Operations do not see the difference.
+Such a transaction cannot conflict, so it records no reads, and stores its writes as final values
+instead of effects. Operations use it exactly like a `Txn`.
 """
 
 from collections.abc import Sequence
@@ -16,9 +14,9 @@ from dfs.volume.view import Txn, View
 
 
 class LocalTxn(Txn):
-    """A transaction on a view: `changes` by key (None: removed), and `ranges` removed before them.
+    """A transaction that records only its `changes` by key and the `ranges` deleted before them.
 
-    `size`: bytes of the values that were put.  A patch reads its item, so it may raise `Missing`.
+    A change of None is a deletion. `size` is the bytes written. A patch may raise `Missing`.
     """
 
     __slots__ = ("changes", "ranges", "size")
@@ -47,7 +45,7 @@ class LocalTxn(Txn):
         return found
 
     def reads(self, group: bytes) -> None:
-        """Nobody asks."""
+        """Do nothing, because reads are not validated."""
 
     def _scan(
         self, group: bytes, start: bytes, end: bytes, limit: int | None

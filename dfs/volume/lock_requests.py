@@ -1,9 +1,8 @@
-"""What is asked of a lock table, as it travels to a volume's home, and the answers.
+"""The wire form of lock requests to a volume's leader, and their execution on a `LockTable`.
 
-An ask is `(what, ticket, ino, flock, owner, kind, start, end)`: see `dfs.volume.locks`.  Tickets
-and owners are numbers that the session has given; a later ticket has a higher one.  The answer to
-each is `DONE`, `QUEUED` (to a WAIT: `vol.granted` tells when it is its turn), an errno of Linux,
-or, to a TEST that finds something in the way, `(start, end, kind, owner)` of that.
+A request is `(what, ticket, ino, flock, owner, kind, start, end)`. The session numbers its owners
+and, in increasing order, its tickets. The result is `DONE`, a Linux errno, `QUEUED` for a WAIT
+(`vol.granted` reports the grant), or the conflicting `(start, end, kind, owner)` for a TEST.
 """
 
 import errno
@@ -23,55 +22,55 @@ from dfs.volume.locks import (
     TooManyLocks,
 )
 
-# HAVE: it was granted before; among all that a session has, and nowhere else.
-# LEAVE: nobody waits for the ticket any more; ENOENT if it had left the queue.
+# HAVE reclaims a granted lock, and appears only in a session's complete list of locks. LEAVE
+# cancels a wait, and returns ENOENT if the ticket has already left the queue.
 HAVE, TAKE, WAIT, FREE, TEST, LEAVE = range(6)
-GRANTING = frozenset((TAKE, WAIT, TEST))  # who asks this is told about now
-MAX_REQUESTS = 256  # asks in one request, besides those that say what a session has
+GRANTING = frozenset((TAKE, WAIT, TEST))  # their results need a confirmed leader
+MAX_REQUESTS = 256  # per RPC, except for a session's complete list of locks
 
 DONE, QUEUED = 0, -1
-OTHER_SESSION = -1  # owner of what is held by another session
+OTHER_SESSION = -1  # the reported owner of another session's lock
 
 LockRequestTuple = tuple[int, int, int, bool, int, int, int, int]
 LockResult = int | tuple[int, int, int, int]
 
 
 def make_request(what: int, ticket: int, place: LockTarget, lock: RangeLock) -> LockRequestTuple:
-    """Put together; the owner's session is the one that asks."""
+    """Build a request; the sending session is the session of the lock's owner."""
     return (what, ticket, *place, lock.owner[1], lock.kind, lock.start, lock.end)
 
 
-def parts(sid: SessionId, asked: LockRequestTuple) -> tuple[LockTarget, RangeLock]:
-    """Where, and which lock, of an ask by a session."""
-    _, _, ino, flock, owner, kind, start, end = asked
+def parts(sid: SessionId, request: LockRequestTuple) -> tuple[LockTarget, RangeLock]:
+    """Extract the target and the lock from a request of session `sid`."""
+    _, _, ino, flock, owner, kind, start, end = request
     return LockTarget(ino, flock), RangeLock(start, end, kind, (sid, owner))
 
 
-def check(asks: Sequence[Any], *, whole: bool) -> None:
-    """Raise `InvalidArgument` unless these are asks; `whole`: all that a session has."""
-    if not whole and len(asks) > MAX_REQUESTS:
+def check(requests: Sequence[Any], *, whole: bool) -> None:
+    """Raise `InvalidArgument` for malformed requests; `whole` means a session's complete list."""
+    if not whole and len(requests) > MAX_REQUESTS:
         raise InvalidArgument(
-            f"{len(asks)} lock requests exceed the limit of {MAX_REQUESTS}: send them in parts"
+            f"{len(requests)} lock requests exceed the limit of {MAX_REQUESTS}: send them in parts"
         )
-    for asked in asks:
+    for request in requests:
         if (
-            type(asked) is not tuple
-            or list(map(type, asked)) != [int, int, int, bool, int, int, int, int]
-            or not (asked[0] == HAVE if whole else HAVE < asked[0] <= LEAVE)
-            or not 0 <= asked[5] <= EXCLUSIVE
-            or not 0 <= asked[6] <= asked[7] <= END
+            type(request) is not tuple
+            or list(map(type, request)) != [int, int, int, bool, int, int, int, int]
+            or not (request[0] == HAVE if whole else HAVE < request[0] <= LEAVE)
+            or not 0 <= request[5] <= EXCLUSIVE
+            or not 0 <= request[6] <= request[7] <= END
         ):
-            raise InvalidArgument(f"malformed lock request: {asked!r:.100}")
+            raise InvalidArgument(f"malformed lock request: {request!r:.100}")
     if whole:
-        for one, two in pairwise(sorted((*asked[2:5], *asked[6:]) for asked in asks)):
+        for one, two in pairwise(sorted((*request[2:5], *request[6:]) for request in requests)):
             if one[:3] == two[:3] and one[4] >= two[3]:
                 raise InvalidArgument(f"an owner has a lock twice: {one} and {two}")
 
 
-def apply_request(table: LockTable, sid: SessionId, asked: LockRequestTuple) -> LockResult:
-    """Do what a session asks."""
-    what, ticket = asked[:2]
-    place, lock = parts(sid, asked)
+def apply_request(table: LockTable, sid: SessionId, request: LockRequestTuple) -> LockResult:
+    """Execute a session's request on the table and return the result."""
+    what, ticket = request[:2]
+    place, lock = parts(sid, request)
     try:
         if what == TAKE:
             return DONE if table.take(place, lock) is None else errno.EAGAIN

@@ -1,18 +1,17 @@
-"""Advisory locks on files, as `flock` and `fcntl` have them: who holds what, and who waits for it.
+"""A pure table of advisory file locks, with the semantics of Linux `flock` and `fcntl`.
 
-A `LockTable` is kept by the volume's home for all sessions (`dfs.metadata.leader.lock_service`), and by a
-client for the programs on its own machine (`dfs.client.session.lock_client`).  What holds:
+The volume's leader keeps a `LockTable` for all sessions, and a client keeps one for its local
+programs. The rules are:
 
-- Owners exclude each other; one owner never excludes itself.  To lock what he has already changes
-  its kind, to unlock a part leaves the rest.
-- Who waits is served in the order of arrival, as soon as nothing that is *held* is in the way.  So
-  is judged who does not wait: nobody queues behind somebody who waits, or a program that reads
-  through two descriptors could wait for itself.  That is how Linux does it.
-- An owner who waits for a range keeps what he has.  A `flock` of another kind is given up first.
-- Nobody waits in a circle for ranges: who would close it, or is in one that others closed by what
-  they got, is refused.  `flock` knows no such thing.
-
-Nothing here waits, reads a clock or does I/O.
+- Different owners conflict, but an owner never conflicts with itself. Locking a range again changes
+  its kind, and unlocking part of a range keeps the rest.
+- Waiters are served in order of arrival, as soon as no *held* lock conflicts. As in Linux, a new
+  request does not queue behind a waiter; otherwise a program that reads through two descriptors
+  could wait for itself.
+- An owner that waits for a range keeps its locks. An owner that converts a `flock` releases it
+  first.
+- A wait for a range is refused if it would deadlock, or if a later grant makes it deadlock. `flock`
+  has no deadlock detection.
 """
 
 from bisect import insort
@@ -30,14 +29,14 @@ Ticket = tuple[SessionId, int]
 
 
 class LockTarget(NamedTuple):
-    """What owners contend for: the two families of locks know nothing of each other."""
+    """A file and a lock family; `flock` locks and `fcntl` locks never conflict with each other."""
 
     ino: Ino
     flock: bool
 
 
 class RangeLock(NamedTuple):
-    """A range that is held, its last byte included; locks of one place are kept in this order."""
+    """A lock on the bytes from `start` to `end` inclusive; a target's locks sort as tuples."""
 
     start: int
     end: int
@@ -46,18 +45,18 @@ class RangeLock(NamedTuple):
 
 
 class TooManyLocks(Exception):
-    """There are too many locks: ENOLCK."""
+    """The lock table is full (ENOLCK)."""
 
 
 class LockDeadlock(Exception):
-    """Whoever waited for this would wait for himself: EDEADLK."""
+    """Waiting for this lock would deadlock (EDEADLK)."""
 
 
 class LockTable:
-    """See the module's docstring.
+    """The held locks and the wait queues of one volume.
 
-    `decided` has the outcome of each ticket that left its queue by itself: whether the lock is held
-    now, or its owner was refused.  Whoever uses the table takes them out.
+    `decided` receives each ticket that leaves its queue: True if the lock was granted, and False
+    after a deadlock. The table's user removes these entries.
     """
 
     def __init__(self) -> None:
@@ -65,34 +64,34 @@ class LockTable:
         self.decided: dict[Ticket, bool] = {}
         self._held: dict[LockTarget, list[RangeLock]] = {}
         self._queues: dict[LockTarget, dict[Ticket, RangeLock]] = {}
-        self._places: dict[Ticket, LockTarget] = {}  # of those who wait
-        self._waits: dict[Owner, dict[Ticket, LockTarget]] = {}  # likewise, for ranges
+        self._targets: dict[Ticket, LockTarget] = {}  # of all waiting tickets
+        self._waits: dict[Owner, dict[Ticket, LockTarget]] = {}  # range waits by owner
 
     def __bool__(self) -> bool:
-        """Whether somebody holds a lock or waits for one."""
+        """Whether any lock is held or awaited."""
         return bool(self._held or self._queues)
 
     # ------------------------------------------------------------------ what there is
 
     def held(self) -> Iterator[tuple[LockTarget, RangeLock]]:
-        """All locks."""
-        return ((place, lock) for place, locks in self._held.items() for lock in locks)
+        """All held locks."""
+        return ((target, lock) for target, locks in self._held.items() for lock in locks)
 
     def waiting(self) -> Iterator[tuple[Ticket, LockTarget, RangeLock]]:
-        """All who wait; those of one place in their order."""
+        """All waiters, in queue order for each target."""
         return (
-            (ticket, place, want)
-            for place, queue in self._queues.items()
+            (ticket, target, want)
+            for target, queue in self._queues.items()
             for ticket, want in queue.items()
         )
 
-    def at(self, place: LockTarget) -> tuple[RangeLock, ...]:
-        """The locks of a place, in order."""
-        return tuple(self._held.get(place, ()))
+    def at(self, target: LockTarget) -> tuple[RangeLock, ...]:
+        """The locks on one target, in order."""
+        return tuple(self._held.get(target, ()))
 
-    def conflicts(self, place: LockTarget, want: RangeLock) -> Iterator[RangeLock]:
-        """Locks of others that exclude this one."""
-        for lock in self._held.get(place, ()):
+    def conflicts(self, target: LockTarget, want: RangeLock) -> Iterator[RangeLock]:
+        """The locks of other owners that conflict with `want`."""
+        for lock in self._held.get(target, ()):
             if lock.start > want.end:
                 return
             if (
@@ -104,94 +103,92 @@ class LockTable:
 
     # ------------------------------------------------------------------ changes
 
-    def take(self, place: LockTarget, want: RangeLock) -> RangeLock | None:
-        """Lock without waiting: None if it is held now, else the first that is in the way.
-
-        Raises `TooManyLocks`.
-        """
-        found = next(self.conflicts(place, want), None)
+    def take(self, target: LockTarget, want: RangeLock) -> RangeLock | None:
+        """Try to lock; return None on success, or the first conflict. Raises `TooManyLocks`."""
+        found = next(self.conflicts(target, want), None)
         if found is None:
-            self._check(place)
-            self._put(place, want)
-            self._serve(place)
-        elif place.flock:
-            self.free(place, want)
+            self._check_capacity(target)
+            self._put(target, want)
+            self._serve(target)
+        elif target.flock:
+            self.free(target, want)
         return found
 
-    def wait(self, ticket: Ticket, place: LockTarget, want: RangeLock) -> bool:
-        """Lock now, or queue the ticket; whether it is held now.  Raises `LockDeadlock`, `TooManyLocks`."""
-        if self.take(place, want) is None:
+    def wait(self, ticket: Ticket, target: LockTarget, want: RangeLock) -> bool:
+        """Lock and return True, or queue the ticket. Raises `LockDeadlock` or `TooManyLocks`."""
+        if self.take(target, want) is None:
             return True
-        if not place.flock and self._circular(place, want):
+        if not target.flock and self._would_deadlock(target, want):
             raise LockDeadlock
-        self._check(place)
-        self._queues.setdefault(place, {})[ticket] = want
-        self._places[ticket] = place
-        if not place.flock:
-            self._waits.setdefault(want.owner, {})[ticket] = place
+        self._check_capacity(target)
+        self._queues.setdefault(target, {})[ticket] = want
+        self._targets[ticket] = target
+        if not target.flock:
+            self._waits.setdefault(want.owner, {})[ticket] = target
         return False
 
-    def put(self, place: LockTarget, lock: RangeLock) -> None:
-        """Note what is held, whatever is in the way: it was granted elsewhere."""
-        self._put(place, lock)
+    def put(self, target: LockTarget, lock: RangeLock) -> None:
+        """Record a lock that another table granted, without checking for conflicts."""
+        self._put(target, lock)
 
-    def free(self, place: LockTarget, what: RangeLock) -> None:
-        """Unlock a range of an owner, whatever of it he has; the kind does not matter."""
-        self._cut(place, what)
-        self._serve(place)
+    def free(self, target: LockTarget, what: RangeLock) -> None:
+        """Release an owner's locks of any kind in a range, and serve the waiters."""
+        self._cut(target, what)
+        self._serve(target)
 
-    def drop(self, place: LockTarget, what: RangeLock) -> None:
-        """Note what is not held any more; who waits for it is served by the next `free`."""
-        self._cut(place, what)
+    def drop(self, target: LockTarget, what: RangeLock) -> None:
+        """Release a range without serving the waiters; the next `free` serves them."""
+        self._cut(target, what)
 
     def withdraw(self, ticket: Ticket) -> bool:
-        """Nobody waits for this ticket any more; False if it was not waiting either."""
-        place = self._places.get(ticket)
-        if place is None:
+        """Cancel a wait; return False if the ticket was not queued."""
+        target = self._targets.get(ticket)
+        if target is None:
             return False
-        self._leave(ticket, place)
+        self._dequeue(ticket, target)
         return True
 
     def replace(self, sid: SessionId, held: Iterable[tuple[LockTarget, RangeLock]]) -> None:
-        """All that a session has: what it had before and waited for is over, in the same step.
+        """Atomically replace all locks of a session, and cancel its waits.
 
-        It was granted, so it is not asked what is in the way.  No two of one owner overlap.
+        The locks were granted earlier, so conflicts are not checked. One owner's locks must not
+        overlap.
         """
-        changed = {place: None for place, lock in self.held() if lock.owner[0] == sid}
-        for ticket in [ticket for ticket in self._places if ticket[0] == sid]:
-            self._leave(ticket, self._places[ticket])
+        changed = {target: None for target, lock in self.held() if lock.owner[0] == sid}
+        for ticket in [ticket for ticket in self._targets if ticket[0] == sid]:
+            self._dequeue(ticket, self._targets[ticket])
         self.decided = {t: ok for t, ok in self.decided.items() if t[0] != sid}
-        for place in changed:
-            self._keep(place, [lock for lock in self._held[place] if lock.owner[0] != sid])
+        for target in changed:
+            self._keep(target, [lock for lock in self._held[target] if lock.owner[0] != sid])
         found: dict[LockTarget, list[RangeLock]] = {}
-        for place, lock in held:
-            found.setdefault(place, []).append(lock)
-        for place, locks in found.items():
-            self._held[place] = sorted([*self._held.get(place, ()), *locks])
-        for place in changed:
-            self._serve(place)
+        for target, lock in held:
+            found.setdefault(target, []).append(lock)
+        for target, locks in found.items():
+            self._held[target] = sorted([*self._held.get(target, ()), *locks])
+        for target in changed:
+            self._serve(target)
 
     def end(self, sid: SessionId) -> None:
-        """A session is over, and with it what it held and waited for."""
+        """Release all locks of a closed session, and cancel its waits."""
         self.replace(sid, ())
 
     # ------------------------------------------------------------------ inside
 
-    def _check(self, place: LockTarget) -> None:
-        count = len(self._held.get(place, ())) + len(self._queues.get(place, ()))
+    def _check_capacity(self, target: LockTarget) -> None:
+        count = len(self._held.get(target, ())) + len(self._queues.get(target, ()))
         if count >= MAX_LOCKS or len(self._held) >= 16 * MAX_LOCKS:
             raise TooManyLocks
 
-    def _keep(self, place: LockTarget, locks: list[RangeLock]) -> None:
+    def _keep(self, target: LockTarget, locks: list[RangeLock]) -> None:
         if locks:
-            self._held[place] = locks
+            self._held[target] = locks
         else:
-            self._held.pop(place, None)
+            self._held.pop(target, None)
 
-    def _cut(self, place: LockTarget, what: RangeLock) -> None:
-        """Take a range from its owner."""
+    def _cut(self, target: LockTarget, what: RangeLock) -> None:
+        """Remove a range from its owner's locks."""
         start, end, _, owner = what
-        before = self._held.get(place)
+        before = self._held.get(target)
         if before is None:
             return
         left: list[RangeLock] = []
@@ -204,14 +201,14 @@ class LockTable:
             if lock.end > end:
                 insort(left, lock._replace(start=end + 1))
         left.sort()
-        self._keep(place, left)
+        self._keep(target, left)
 
-    def _put(self, place: LockTarget, lock: RangeLock) -> None:
-        """Lock a range, joined with what its owner has beside it."""
-        self._cut(place, lock)
+    def _put(self, target: LockTarget, lock: RangeLock) -> None:
+        """Add a lock, and merge it with the owner's adjacent locks of the same kind."""
+        self._cut(target, lock)
         start, end, kind, owner = lock
         left = []
-        for other in self._held.get(place, ()):
+        for other in self._held.get(target, ()):
             beside = other.end == start - 1 or other.start == end + 1
             if beside and (other.kind, other.owner) == (kind, owner):
                 lock = lock._replace(
@@ -220,43 +217,43 @@ class LockTable:
             else:
                 left.append(other)
         insort(left, lock)
-        self._held[place] = left
+        self._held[target] = left
 
-    def _leave(self, ticket: Ticket, place: LockTarget) -> None:
-        """Out of the queue."""
-        queue = self._queues[place]
+    def _dequeue(self, ticket: Ticket, target: LockTarget) -> None:
+        """Remove a ticket from its queue."""
+        queue = self._queues[target]
         owner = queue.pop(ticket).owner
         if not queue:
-            del self._queues[place]
-        del self._places[ticket]
-        if not place.flock:
+            del self._queues[target]
+        del self._targets[ticket]
+        if not target.flock:
             waits = self._waits[owner]
             del waits[ticket]
             if not waits:
                 del self._waits[owner]
 
-    def _serve(self, place: LockTarget) -> None:
-        """Grant what nothing is in the way of any more, and end circles that this closed."""
-        if place not in self._queues:
+    def _serve(self, target: LockTarget) -> None:
+        """Grant all waits that no longer conflict, and refuse those that now deadlock."""
+        if target not in self._queues:
             return
         granted = True
-        while granted:  # who gets a lock may give up a stronger one by that
+        while granted:  # a grant can downgrade a lock, and so unblock an earlier waiter
             granted = False
-            for ticket, want in [*self._queues.get(place, {}).items()]:
-                if next(self.conflicts(place, want), None) is None:
-                    self._leave(ticket, place)
-                    self._put(place, want)
+            for ticket, want in [*self._queues.get(target, {}).items()]:
+                if next(self.conflicts(target, want), None) is None:
+                    self._dequeue(ticket, target)
+                    self._put(target, want)
                     self.decided[ticket] = granted = True
-        if not place.flock:
-            for ticket, want in [*self._queues.get(place, {}).items()]:
-                if self._circular(place, want):
-                    self._leave(ticket, place)
+        if not target.flock:
+            for ticket, want in [*self._queues.get(target, {}).items()]:
+                if self._would_deadlock(target, want):
+                    self._dequeue(ticket, target)
                     self.decided[ticket] = False
 
-    def _circular(self, place: LockTarget, want: RangeLock) -> bool:
-        """Whether those in the way wait, through whomever, for the owner."""
+    def _would_deadlock(self, target: LockTarget, want: RangeLock) -> bool:
+        """Whether the owners of the conflicting locks wait, directly or not, for `want`'s owner."""
         seen: set[Owner] = set()
-        todo = [(place, want)]
+        todo = [(target, want)]
         while todo:
             for lock in self.conflicts(*todo.pop()):
                 if lock.owner not in seen:

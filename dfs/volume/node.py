@@ -1,16 +1,13 @@
-"""Nodes of the prolly tree: their encoding, their identity and where one ends.
+"""The nodes of the prolly tree: their encoding, their IDs and their boundaries.
 
-A node is the tuple `(MAGIC, version, level, keys, values)`; its id is the BLAKE3 of the encoded
-bytes.  On level 0 the values are the items' values.  Above, each item stands for one child: its key
-is the child's last key, its value the child's id.
+A node is the tuple `(MAGIC, version, level, keys, values)`, and its ID is the BLAKE3 of its bytes.
+Level 0 holds the items. A higher level holds the last key and the ID of each child.
 
-A node ends after every item for which `hash(salt, level, key) / 2**32 < size / target`, size being
-what the item takes in the node.  The item alone decides, never its neighbours or its position, so
-equal content is cut equally whatever its history, and an edit moves no boundary but its own.
-Counting the size makes nodes about `target` bytes long whatever the items' sizes; hashing the level
-keeps a boundary of one level from being one on the next (else the tree would hardly get narrower),
-and the salt keeps strangers from choosing keys that are never boundaries.  Technique: probabilistic
-B-trees (prolly trees) of Noms and Dolt; the size-aware rule is ours.
+A node ends after every item for which `hash(salt, level, key) / 2**32 < size / target`. The item
+alone decides, so equal content has equal nodes, and an edit moves no other boundary. The size term
+keeps nodes near `target` bytes. The level makes each level's boundaries independent, so that the
+tree narrows. The salt prevents outsiders from choosing keys that are never boundaries. Prolly trees
+come from Noms and Dolt; the size-aware rule is our own.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,7 +27,7 @@ ID_SIZE = 32
 
 
 class Missing(Exception):
-    """Tree nodes are needed that are not in the cache: fetch `hashes`, add them, run again."""
+    """An operation needs tree nodes that are not cached; fetch `hashes` and run it again."""
 
     def __init__(self, *hashes: bytes) -> None:
         """Name all the nodes known to be needed, so that one round trip fetches them."""
@@ -38,12 +35,12 @@ class Missing(Exception):
         self.hashes: tuple[bytes, ...] = hashes
 
     def __str__(self) -> str:
-        """For people."""
+        """The number of missing nodes and the first ID."""
         return f"{len(self.hashes)} tree nodes are not cached: {self.hashes[0].hex()[:16]}..."
 
 
 class TreeNode:
-    """A decoded node; immutable."""
+    """A decoded, immutable tree node."""
 
     __slots__ = ("cost", "keys", "level", "values")
 

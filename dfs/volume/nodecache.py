@@ -1,4 +1,4 @@
-"""Cache of tree nodes, bounded in bytes: decoded while they are in use, compressed afterwards."""
+"""A cache of tree nodes with a byte budget, which compresses the nodes that are not in use."""
 
 from collections.abc import Iterable, Mapping
 
@@ -7,24 +7,20 @@ from zstandard import ZstdCompressor, ZstdDecompressor
 from dfs.errors import Corrupt
 from dfs.volume.node import Missing, TreeNode, decode, encode, node_id
 
-ALL = 1 << 40  # a budget for who needs all nodes of a tree at once: none goes
+ALL = 1 << 40  # a budget that never evicts, for callers that need a whole tree
 LEVEL = 1  # of zstd: a node of inodes becomes a tenth, one of names a third
 
 
 class NodeCache:
-    """Least recently used nodes by id; `get` is the `get_node` of the tree's functions.
+    """An LRU cache of tree nodes by ID; `get` is the `get_node` of the tree functions.
 
-    What does not fit decoded is kept compressed, in up to three eighths of the budget.  Unpacking a
-    node takes a tenth of what fetching it takes (25 us), and packed a node of inodes takes less
-    than a twentieth of the room.  So what is many times larger than what fits decoded can be looked
-    at in any order, like the inodes of a large directory, whose names are in the order of a hash.
+    Evicted nodes are kept compressed, in up to three eighths of the budget. Decompressing a node
+    (25 us) is ten times faster than fetching it, and a compressed node of inodes is under a
+    twentieth of its decoded size. This allows random access to the inodes of a large directory.
 
-    Least recently used is first in a plain dict: a hit takes its node out and puts it back at the
-    end.  Eviction drops a sixteenth of the budget at once, because looking for the first item of a
-    dict steps over all that were taken out before it.
-
-    The budget must hold the nodes that one operation touches (a few MiB do), or fetching its last
-    missing node drops its first one.
+    A dict provides the LRU order. Eviction frees a sixteenth of the budget at once, because finding
+    a dict's first item steps over all deleted slots. The budget must hold the nodes of one
+    operation (a few MiB), or fetching the last node would evict the first.
     """
 
     __slots__ = (
@@ -79,9 +75,9 @@ class NodeCache:
             self._evict()
 
     def keep(self, blobs: Mapping[bytes, bytes]) -> None:
-        """Add encoded nodes that somebody else has verified, and that may never be looked at.
+        """Add encoded nodes that the caller has verified and that may never be used.
 
-        They are decoded when they are; `get` raises `Corrupt` for bytes that are no node.
+        They are decoded on first use, so `get` can raise `Corrupt`.
         """
         nodes, packed = self._nodes, self._packed
         for name, data in blobs.items():
@@ -115,7 +111,7 @@ class NodeCache:
         return node
 
     def drop_unseen(self) -> None:
-        """Drop what was kept and never looked at."""
+        """Drop the nodes from `keep` that were never used."""
         nodes = self._nodes
         for name, node in list(nodes.items()):
             if isinstance(node, bytes):
@@ -124,7 +120,7 @@ class NodeCache:
                 self.evicted += 1
 
     def drop(self, names: Iterable[bytes]) -> None:
-        """Drop nodes that are here and will hardly be looked at any more."""
+        """Drop nodes that are unlikely to be used again."""
         if self.budget == ALL:
             return
         for name in names:
@@ -151,7 +147,7 @@ class NodeCache:
         self.used = self.packed = 0
 
     def statistics(self) -> dict[str, int]:
-        """Counters for people and metrics."""
+        """Counters for status output and metrics."""
         return {
             "nodes": len(self),
             "used": self.used,

@@ -1,12 +1,9 @@
-"""Overlay: items changed since a base state, on top of which they are read.
+"""A layer of changed items on top of a base state.
 
-The same structure stands for the journal's entries since the tree (in a `View`), for a
-transaction's own effects (in a `Txn`) and for the journal that a checkpoint folds.  It is a
-`dfs.volume.effects.EffectTarget`.
-
-Removing a range does not look at the base: the overlay keeps the range, with its sequence number,
-and hides the base's items in it.  An item of the overlay always wins over a range: those the range
-removed are forgotten when it comes, those put later are later.
+An overlay holds the journal entries since a `View`'s tree, a `Txn`'s own effects, or the input of a
+checkpoint. Deleting a range does not read the base: the overlay stores the range and hides the
+base's items in it. An item in the overlay always wins over a range, because deleting the range
+dropped all older items.
 """
 
 from bisect import bisect_left, bisect_right
@@ -21,10 +18,10 @@ AT_ONCE = 64  # items that `merge` looks up together where the base has none
 
 
 class Overlay:
-    """Changed items by key, an index of them by group, and removed ranges by group.
+    """Changed items by key and deleted ranges by group; it implements `EffectTarget`.
 
-    `seq` is the sequence number that the next effects get.  The index keeps keys with a suffix
-    only: the other groups have one item each.  A group's keys are sorted when first looked at.
+    New changes get the sequence number `seq`. An index lists the changed keys of each group, and is
+    sorted lazily. It omits keys without a suffix, which are alone in their group.
     """
 
     __slots__ = ("_index", "_unsorted", "base", "items", "ranges", "seq")
@@ -110,7 +107,7 @@ class Overlay:
     def renumber(
         self, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], old: int, new: int
     ) -> None:
-        """What was changed, and removed, under the sequence number `old` was changed by `new`."""
+        """Change the sequence number of these keys and ranges from `old` to `new`."""
         items = self.items
         for key in keys:
             item = items.get(key)  # a later range may have removed it

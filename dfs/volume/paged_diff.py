@@ -1,10 +1,8 @@
-"""What differs between two trees, a part at a time: memory for two paths, however large they are.
+"""A paged comparison of two trees that needs memory for only one path in each.
 
-Both trees are gone through side by side in order of keys.  What has the same id on both sides is
-passed over unread: nodes end at the same keys wherever the content is the same, so two trees that
-went apart in one place are together again soon after it.
-
-`dfs.volume.tree.diff` gives the same all at once, and holds all of it.
+The trees are walked side by side in key order, and subtrees with equal IDs are skipped. Equal
+content has equal node boundaries, so the walks realign soon after a difference.
+`dfs.volume.tree.diff` computes the same result all at once.
 """
 
 from bisect import bisect_right
@@ -18,7 +16,7 @@ ITEM = -1  # the level of what a leaf holds
 
 
 class _Next(NamedTuple):
-    """A node or an item that is still to be looked at."""
+    """A node or an item that the walk has yet to visit."""
 
     level: int
     key: bytes  # the last one in it
@@ -31,9 +29,9 @@ _Side = list[_Next]  # the nearest last
 def changes(
     get_node: GetNode, old: bytes, new: bytes, after: bytes = b"", limit: int = 256
 ) -> list[Difference]:
-    """The first `limit` items that differ and have a key above `after`; fewer: these are the last.
+    """The first `limit` differences with a key above `after`; a shorter list is the last.
 
-    `Missing` names the nodes that are needed next, too, `AHEAD` of them at most.
+    `Missing` also names up to `AHEAD` nodes that will be needed next.
     """
     sides = (_root(get_node, old), _root(get_node, new))
     found: list[Difference] = []
@@ -58,7 +56,7 @@ def _root(get_node: GetNode, root: bytes) -> _Side:
 
 
 def _open(get_node: GetNode, sides: tuple[_Side, _Side], level: int, after: bytes) -> None:
-    """Put what they hold in the place of the nodes of a level that come next."""
+    """Replace each side's next node with its children, if that node is on this level."""
     opened = []
     absent: list[bytes] = []
     for side, other in (sides, sides[::-1]):
@@ -77,7 +75,7 @@ def _open(get_node: GetNode, sides: tuple[_Side, _Side], level: int, after: byte
 
 
 def _ahead(get_node: GetNode, side: _Side, other: _Side) -> Iterator[bytes]:
-    """What is missing of the next nodes of a side; after the first, only what the other has not."""
+    """The uncached nodes that come next on one side, without later ones that both sides share."""
     known = {head.value for head in other[-2 * AHEAD :]} - {side[-1].value}
     for head in side[: -AHEAD - 1 : -1]:
         if head.level != side[-1].level:

@@ -1,10 +1,8 @@
-"""Items in a few places of many, and the last ones before these, found without reading the others.
+"""Predecessor searches, which find the last item before a key without scanning up to it.
 
-A tree is read in the order of its keys, so a scan that looks for what may reach into a range has to
-begin as far before it as an item can reach, and reads all that lies between.  For one range the
-tree is gone down once instead, to the leaf of the key or to its neighbour (a B-tree's predecessor
-search): `last_before`.  Where many ranges lie close together, the keys of a whole stretch are taken
-from its leaves, which costs next to nothing for each, and are searched: `KeyRangeIndex`.
+An extent can start far before the range that it overlaps, and a scan would read everything in
+between. For one range, `last_before` descends the tree instead. For many nearby ranges,
+`KeyRangeIndex` collects the keys from the leaves once and searches them.
 """
 
 from bisect import bisect_left
@@ -16,7 +14,7 @@ from dfs.volume.node import GetNode
 from dfs.volume.overlay import Item
 from dfs.volume.view import View
 
-MAX_SKIPPED = 16  # items of the tree, removed since, that are passed over one by one
+MAX_SKIPPED = 16  # deleted tree items that `last_before` skips before it falls back to a scan
 AT_HAND = 64  # keys after one range that are searched first for the next
 SAMPLE = 1024  # items that `KeyRangeIndex.sample` looks at, at most
 
@@ -43,10 +41,10 @@ def last_before(view: View, low: bytes, key: bytes) -> Item | None:
         found = before(view.nodes.get, view.root, bound)
         if found is None or found[0] <= low:
             # The overlay's own item, or the tree's at the very beginning of the range.
-            if own is None and found is not None and found[0] == low and _counts(view, low):
+            if own is None and found is not None and found[0] == low and _unchanged(view, low):
                 return found
             return own
-        if _counts(view, found[0]):
+        if _unchanged(view, found[0]):
             return found
         bound = found[0]
     last = None
@@ -55,8 +53,8 @@ def last_before(view: View, low: bytes, key: bytes) -> Item | None:
     return last
 
 
-def _counts(view: View, key: bytes) -> bool:
-    """Whether the tree's item of a key is still there as it is."""
+def _unchanged(view: View, key: bytes) -> bool:
+    """Whether the overlay neither changes nor deletes the tree's item with this key."""
     overlay = view._overlay
     return key not in overlay.items and not overlay.hides(key)
 
@@ -84,9 +82,9 @@ def before(get_node: GetNode, root: bytes, key: bytes) -> Item | None:
 
 
 class KeyRangeIndex:
-    """The items of a view in [start, end), which lie in one group: to look at a few of many.
+    """An index of a view's items in [start, end) of one group, for many sparse lookups.
 
-    May raise `Missing`.  It is of no use any more once the view has changed.
+    The constructor may raise `Missing`. The index is invalid once the view changes.
     """
 
     __slots__ = ("_keys", "_overlay", "_own", "_values")
@@ -145,10 +143,9 @@ class KeyRangeIndex:
         return found
 
     def parts(self, edge: Callable[[bytes], bytes]) -> dict[bytes, int]:
-        """Parts of the stretch that hold something: where each ends, and about how many items.
+        """Map the end of each non-empty part of the range to its approximate number of items.
 
-        `edge(key)`: the end of the part that a key is in.  Counts are never too low; items that
-        were changed or removed since the tree may count twice, or all the same.
+        `edge(key)` returns the end of the key's part. Changed or deleted items may be overcounted.
         """
         found: dict[bytes, int] = {}
         for keys in (self._keys, self._own):
@@ -161,7 +158,7 @@ class KeyRangeIndex:
         return found
 
     def sample(self) -> tuple[list[Item], int]:
-        """Some of the items, evenly chosen, and how many each stands for: all of them if few."""
+        """Return evenly spaced items, and the number of items that each represents."""
         overlay, changed = self._overlay, self._overlay.items
         keys, own, values = self._keys, self._own, self._values
         step = 1 + (len(keys) + len(own)) // (SAMPLE + 1)

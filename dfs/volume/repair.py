@@ -1,22 +1,20 @@
-"""Repairs of a damaged volume state, as a pure function of its items.
+"""Plans the repair of a damaged volume, as a pure function of its items.
 
-`plan` reads every item, decides what a sound volume with the same content looks like, and gives the
-difference as effects, with a line for each thing that was done.  Items that are sound are not
-touched.  The rules, in the order in which they are applied:
+`plan` returns the effects that make the volume consistent, and a message for each repair. It leaves
+consistent items alone, and applies these rules in order:
 
-- What no longer decodes is dropped, except an extent: that is for people to decide.
-- An inode that is gone comes back if something of it is left: entries make a directory, extents a
-  file, a target a link.  It belongs to root and nobody else may open it, since who might is lost.
-- Names are dropped that lead to nothing, that stand in no directory, or that are there twice.
-- A directory keeps the name in the directory that it calls its parent, else the first one.
-- What has no name, or is cut off from the root, gets one in `lost+found`; except a file without
-  links or marked as an orphan: that was deleted, and removing it is finished.  Hence nobody may
-  have a file of the volume open for writing meanwhile.
-- Link counts, parents, further names, sizes of directories and the usage are counted again.  A file
-  ends no earlier than its last extent.
+1. An undecodable item is dropped. An undecodable extent is left for an operator to decide.
+2. A missing inode is recreated from its entries, extents or link target. Its permissions are lost,
+   so only root can access it.
+3. A name is dropped if it is a duplicate, leads to no inode, or is not in a directory.
+4. A directory with several names keeps the one in its recorded parent, or else the first.
+5. An unreachable inode gets a name in `lost+found`. An orphan or a file without links is deleted
+   instead, so no other client may have a file open for writing during a repair.
+6. Link counts, parents, backlinks, directory sizes and the usage are recomputed. A file is extended
+   to cover its last extent.
 
-Nothing is guessed: of bytes that are stored twice none is chosen (overlapping extents), and what is
-gone is not replaced (the target of a link).  `dfs.volume.check` still tells those afterwards.
+The repair never guesses. Overlapping extents and lost link targets remain, and `dfs.volume.check`
+still reports them.
 """
 
 from collections.abc import Callable, Iterable
@@ -37,7 +35,7 @@ Link = tuple[int, bytes]  # (directory, name)
 
 @dataclass(slots=True)
 class RepairPlan:
-    """What to do: effects, creations first, and a line (invariant, text) for each repair."""
+    """The repair's effects, creations first, and an (invariant, message) pair for each repair."""
 
     effects: list[Effect] = field(default_factory=list)
     done: list[tuple[str, str]] = field(default_factory=list)
@@ -64,7 +62,7 @@ def plan(
 
 
 class _Repair:
-    """The state of a volume while it is put in order; see `plan`."""
+    """The state of a volume during a repair; see `plan`."""
 
     def __init__(self, salt: bytes, now: int, mint: Callable[[], int]) -> None:
         self.salt = salt

@@ -1,7 +1,7 @@
-"""Which past states of a volume history keeps, by their age and the distance to their neighbours.
+"""Retention policies, which decide which restore points a volume's history keeps.
 
-A policy is a list of *tiers*, written `1m:1h 1h:1d 1d:30d`: one state a minute for an hour, one an
-hour for a day, one a day for thirty days.  `none` keeps nothing.
+A policy is a list of *tiers*. `1m:1h 1h:1d 1d:30d` keeps one restore point per minute for an hour,
+one per hour for a day, and one per day for thirty days. `none` keeps nothing.
 """
 
 import re
@@ -18,7 +18,7 @@ _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
 
 class Tier(NamedTuple):
-    """One state each `step` ns, for `span` ns."""
+    """A rule that keeps one restore point every `step` ns for `span` ns."""
 
     step: int
     span: int
@@ -72,10 +72,10 @@ def policy_of(params: Mapping[str, Any]) -> tuple[Tier, ...]:
 
 
 def surplus(times: Sequence[int], now: int, tiers: Sequence[Tier]) -> list[int]:
-    """Indexes of states that the policy does not ask for; `times` in ns, ascending.
+    """The indexes of the restore points that the policy expires; `times` are ascending ns.
 
-    Each tier keeps the first state of each of its steps.  Steps lie on multiples of their length,
-    so what is kept today is kept until its tier ends, whatever comes.
+    Each tier keeps the first restore point of each step. Steps are aligned to multiples of their
+    length, so later restore points never change which ones a tier keeps.
     """
     kept: set[int] = set()
     for step, span in tiers:
@@ -88,10 +88,10 @@ def surplus(times: Sequence[int], now: int, tiers: Sequence[Tier]) -> list[int]:
 
 
 def least_useful(times: Sequence[int], now: int, count: int) -> list[int]:
-    """Indexes of `count` states to give up first when room is needed; `times` ascending.
+    """The indexes of the `count` restore points to expire first when space is short.
 
-    Those whose neighbours are closest for their age: whoever looks for something of an hour ago
-    misses a minute less than whoever looks for something of a minute ago.
+    These have the closest neighbours relative to their age, because gaps matter less in older
+    history. `times` must be ascending.
     """
     left = list(range(len(times)))
     gone: list[int] = []

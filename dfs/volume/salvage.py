@@ -1,15 +1,12 @@
-"""Salvage: a volume put together from a tree with lost nodes, past states and the journal.
+"""Rebuilds a volume whose tree has lost nodes, from restore points and the journal.
 
-A lost node is a range of keys that cannot be read.  `look` finds these ranges, and `Salvage` puts
-the volume together from what is left, in two steps:
+A lost node is an unreadable range of keys. `read_surviving` finds these ranges, and `Salvage` fills
+them in two steps:
 
-1. The state of the checkpoint whose tree is damaged.  Whoever builds its tree anew finds out what
-   is proven: equal content has equal nodes, so a lost node that is built again is as it was
-   (`prove`).
-2. The state of now.  What is in a range that is not proven is older than the rest, or gone:
-   `complete` makes the two fit, and tells what is as of when.
-
-The module is longer than most because both steps need all that is known of the lost ranges.
+1. It reconstructs the damaged checkpoint, and the caller builds that tree again. Equal content has
+   equal nodes, so a rebuilt node with a lost node's ID is proven correct (`prove`).
+2. It derives the current state. Unproven ranges hold older data or none, so `complete` makes them
+   consistent with the rest and reports the age of each affected file.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -41,7 +38,7 @@ from dfs.volume.repair import plan
 from dfs.volume.treeedit import Nodes
 
 PASSES = 3  # of planning: what one finds may show more
-# What stands for bytes that are gone: a chunk that nobody can have, so that reading is an error.
+# Lost bytes refer to a chunk that cannot exist, so that reading them fails.
 LOST_CHUNK = digest_parts(b"dfs lost bytes")
 MARKED = 1 << 38  # bytes of one file that are marked so, at most: 65,536 extents
 
@@ -55,7 +52,7 @@ PARTS = {
 
 
 class Span(NamedTuple):
-    """Keys after `low` up to and with `high`; `high` None: to the end."""
+    """The keys above `low`, up to and including `high`; a `high` of None means no upper bound."""
 
     low: bytes
     high: bytes | None
@@ -66,7 +63,7 @@ class Span(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """A lost node and what it stood for."""
+    """A lost node and its range of keys."""
 
     node: bytes
     span: Span
@@ -78,9 +75,9 @@ EVERYTHING = Span(b"", None)
 def read_surviving(
     get_node: GetNode, root: bytes, lost: Container[bytes], span: Span = EVERYTHING
 ) -> tuple[list[Item], list[Gap]]:
-    """What can be read of a part of a tree, and what cannot, both in order of keys.
+    """Return the readable items and the gaps in a span of a tree, both in key order.
 
-    Raises `Missing`, naming all nodes that are known to be needed and are not in `lost`.
+    Raises `Missing` with all needed nodes that are not in `lost`.
     """
     found: list[Item] = []
     gaps: list[Gap] = []
@@ -137,7 +134,7 @@ def _holds(spans: Sequence[Span], key: bytes) -> bool:
 
 @dataclass(slots=True)
 class Fill:
-    """What a past state has of the ranges that are lost; or what no state has, then `time` is 0."""
+    """One restore point's content for the lost ranges; `time` is 0 for ranges that none covers."""
 
     seq: int  # of the last journal entry in it
     time: int  # ns
@@ -153,7 +150,7 @@ class Fill:
 
 @dataclass(frozen=True, slots=True)
 class RevertedFile:
-    """A file of which something is as it was at an earlier time."""
+    """A file that is partly or wholly restored from an earlier time."""
 
     path: str
     time: int  # ns
@@ -162,18 +159,18 @@ class RevertedFile:
 
 @dataclass(slots=True)
 class SalvagedVolume:
-    """A sound volume, and how it differs from the one that was lost."""
+    """A consistent volume, and how it differs from the lost one."""
 
     content: list[Item]
     findings: Findings
     done: list[tuple[str, str]]  # (invariant, text), as of `dfs.volume.repair`
     older: list[RevertedFile]
     gone: list[str]  # paths of which nothing is left
-    unknown: int  # ranges that no state has: nobody knows what else was there
+    unknown: int  # the number of ranges that no restore point covers
 
 
 class JournalEffects(NamedTuple):
-    """What every entry after `floor` did, in order: (seq, effects)."""
+    """The (seq, effects) of every journal entry after `floor`, in order."""
 
     floor: int
     entries: Sequence[tuple[int, Sequence[Effect]]]
@@ -181,7 +178,7 @@ class JournalEffects(NamedTuple):
 
 
 class Salvage:
-    """A volume while it is put together; see the module."""
+    """A volume during its reconstruction."""
 
     def __init__(
         self,
@@ -194,7 +191,7 @@ class Salvage:
         """`found` and `gaps` of the tree that covers the entry `covered`; `fills` of all gaps."""
         self.gaps = list(gaps)
         self._content = dict(found)
-        # From those within the journal's reach it leads to what was lost, without a loss.
+        # Replaying the journal brings a newer restore point up to date, so only these lose changes.
         self._older = [fill for fill in fills if fill.seq < journal.floor]
         self._later = [wanted for seq, wanted in journal.entries if seq > covered]
         self._origin: dict[bytes, Fill] = {}  # of items that no entry has replaced since
@@ -241,7 +238,7 @@ class Salvage:
         self._drop_deleted(lost)
         if self._has_all_names(lost):
             self._drop_unnamed()
-        done = self._settle_data(lost)
+        done = self._reconcile_data(lost)
         before = _links(self._content)
         for _ in range(PASSES):
             planned = plan(self.checkpoint(), salt, now, mint)
@@ -267,7 +264,7 @@ class Salvage:
             for span in fill.spans
         )
         return SalvagedVolume(
-            content, findings, done, self._tell_older(findings), sorted(gone), unknown
+            content, findings, done, self._reverted_files(findings), sorted(gone), unknown
         )
 
     def _catch_up(self) -> None:
@@ -298,7 +295,7 @@ class Salvage:
                     kind == DIR and items.inode_key(ino) not in self._content
                     for _, ino, kind in _entries(value)
                 ):
-                    return False  # nobody knows what was in that directory
+                    return False  # that directory's entries are unknown
             elif key[8:] == _INODE and (inode := _inode(value)) and inode.kind == DIR:
                 names = items.group(_ino(key), items.ENTRY)
                 at = bisect_left(lost, items.group_end(names), key=lambda span: span.low) - 1
@@ -314,8 +311,8 @@ class Salvage:
         for key in [key for key in self._origin if key[:8] not in kept and key[:8] != _ADMIN]:
             del self._content[key], self._origin[key]
 
-    def _settle_data(self, lost: Sequence[Span]) -> list[tuple[str, str]]:
-        """Have newer data win over older, and mark bytes that nobody knows."""
+    def _reconcile_data(self, lost: Sequence[Span]) -> list[tuple[str, str]]:
+        """Let newer data override older data, and mark unknown bytes as lost."""
         done: list[tuple[str, str]] = []
         data: dict[int, list[Item]] = {}
         for key, value in self.checkpoint():
@@ -401,8 +398,8 @@ class Salvage:
         pieces.sort()
         return []
 
-    def _tell_older(self, findings: Findings) -> list[RevertedFile]:
-        """What is as of an earlier time, by path; a directory stands for all below it if it can."""
+    def _reverted_files(self, findings: Findings) -> list[RevertedFile]:
+        """List the reverted files by path; a wholly reverted directory stands for its subtree."""
         parts: dict[tuple[int, int], dict[int, None]] = {}
         times: dict[int, int] = {}  # of inodes that are older as a whole, as far as is known
         for key, fill in sorted(self._origin.items()):

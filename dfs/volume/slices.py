@@ -1,14 +1,11 @@
-"""Folding in slices of ascending keys, so that memory does not grow with what there is to fold.
+"""Splits a checkpoint's effects into slices of ascending keys, to bound its memory use.
 
-What an effect does depends on its own key alone, so effects may be applied key range by key range
-instead of in their order.  A fold of each slice, on the tree that the slices before it made, gives
-the tree that folding all of them at once would give, because equal content is an equal tree; but
-only the nodes of one slice have to be at hand at the same time.
+An effect depends only on its own key, so effects can be applied range by range. Equal content gives
+an equal tree, so the result is the same as applying all effects at once.
 
-Edits at keys from `beyond` on change no node whose last key is before `beyond`, except the last
-one of a level, which is open at its end: a node is cut anew if an edit falls in it, or if the one
-before it was left open.  So most of what a slice made is final (`settle`), and only a few nodes at
-its end wait for the next one.
+Edits from the key `beyond` on change no node that ends before it, except the last node of each
+level, which has no boundary. Most nodes of a slice are therefore final (`split_final`), and only a
+few must stay in memory for the next slice.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -22,17 +19,16 @@ from dfs.volume.treeedit import Nodes
 
 SLICE = 512  # effects of a slice; each may touch a leaf of some 20 KB in memory
 PART = 50_000  # effects that are in memory at the same time, about; 250 bytes each
-STEP = 61  # every so-manieth effect is a sample; prime, as what happens again and again is not
+STEP = 61  # the sampling interval; a prime, so that periodic patterns do not bias the sample
 
 
 def slices(
     wanted: Iterable[Effect], size: int = SLICE, part: int = PART
 ) -> Iterator[tuple[list[Effect], bytes]]:
-    """The effects in slices of about `size`, with the key from which on all later ones are.
+    """Yield the effects in slices of about `size`, each with a lower bound of all later keys.
 
-    That is `b""` with the last slice.  Effects on one key, and those of a group of which a range is
-    removed, stay together and in order.  `wanted` is gone through once, and again for every `part`
-    effects of it, about: as many are held at a time.
+    The last slice's bound is `b""`. Effects on one key, or on a group with a range deletion, stay
+    together and in order. `wanted` is iterated once, and again for about every `part` effects.
     """
     ranged: dict[bytes, None] = {}
     samples: list[bytes] = []
@@ -80,10 +76,9 @@ def _bounds(samples: list[bytes], parts: int, ranged: dict[bytes, None]) -> list
 
 
 def split_final(held: Nodes, root: bytes, beyond: bytes) -> tuple[Nodes, Nodes]:
-    """(final nodes, nodes that later slices may still replace) of the new ones below `root`.
+    """Split the new nodes under `root` into final ones and ones that later slices may replace.
 
-    `held` are all that were made and are not final yet.  Those that the tree has replaced since are
-    left out.
+    `held` has all new nodes that are not yet final. Those no longer in the tree are dropped.
     """
     final: Nodes = {}
     kept: Nodes = {}

@@ -1,11 +1,11 @@
-"""The prolly tree of a volume: pure functions over nodes that the caller supplies.
+"""Pure functions that read and compare the prolly trees of volumes.
 
-A tree is named by the id of its root; the empty tree is `b""`.  The root is the node of the first
-level that has only one.  Equal content has equal roots, whatever the history and whoever built it.
+A tree is identified by its root's ID, and the empty tree is `b""`. The root is on the lowest level
+that has a single node. Equal content always has the same root.
 
-Every function takes `get_node(id) -> Node`, which raises `Missing` for a node it does not have;
-the functions let that escape, naming as many missing nodes as they know of.  The caller fetches
-them, adds them to its cache and calls again: no function has an effect besides its result.
+Every function takes `get_node(id)`, which raises `Missing` for an uncached node. The function then
+raises `Missing` with all absent nodes that it knows of. It has no side effects, so the caller can
+fetch the nodes and call it again.
 """
 
 from bisect import bisect_left
@@ -52,11 +52,10 @@ Difference = tuple[bytes, bytes | None, bytes | None]  # (key, old value, new va
 
 
 def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
-    """Value of a key, or None.
+    """The value of a key, or None.
 
-    When a node is missing whose left neighbour is there, the next ones are asked for with it: files
-    are mostly looked at in the order in which they were made, and so their items are sorted.  The
-    more lie there in a row, the more are asked for.
+    If a missing node's left neighbours are cached, `Missing` also names the following nodes. Files
+    are usually accessed in creation order, which is key order, so this acts as read-ahead.
     """
     above: TreeNode | None = None
     upper: TreeNode | None = None  # the node above that one

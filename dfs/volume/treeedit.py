@@ -1,9 +1,8 @@
-"""Building prolly trees: from scratch, and from an old tree and edits, with equal results.
+"""Builds prolly trees from scratch, or from an old tree and edits; both give the same result.
 
-An edit changes nodes of its level only from the node it falls in to the next boundary that
-survives: whether an item ends a node depends on nothing else (`dfs.volume.node`).  So each level
-re-cuts the few nodes that edits fall in, going on into the next node while the last one is left
-open, and hands the level above an edit for each node that went or came.
+Each item alone decides whether it ends a node (`dfs.volume.node`), so an edit affects its level
+only up to the next surviving boundary. Each level splits those few nodes again, and passes an edit
+to the level above for every node that was removed or added.
 """
 
 from bisect import bisect_left
@@ -143,7 +142,7 @@ def missing(get_node: GetNode, root: bytes, keys: Sequence[bytes]) -> tuple[byte
 
 
 class _Cursor:
-    """A place among the nodes of one level of a tree; only moves forward."""
+    """A position among the nodes of one tree level, which only moves forward."""
 
     __slots__ = ("get_node", "level", "name", "node", "path")
 

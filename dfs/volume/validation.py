@@ -1,8 +1,8 @@
-"""Validation: what a home checks before it lets a client's effects into the journal.
+"""The checks that the leader applies to a client's effects before they enter the journal.
 
-Trust ends at the volume: a client that may write can damage its own volume, but never the home, the
-other readers or another volume.  So everything that could make `apply`, the tree or a decoder fail,
-or grow without bound, is refused here, with the reason.
+A writer can damage its own volume, but must never harm the leader, other readers or other volumes.
+This module rejects everything that could make `apply`, the tree or a decoder fail or grow
+unbounded.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,8 +29,8 @@ from dfs.volume.items import GROUP_SIZE
 
 MAX_EFFECTS = 1 << 16  # in one transaction
 VOLUME_STATES = ("creating", "created", "deleting")
-# Groups that may be deleted by range.  Directories may not: an ENTRY is read alone, by its key, and
-# whoever read it must find out that it went.
+# Groups that may be deleted by range. Directories may not, because an ENTRY is read by its key
+# alone, and a range deletion would not conflict with that read.
 RANGES = frozenset((items.XATTR, items.BACKLINK, items.EXTENT))
 _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
 _REGISTRY = items.REGISTRY_INO.to_bytes(8, "big")
@@ -40,9 +40,9 @@ _PATCHABLE = {items.INODE: items.INODE_FIELDS, items.USAGE: 3, items.VOLUME: 4}
 
 
 def sets_limits(effects: Sequence[Effect]) -> bool:
-    """Whether effects change the limits of a volume and nothing else.
+    """Whether the effects change only the volume's quota.
 
-    Operators set them by sessions that only read, so beside an exclusive one, too.
+    Operators set quotas through read-only sessions, which can coexist with an exclusive session.
     """
     return all(effect[:2] == (PUT, items.QUOTA_KEY) for effect in effects)
 

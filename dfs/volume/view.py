@@ -1,17 +1,15 @@
-"""View: a volume as one client knows it, and transactions on it.
+"""A client's view of a volume, and transactions on that view.
 
-A view is a tree (nodes in a cache, fetched on demand) and an overlay of the journal's entries
-since.  Nothing here waits: what needs a tree node that is not cached raises `Missing`, having
-changed nothing; the caller fetches the nodes and calls again.
+A view is a tree, whose nodes are fetched on demand, plus an overlay of the later journal entries.
+No method waits. One that needs an uncached node raises `Missing` and changes nothing.
 
-Who holds the volume's delegation commits to its own view first (`commit_local`), in batches that
-are sent as entries later; `confirm_local` says which entry a batch has become.  Nobody else's entry
-may be applied in between.
+The holder of the write lease commits to its own view first (`commit_local`), in batches that it
+sends later. `confirm_local` records which entry a batch became. No other session's entry may be
+applied in between.
 
-An operation is a function on a `Txn`, run from `View.begin` to its end without giving up control,
-so that it sees one state; when it raises `Missing` it is run again with a new `Txn`.  The
-transaction records which keys and groups it read and which effects it wants.  The home of the
-volume commits it if no commit after `Txn.base` wrote what it read.
+An operation is a function on a `Txn`. It runs without yielding, so it sees one state, and after
+`Missing` it runs again with a new `Txn`. The transaction records its reads and its effects. The
+leader commits it if no commit after `Txn.base` wrote anything that it read.
 """
 
 from collections import deque
@@ -32,31 +30,31 @@ from dfs.volume.validation import RANGES
 __all__ = ["Missing", "NodeCache", "Txn", "View"]
 
 WINDOW = 100_000  # writers that `changed_since` remembers
-FORMER = (
-    8  # trees that `evict_old_trees` knows of; nodes of those before go when they are the oldest
-)
+FORMER = 8  # old trees that `evict_old_trees` tracks; nodes of older ones age out
 LOCAL = 1 << 62  # sequence numbers from here on stand for batches that are in no entry yet
 
 
 class View:
-    """The state of a volume after entry `seq`: the tree `root`, which covers `root_seq`, and since.
+    """A volume's state after entry `seq`: the tree `root`, up to `root_seq`, plus an overlay.
 
-    `salt` is the volume family's.  `nodes` may be shared by the views of many volumes.
+    `salt` belongs to the volume's family. Views of many volumes can share `nodes`.
     """
 
-    __slots__ = ("_former", "_overlay", "_window", "nodes", "root", "root_seq", "salt", "seq")
+    __slots__ = ("_old_roots", "_overlay", "_window", "nodes", "root", "root_seq", "salt", "seq")
 
     def __init__(self, nodes: NodeCache, root: bytes, seq: int, salt: bytes) -> None:
         """The state that a checkpoint `root` of entry `seq` holds; `b""` is the empty tree."""
         self.nodes = nodes
         self.salt = salt
         self.root = root
-        self._former: deque[bytes] = deque(maxlen=FORMER)  # trees whose nodes may still be cached
+        self._old_roots: deque[bytes] = deque(
+            maxlen=FORMER
+        )  # trees whose nodes may still be cached
         self.reset(root, seq)
 
     def reset(self, root: bytes, seq: int) -> None:
         """Start over from a checkpoint; `tree.diff` of the old root and this tells what changed."""
-        self._stand_on(root, seq)
+        self._switch_tree(root, seq)
         self.seq = seq
         self._overlay = Overlay(self._tree_get, seq)
         self._window = ConflictWindow(seq, WINDOW)
@@ -114,27 +112,27 @@ class View:
             return
         if seq > self.seq:
             raise ValueError(f"checkpoint of entry {seq}, but the view is at {self.seq}")
-        self._stand_on(root, seq)
+        self._switch_tree(root, seq)
         self._overlay.drop(seq)
 
-    def _stand_on(self, root: bytes, seq: int) -> None:
-        """The tree is another one from now on."""
+    def _switch_tree(self, root: bytes, seq: int) -> None:
+        """Switch to another tree."""
         if root != self.root:
-            with suppress(Missing):  # nobody looked there: the next time, perhaps
+            with suppress(Missing):  # the nodes are not cached; try again at the next switch
                 self.evict_old_trees()
-            self._former.append(self.root)
+            self._old_roots.append(self.root)
         self.root = root
         self.root_seq = seq
 
     def evict_old_trees(self) -> None:
-        """Drop nodes that only trees of before have; raises `Missing` for some of the tree of now.
+        """Evict the nodes that only earlier trees use; raises `Missing` for nodes of this tree.
 
-        Else a volume of a few files that change all the time would fill the cache.
+        Otherwise a few frequently changed files would fill the cache with obsolete nodes.
         """
         nodes = self.nodes
-        for former in self._former:
-            nodes.drop(tree.left_behind(nodes.get, former, self.root))
-        self._former.clear()
+        for old_root in self._old_roots:
+            nodes.drop(tree.left_behind(nodes.get, old_root, self.root))
+        self._old_roots.clear()
 
     def changed_until(self, seq: int) -> list[bytes]:
         """Keys of what `rebase` to a checkpoint of entry `seq` would drop, in order."""
@@ -163,7 +161,7 @@ class View:
         overlay.seq = self.seq
 
     def changed(self, key: bytes) -> bytes | None:
-        """What an item that was changed since the tree is now."""
+        """The current value of an item that has changed since the tree."""
         return self._overlay.items[key][1]
 
     def changed_between(self, start: bytes, end: bytes) -> list[bytes]:
@@ -171,12 +169,12 @@ class View:
         return self._overlay.keys(start, end)
 
     def journaled(self, key: bytes) -> bool:
-        """Whether an item is, as it is here, in the journal already."""
+        """Whether the view's value of an item is already in the journal."""
         known = self._overlay.items.get(key)
         return known is None or known[0] < LOCAL
 
     def pass_over(self, seq: int) -> None:
-        """Entry `seq`, which must be the next, holds what was done here: nothing changes by it."""
+        """Advance past the next entry, `seq`, whose changes are already applied locally."""
         if seq != self.seq + 1:
             raise ValueError(f"entry {seq} is not the next one after {self.seq}")
         self.seq = seq
@@ -186,18 +184,18 @@ class View:
     def confirm_local(
         self, seq: int, keys: Iterable[bytes], ranges: Sequence[tuple[bytes, bytes]], number: int
     ) -> None:
-        """The entries up to `seq`, which the view has passed or jumped, hold the batch `number`."""
+        """Record that the entries up to `seq`, which the view has passed, hold batch `number`."""
         self._overlay.renumber(keys, ranges, LOCAL + number, max(seq, self.root_seq))
 
     def jump(self, root: bytes, seq: int) -> None:
-        """Start over from a checkpoint as `reset`, and keep what is ahead of the journal.
+        """Like `reset`, but keep the local changes that are not in the journal yet.
 
-        That lies on top of the checkpoint as it lay on the view before, because nobody else has
-        changed anything.  A batch may be in the checkpoint already, then with the same values.
+        They remain valid because no other session has written. The checkpoint may already contain a
+        batch, with the same values.
         """
         overlay = self._overlay
         overlay.drop(LOCAL - 1)
-        self._stand_on(root, seq)
+        self._switch_tree(root, seq)
         overlay.seq = self.seq = seq
         self._window = ConflictWindow(seq, WINDOW)
 
@@ -219,7 +217,7 @@ class View:
         return self._overlay.merge(base, start, end)
 
     def statistics(self) -> dict[str, int]:
-        """Counters for people and metrics."""
+        """Counters for status output and metrics."""
         return {
             "seq": self.seq,
             "root_seq": self.root_seq,
@@ -264,11 +262,11 @@ class Txn:
         if own is None:
             return self.view._overlay.get(key)
         if key in self._patches:
-            self._settle(key, own)
+            self._apply_patches(key, own)
         return own.get(key)
 
     def reads(self, group: bytes) -> None:
-        """The operation relies on what it knows of a group without looking."""
+        """Record a dependency on a group without reading it."""
         self.groups[group] = None
 
     def scan(
@@ -296,7 +294,7 @@ class Txn:
         own = self._own
         if own is not None:
             for key in [k for k in self._patches if start <= k < end]:
-                self._settle(key, own)
+                self._apply_patches(key, own)
             found = own.merge(found, start, end)
         return list(found if limit is None else islice(found, limit))
 
@@ -349,6 +347,6 @@ class Txn:
         self._patches.pop(key, None)
         self._overlaid().put(key, value)
 
-    def _settle(self, key: bytes, own: Overlay) -> None:
+    def _apply_patches(self, key: bytes, own: Overlay) -> None:
         effects.apply(own, self._patches[key])
         del self._patches[key]

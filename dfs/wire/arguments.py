@@ -1,7 +1,7 @@
-"""What an RPC method takes, as data: checked for each request, shown to people.
+"""Declarative types for the arguments of RPC methods, used for validation and documentation.
 
-A server checks before a handler sees anything, so handlers unpack what they are promised.  What
-depends on the state of a node, or on the inside of large arguments, is the handler's to judge.
+The server validates the arguments before it calls a handler. The handler checks whatever depends on
+the node's state or on the content of a large argument.
 """
 
 from collections.abc import Callable
@@ -15,18 +15,18 @@ Test = Callable[[Any], bool]
 
 
 class CallerRole(Flag):
-    """Who may send a request."""
+    """The roles in which a peer can send requests."""
 
     PROGRAM = auto()  # uses volumes and keys: mounts, commands, programs
     OPERATOR = auto()  # changes the cluster itself
     NODE = auto()  # a member of the cluster
     STRANGER = auto()  # on another machine, and without a credential
-    FORMER = auto()  # has one, and is not welcome any more: may learn that
+    FORMER = auto()  # has a revoked credential, and may only learn of that
     ANYBODY = PROGRAM | OPERATOR | NODE
 
 
 class ArgumentType(NamedTuple):
-    """What an argument may be: words for people, and the test."""
+    """The description of an argument's type, and the test for it."""
 
     words: str
     test: Test
@@ -39,7 +39,7 @@ def number(least: int = 0) -> ArgumentType:
 
 
 def text(most: int = 1 << 16) -> ArgumentType:
-    """Characters."""
+    """A string of up to `most` characters."""
     return ArgumentType(
         f"text of up to {most} characters", lambda v: v.__class__ is str and len(v) <= most
     )
@@ -65,7 +65,7 @@ def many(what: str, of: ArgumentType | None = None) -> ArgumentType:
 
 
 def or_none(kind: ArgumentType) -> ArgumentType:
-    """The same, or nothing."""
+    """A value of this type, or None."""
     test = kind.test
     return ArgumentType(f"{kind.words}, or None", lambda v: v is None or test(v))
 
@@ -77,14 +77,14 @@ SECONDS = ArgumentType("seconds", lambda v: v.__class__ in (float, int) and v >=
 
 
 class RpcMethod(NamedTuple):
-    """One request; arguments after `needed` may be left out."""
+    """The signature of one RPC method; the arguments after the first `needed` are optional."""
 
     senders: CallerRole
     takes: tuple[tuple[str, ArgumentType], ...]
-    gives: str  # the answer, as people write tuples; "" for a cast, which has none
+    gives: str  # the result, in tuple notation; "" for a one-way message
     about: str = ""
     needed: int = -1  # arguments that must be there; -1: all
-    data: str = ""  # what comes behind the arguments as it is
+    data: str = ""  # describes the raw data after the arguments
 
 
 def checker(name: str, method: RpcMethod) -> Callable[[tuple[Any, ...]], None]:

@@ -1,17 +1,15 @@
-"""One connection as a sans-IO state machine: bytes in, events out; messages in, buffers out.
+"""One connection as a sans-IO state machine, which turns bytes into events and messages into bytes.
 
-Both sides greet before anything else: the client sends HELLO, the server answers HELLO, or GOODBYE
-with the error that explains why not (another cluster, another version, a wrong secret).  Then the
-client sends REQUEST and CAST, the server answers requests with REPLY or ERROR, in any order; the
-stream number tells which.  GOODBYE ends a connection with a reason.
+The client sends HELLO. The server replies with HELLO, or with a GOODBYE that explains a wrong
+cluster, version or secret. If the server's owner has set `refusal`, the GOODBYE carries only that
+error. The client then sends REQUEST and CAST frames. The server answers each request with REPLY or
+ERROR, in any order, under the request's stream number.
 
-A server that lets in only some sets `refusal`: whoever greets it then learns that and nothing else.
+The meta of HELLO is `(protocol version, cluster id, name, secret)`, and may be extended by
+appending. The secret is sent in plain text, so it does not protect against an eavesdropper.
 
-HELLO meta is `(protocol version, cluster id, name, secret)`, extended by appending.  The secret is
-compared, not proved: it keeps strangers out on a network that cannot be listened to.
-
-A broken rule raises `RemoteProtocolError` when the peer broke it and `LocalProtocolError` when we
-would.  After either the connection is over; its owner closes the socket.
+A violation by the peer raises `RemoteProtocolError`, and one by this side `LocalProtocolError`.
+After either error, the owner closes the socket.
 """
 
 from enum import Enum
@@ -33,7 +31,7 @@ from dfs.wire.frame import CAST, ERROR, GOODBYE, HELLO, KIND_NAMES, REPLY, REQUE
 from dfs.wire.outgoing import SendQueue
 
 PROTOCOL = 1
-_GREETING_LIMIT = 64 << 10  # nobody gets more memory than this before the handshake
+_GREETING_LIMIT = 64 << 10  # the largest frame before the handshake
 
 # (kind, stream, priority, epoch, deadline in ms, value, data)
 #   REQUEST, CAST: value = (method, args), or None if its data was discarded
@@ -42,14 +40,14 @@ Event = tuple[int, int, int, int, int, Any, memoryview]
 
 
 class ConnectionRole(Enum):
-    """Which side of the connection we are."""
+    """The side of the connection that this process is on."""
 
     CLIENT = "client"
     SERVER = "server"
 
 
 class ConnectionState(Enum):
-    """Where a connection stands."""
+    """The stage of a connection's life cycle."""
 
     GREETING = "greeting"  # the peer's HELLO has not come
     OPEN = "open"
@@ -86,7 +84,7 @@ _SEND: dict[tuple[ConnectionRole, ConnectionState], frozenset[int]] = {
 
 
 class Greeting(NamedTuple):
-    """What a side says about itself in HELLO."""
+    """The content of a HELLO frame."""
 
     protocol: int
     cluster_id: bytes
@@ -95,7 +93,7 @@ class Greeting(NamedTuple):
 
 
 class Connection:
-    """One side of one connection."""
+    """The protocol state of one side of a connection."""
 
     __slots__ = (
         "_decoder",
@@ -116,7 +114,7 @@ class Connection:
         """Start greeting; a client's HELLO is queued at once."""
         self.role = role
         self.peer: Greeting | None = None
-        self.refusal: DfsError | None = None  # what a greeting is answered with instead
+        self.refusal: DfsError | None = None  # if set, the reply to the peer's HELLO
         self.queue = SendQueue()
         self._decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
         self._me = Greeting(PROTOCOL, cluster_id, name, secret)
@@ -161,7 +159,7 @@ class Connection:
         epoch: int,
         deadline: int,
     ) -> bytes:
-        """A frame without its `size` bytes of data, for who sends it next; raises as `send`."""
+        """Encode a frame without its `size` bytes of data, for the caller to send next."""
         if kind not in self._sendable:
             raise LocalProtocolError(
                 f"a {self.role.value} may not send {KIND_NAMES[kind]} while {self.state.value}"
@@ -171,10 +169,9 @@ class Connection:
         )
 
     def release(self) -> None:
-        """Let go of all buffers, sent or not; the connection is over.
+        """Free all buffers, sent or not, of a closed connection.
 
-        The traceback of what ended it is a cycle that keeps it until the garbage collector comes,
-        which may be a million objects later.
+        A traceback's reference cycle could otherwise keep them until the next, rare, collection.
         """
         self._decoder.release()
         self.queue.clear()
@@ -273,11 +270,11 @@ class Connection:
             self._enter(after)
             raise _error(value)
         elif kind == HELLO:
-            value = self._welcome(value)
+            value = self._accept_hello(value)
             self._enter(after)
         return kind, stream, priority, epoch, deadline, value, data
 
-    def _welcome(self, value: Any) -> Greeting:
+    def _accept_hello(self, value: Any) -> Greeting:
         """Check the peer's HELLO and answer it."""
         if not (
             isinstance(value, tuple)

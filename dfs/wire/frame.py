@@ -1,6 +1,6 @@
-"""Frames: a fixed header, codec-encoded meta, raw data.  Encoding and an incremental decoder.
+"""The frame format, with an encoder and an incremental decoder.
 
-Header, 40 bytes, big-endian:
+A frame is a 40-byte big-endian header, codec-encoded meta, and raw data. The header is:
 
     offset  size  field
          0     2  magic b"dF"
@@ -16,12 +16,12 @@ Header, 40 bytes, big-endian:
         32     4  meta length
         36     4  data length
 
-The first four bytes keep their place in every version.  The CRC does not cover the data: whoever
-stores data checks it against its content hash.
+The first four bytes are the same in every version. The CRC does not cover the data, because stored
+data is verified against its content hash.
 
-The decoder never allocates on the word of a peer beyond `max_meta + max_data`, and lets its owner
-delay or refuse that allocation (`waiting`, `discard`).  Small frames are parsed many at a time from
-one scratch buffer; a large frame gets a buffer of its own which the socket fills directly.
+The decoder allocates at most `max_meta + max_data` for a frame, and its owner can delay or refuse
+that allocation (`waiting`, `discard`). Small frames are parsed in batches from one scratch buffer.
+A large frame gets its own buffer, which the socket fills directly.
 """
 
 from collections.abc import Sequence
@@ -92,7 +92,7 @@ def gather(data: Buffers) -> tuple[Sequence[Buffer], int]:
 
 
 class FrameDecoder:
-    """Turns received bytes into frames.  Fill `next_buffer()`, then tell `received(n)`."""
+    """Turns received bytes into frames. Fill `next_buffer()`, then call `received(n)`."""
 
     __slots__ = (
         "_body", "_end", "_error", "_filled", "_head", "_max_data", "_max_meta",
@@ -145,7 +145,7 @@ class FrameDecoder:
         self._start = self._end = 0
 
     def next_buffer(self) -> memoryview:
-        """Where to receive next; raises what earlier bytes deserve once their frames are out."""
+        """The buffer to receive into; raises a pending error once earlier frames are delivered."""
         if self._error is not None:
             raise self._error
         body = self._body
@@ -238,7 +238,7 @@ class FrameDecoder:
                 or meta_length > self._max_meta
                 or data_length > self._max_data
             ):
-                error = self._judge(bytes(view[start : start + HEADER_SIZE]))
+                error = self._header_error(bytes(view[start : start + HEADER_SIZE]))
                 if frames:
                     break
                 raise error
@@ -267,8 +267,8 @@ class FrameDecoder:
         self._start = start
         return frames
 
-    def _judge(self, header: bytes) -> DfsError:
-        """Why a header is refused."""
+    def _header_error(self, header: bytes) -> DfsError:
+        """Record and return the error for an invalid header."""
         magic, version, kind, _, priority, _, _, _, _, _, meta_length, data_length = _HEADER.unpack(
             header
         )

@@ -1,4 +1,4 @@
-"""What a connection has yet to send: by priority, small things joined, bulk never copied."""
+"""A connection's send queue, which orders frames by priority and never copies bulk data."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -12,10 +12,10 @@ _GATHER = 256  # buffers handed out at once; the kernel's limit is 1024
 
 
 class SendQueue:
-    """Frames wait here; `batch()` gives the next buffers to send, `sent(n)` says how much went out.
+    """Queued frames; `batch()` returns the next buffers, and `sent(n)` reports the progress.
 
-    A frame is sent whole: higher priorities overtake between frames, never inside one.  Bulk
-    buffers are sent from where they are; the caller must leave them alone until they are sent.
+    Higher priorities overtake between frames, never within one. Bulk buffers are not copied, so the
+    caller must not modify them until they are sent.
     """
 
     __slots__ = ("_batch", "_queues", "size")
@@ -61,9 +61,9 @@ class SendQueue:
         return out[:_GATHER]
 
     def take(self, limit: int) -> bytes:
-        """All that waits, as one piece that counts as sent; b"" if that is over `limit` bytes.
+        """Remove all queued frames and return them joined, for a caller that copies them anyway.
 
-        For who copies it anyway.  After a `batch()` that was not sent to its end there is none.
+        Returns b"" if they exceed `limit` bytes, or if a `batch()` is only partly sent.
         """
         if self._batch or self.size > limit:
             return b""
@@ -77,7 +77,7 @@ class SendQueue:
         return b"".join(parts)
 
     def begun(self, frame: bytes, n: int) -> None:
-        """Nothing waited, and `n` bytes of a frame went past the queue: its rest comes first."""
+        """Queue the rest of a frame whose first `n` bytes bypassed the empty queue."""
         self._batch = [memoryview(frame)[n:]]
         self.size = len(frame) - n
 

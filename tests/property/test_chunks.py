@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from dfs.base.hashing import PARTITIONS, partition_of
 from dfs.chunks import format as chunks
-from dfs.chunks.chunker import plan
 from dfs.chunkserver.index import ChunkEntry, ChunkIndex, different_partitions
 from dfs.testing.clusters.chunk_cluster import SALT
 
@@ -50,21 +49,6 @@ def test_a_range_needs_its_own_blocks_only(data, at, size):
     answer = encoded[: header.size] + encoded[start:end]
     if size:
         assert bytes(chunks.decode_range(answer, chunk_id, at, size)) == data[at : at + size]
-
-
-@given(
-    offset=st.integers(0, 1 << 40),
-    length=st.integers(0, 1 << 26),
-    size=st.sampled_from([64 << 10, 1 << 20, 4 << 20]),
-)
-def test_pieces_cover_the_range_and_cross_no_boundary(offset, length, size):
-    at = offset
-    for start, n in plan(offset, length, size):
-        assert start == at
-        assert 0 < n <= size
-        assert start // size == (start + n - 1) // size
-        at += n
-    assert at == offset + length
 
 
 IDS = [random.Random(i).randbytes(32) for i in range(40)]

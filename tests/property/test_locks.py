@@ -197,7 +197,7 @@ class Greedy(LockTable):
 class Patient(LockTable):
     """Everybody may wait for everybody."""
 
-    def _circular(self, place, want):
+    def _would_deadlock(self, place, want):
         return False
 
 
@@ -207,7 +207,7 @@ class Hasty(LockTable):
     def _serve(self, place):
         for ticket, want in [*self._queues.get(place, {}).items()]:
             if next(self.conflicts(place, want), None) is None:
-                self._leave(ticket, place)
+                self._dequeue(ticket, place)
                 self._put(place, want)
                 self.decided[ticket] = True
 

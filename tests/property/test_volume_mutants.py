@@ -147,7 +147,7 @@ MUTANTS = [
     (
         "transaction",
         view.Txn,
-        "_settle",
+        "_apply_patches",
         lambda self, key, own: None,
         (1, "assert result == sorted("),
     ),

@@ -78,8 +78,8 @@ class _Sleeper(Swim):
 
 
 class _Loner(Swim):
-    def _seldom(self, now: float) -> None:
-        self._seldom_at = now + 10.0
+    def _contact_dead(self, now: float) -> None:
+        self._contact_dead_at = now + 10.0
 
 
 class _NoSync(Swim):

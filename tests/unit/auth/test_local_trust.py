@@ -67,7 +67,7 @@ def connected(host="127.0.0.1", family=socket.AF_INET):
         return client, listener.accept()[0]
 
 
-@pytest.mark.parametrize("search", [find_user, local_trust._search])
+@pytest.mark.parametrize("search", [find_user, local_trust._search_proc_net])
 @pytest.mark.parametrize("end", [("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)])
 def test_both_ends_know_whose_the_other_is(search, end):
     client, server = connected(*end)
@@ -87,10 +87,10 @@ def test_ipv4_inside_ipv6_is_the_same_connection():
                 with server:
                     assert local_trust.is_loopback(server)
                     for sock in (client, server):
-                        assert find_user(sock) == local_trust._search(sock) == os.geteuid()
+                        assert find_user(sock) == local_trust._search_proc_net(sock) == os.geteuid()
 
 
-@pytest.mark.parametrize("search", [find_user, local_trust._search])
+@pytest.mark.parametrize("search", [find_user, local_trust._search_proc_net])
 def test_a_socket_without_a_process_is_not_roots(search):
     client, server = connected()
     with server:

@@ -10,7 +10,6 @@ from dfs.cluster.joint_quorum import (
     MetadataProgress,
     bitmap,
     blockers_of,
-    chunks_missing,
     has,
     missing_for_phase_2,
     missing_for_stable,
@@ -34,6 +33,10 @@ def pushed(*to, bits=ALL):
 
 def journal(members, version, held=True, volume=VOLUME):
     return ((volume, members, version, held),)
+
+
+def chunks_missing(m, reports):
+    return list(blockers_of(m, CHUNK, reports).reasons)
 
 
 def test_bitmaps():

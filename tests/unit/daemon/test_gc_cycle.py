@@ -16,11 +16,11 @@ from dfs.testing.simulator.network import SimNetwork
 
 async def test_a_round_is_known_after_a_power_cut():
     disk = SimDisk(random.Random(1))
-    keeper = GcCycleKeeper(disk)
+    keeper = GcCycleKeeper(disk, lambda: 0)
     await keeper.load()
     assert (keeper.now, await keeper.hear(3), await keeper.hear(4)) == (0, 0, 3)
     disk.crash()
-    keeper = GcCycleKeeper(disk)
+    keeper = GcCycleKeeper(disk, lambda: 0)
     await keeper.load()
     assert (keeper.now, await keeper.hear(0), keeper.now) == (4, 4, 4)
 
@@ -29,7 +29,7 @@ async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_
     async with SimNetwork(random.Random(1), SimClock()) as network, trio.open_nursery() as nursery:
         addresses = []
         for number in (0, 7, 6, 0):  # the first and the last have been away, too
-            other = GcCycleKeeper(SimDisk(random.Random(number)))
+            other = GcCycleKeeper(SimDisk(random.Random(number)), lambda: 0)
             await other.hear(number)
             address = f"tcp://n{len(addresses)}:1"
             endpoint = network.endpoint(f"n{len(addresses)}")
@@ -38,7 +38,7 @@ async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_
         await trio.testing.wait_all_tasks_blocked()
         silent = [f"tcp://away{i}:1" for i in range(5)]
         disk = SimDisk(random.Random(9))
-        keeper = GcCycleKeeper(disk)
+        keeper = GcCycleKeeper(disk, lambda: 0)
         own = network.endpoint("own")
         with trio.move_on_after(60) as waiting:  # too few answer to know that none is newer
             await keeper.ask(own, lambda: addresses + silent)
@@ -48,7 +48,7 @@ async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_
         for _ in range(2):
             assert (keeper.now, await keeper.hear(0)) == (7, 0)
             disk.crash()
-            keeper = GcCycleKeeper(disk)
+            keeper = GcCycleKeeper(disk, lambda: 0)
             await keeper.load()
         assert await keeper.hear(8) == 0
         assert await keeper.hear(9) == 8
@@ -61,12 +61,12 @@ async def test_a_file_that_holds_no_round_is_named():
     with pytest.raises(
         Corrupt, match=r"round does not contain a valid GC cycle number.*remove the file"
     ):
-        await GcCycleKeeper(disk).load()
+        await GcCycleKeeper(disk, lambda: 0).load()
 
 
 async def test_a_collector_that_was_overtaken_may_not_delete_here():
     """Who was told of 4 and then of 7 stamps with 4 until then, whatever 6 is told later."""
-    keeper = GcCycleKeeper(SimDisk(random.Random(1)))
+    keeper = GcCycleKeeper(SimDisk(random.Random(1)), lambda: 0)
     await keeper.load()
     assert [await keeper.hear(number) for number in (3, 4, 7, 6, 7, 8)] == [0, 3, 4, 0, 0, 7]
     assert (keeper.now, await keeper.hear(0)) == (8, 8)

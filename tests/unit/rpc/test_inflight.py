@@ -78,7 +78,7 @@ class EarlyFlight(WriteCharge):
         super().ended(peer)
         if self._closed and self._size >= 0:  # W of N is enough, it thinks
             size, self._size = self._size, -1
-            self._all._release(size)
+            self._budget._release(size)
 
 
 class Early(WriteBudget):

@@ -48,7 +48,7 @@ def test_everything_about_an_inode_is_adjacent_and_in_order():
     assert [items.split_key(k)[1] for k in sorted(keys)] == [2, 3, 4, 5, 5]
     assert items.extent_key(9, 255) < items.extent_key(9, 256) < items.extent_key(10, 0)
     for key in keys:
-        group = items.group_of(key)
+        group = key[: items.GROUP_SIZE]
         assert group <= key < items.group_end(group)
         ino, kind, suffix = items.split_key(key)
         assert items.group(ino, kind) == group

@@ -63,7 +63,7 @@ def test_many_removed_items_are_passed_over(monkeypatch):
 
 
 def test_the_comparison_sees_removed_items_of_the_tree(monkeypatch):
-    monkeypatch.setattr(predecessor, "_counts", lambda _view, _key: True)
+    monkeypatch.setattr(predecessor, "_unchanged", lambda _view, _key: True)
     expect_violation(lambda seed: compare([seed]), 0, "assert last_before(")
 
 
