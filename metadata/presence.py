@@ -28,10 +28,9 @@ class MetadataPresence(membership.DaemonMembership):
         usurped: Callable[[str], None],
     ) -> None:
         """`boot` is higher at every start; `returned(node)`: a metadata node is alive again."""
-        super().__init__(env, number, METADATA, keeper, boot=boot, load=load)
+        super().__init__(env, number, METADATA, keeper, boot=boot, load=load, on_duplicate=usurped)
         self._number = number
         self._returned = returned
-        self.gossip.on_usurped = usurped
 
     def is_up(self, node: int) -> bool:
         """Whether metadata node `node` answers, as far as is known; always true for this one."""

@@ -100,7 +100,7 @@ def add(
       dfs cluster node add node4 --metadata tcp://10.0.0.4:7401 --chunk tcp://10.0.0.4:7402
     """
     from dfs.admin.members import new_node
-    from dfs.cluster.change_plan import Add
+    from dfs.cluster.edits import Add
 
     file = cluster_file(cluster_path)
     if len(names) > 1 and (given["metadata"] or given["chunk"]):
@@ -125,7 +125,7 @@ def drain(cluster_path: str | None, name: str) -> None:
 
     The node stays a member. `dfs cluster node undrain` reverses the change.
     """
-    from dfs.cluster.change_plan import Drain
+    from dfs.cluster.edits import Drain
 
     _stage(cluster_file(cluster_path), lambda *_: [Drain(name)])
 
@@ -140,7 +140,7 @@ def drain(cluster_path: str | None, name: str) -> None:
 @click.argument("name", shell_complete=node_names)
 def undrain(cluster_path: str | None, name: str, weight: float) -> None:
     """Stage moving data back onto the drained node NAME."""
-    from dfs.cluster.change_plan import Undrain
+    from dfs.cluster.edits import Undrain
 
     _stage(cluster_file(cluster_path), lambda *_: [Undrain(name, weight)])
 
@@ -154,7 +154,7 @@ def remove(cluster_path: str | None, name: str) -> None:
     The node may be up or down. The other nodes re-replicate its data from the remaining
     replicas. Its node ID is then banned, so it cannot rejoin.
     """
-    from dfs.cluster.change_plan import Remove
+    from dfs.cluster.edits import Remove
 
     _stage(cluster_file(cluster_path), lambda *_: [Remove(name)])
 
@@ -182,8 +182,7 @@ def replace(
       dfs cluster node replace node2 node4
     """
     from dfs.admin.members import new_node
-    from dfs.cluster.change_plan import Replace
-    from dfs.cluster.edits import replacement_weights
+    from dfs.cluster.edits import Replace, replacement_weights
 
     file = cluster_file(cluster_path)
     if old == new:
@@ -215,7 +214,7 @@ def address(cluster_path: str | None, metadata: str | None, chunk: str | None, n
     Example:
       dfs cluster node address node2 --metadata tcp://10.0.0.12:7401 --chunk tcp://10.0.0.12:7402
     """
-    from dfs.cluster.change_plan import SetAddress
+    from dfs.cluster.edits import SetAddress
 
     if not (metadata or chunk):
         raise click.UsageError("give --metadata ADDRESS, --chunk ADDRESS, or both")
@@ -242,7 +241,7 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Non
     Example:
       dfs cluster node weight --role chunk node3 2
     """
-    from dfs.cluster.change_plan import SetWeight
+    from dfs.cluster.edits import SetWeight
 
     _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
 

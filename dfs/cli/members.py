@@ -14,7 +14,8 @@ from dfs.admin.sharedfile import replace_file
 from dfs.base.formatting import human_size
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json, quorum_timeout
-from dfs.cluster.change_plan import ChangePlan, Edit, describe
+from dfs.cluster.change_plan import ChangePlan
+from dfs.cluster.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, NoQuorum

@@ -15,9 +15,10 @@ from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
-from dfs.cluster.change_plan import (
+from dfs.cluster.change_plan import ChangePlan
+from dfs.cluster.change_plan import plan as make_plan
+from dfs.cluster.edits import (
     Add,
-    ChangePlan,
     Edit,
     Remove,
     Replace,
@@ -27,7 +28,6 @@ from dfs.cluster.change_plan import (
     edit_fields,
     edit_from_fields,
 )
-from dfs.cluster.change_plan import plan as make_plan
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.cluster.settings import decode as decode_settings

@@ -6,44 +6,10 @@ from dataclasses import dataclass
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.edits import (
-    Add,
-    Drain,
-    Edit,
-    NewNode,
-    Remove,
-    Replace,
-    SetAddress,
-    SetWeight,
-    Undrain,
-    apply_edits,
-    describe,
-    edit_fields,
-    edit_from_fields,
-)
+from dfs.cluster.edits import Edit, apply_edits
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.cluster.placement import TOLERANCE, achievable, balance
 from dfs.cluster.tables import candidates
-
-__all__ = [
-    "Add",
-    "ChangePlan",
-    "Drain",
-    "Edit",
-    "NewNode",
-    "NodeShare",
-    "Remove",
-    "Replace",
-    "ReplicaSpread",
-    "SetAddress",
-    "SetWeight",
-    "Undrain",
-    "apply_edits",
-    "describe",
-    "edit_fields",
-    "edit_from_fields",
-    "plan",
-]
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,6 +82,7 @@ class GossipDriver:
         info: Callable[[], DaemonLoad],
         address: str = "",
         node_id: bytes = b"",
+        on_duplicate: Callable[[str], None] | None = None,
     ) -> None:
         """Raise `ConfigError` if the map lacks this node and `address` or `node_id` is missing."""
         self._env = env
@@ -95,10 +96,10 @@ class GossipDriver:
         if not address:
             raise ConfigError(f"node {number} has no {role} address in the cluster map")
         self.core = self.core_class(number, role, node_id, address, boot, env.random)
-        self.on_usurped: Callable[[str], None] | None = None
+        self._on_duplicate = on_duplicate
         self._running = False
         self._scope: trio.CancelScope | None = None
-        self._usurped = ""
+        self._duplicate = ""
         self._subscribers: list[OnStatus] = []
         self._on_epoch: list[OnEpoch] = []
         self._counts = dict.fromkeys(("sent", "received", "malformed", "callback_errors"), 0)
@@ -125,7 +126,7 @@ class GossipDriver:
         task_status.started()
         lonely = start + LONELY
         try:
-            while not self._usurped:
+            while not self._duplicate:
                 now = self._now()
                 self._refresh(now)
                 self._apply(core.tick(now))
@@ -135,9 +136,9 @@ class GossipDriver:
                 with trio.CancelScope() as self._scope:
                     self._set_alarm()
                     await trio.sleep_forever()
-            if self.on_usurped is not None:
-                self.on_usurped(self._usurped)
-            raise DuplicateNodeError(self._usurped)
+            if self._on_duplicate is not None:
+                self._on_duplicate(self._duplicate)
+            raise DuplicateNodeError(self._duplicate)
         finally:
             self._scope = None
             self.leave()
@@ -159,7 +160,7 @@ class GossipDriver:
         if scope is not None:
             core = self.core
             due = min(core.next_deadline(), core.refresh_at)
-            wait = 0.0 if self._usurped else max(0.0, due - self._now())
+            wait = 0.0 if self._duplicate else max(0.0, due - self._now())
             scope.deadline = trio.current_time() + wait
 
     def _handle(self, _context: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
@@ -192,7 +193,7 @@ class GossipDriver:
                     self._call(listener, effect.address, effect.epoch, effect.digest)
             else:
                 log.error("%s", effect.reason)
-                self._usurped = effect.reason
+                self._duplicate = effect.reason
 
     def _call(self, fn: Callable[..., None], *args: Any) -> None:
         try:

@@ -25,6 +25,7 @@ class DaemonMembership(ABC):
         *,
         boot: int,
         load: Callable[[], float],
+        on_duplicate: Callable[[str], None] | None = None,
     ) -> None:
         """`boot` is higher at every start; `load` counts requests under way."""
         self._env = env
@@ -33,7 +34,9 @@ class DaemonMembership(ABC):
         self._news = trio.Event()
         self._source = ("", 0)  # address and epoch of the newest map heard of
         self.last_error = ""
-        self.gossip = GossipDriver(env, number, role, keeper, boot=boot, info=self._info)
+        self.gossip = GossipDriver(
+            env, number, role, keeper, boot=boot, info=self._info, on_duplicate=on_duplicate
+        )
         self.gossip.on_epoch(self._heard)
         self.gossip.subscribe(self._status)
 

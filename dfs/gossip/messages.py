@@ -14,10 +14,10 @@ Each update is encoded once and forwarded as the same bytes. A message is a `dfs
     kind      subject                                  meaning
     PING      key of the member that is meant          answer with ACK
     ACK       0                                        `serial` of the PING or PING_REQ
-    NACK      0                                        the member of that PING_REQ is silent
-    PING_REQ  (key, address)                           PING it for me, answer ACK or NACK
+    NACK      0                                        the target of that PING_REQ did not reply
+    PING_REQ  (key, address)                           PING the target, answer ACK or NACK
     GOSSIP    0                                        only the claims
-    SYNC      512 bytes, a digest per bucket           send TABLE where yours differ
+    SYNC      512 bytes, a digest per bucket           send TABLE for the differing buckets
     TABLE     (64 bits: buckets, whether to answer)    all that the sender knows of those buckets
 
 Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifeguard" (2017).

@@ -94,12 +94,12 @@ class WriteBudget:
     """
 
     def __init__(
-        self, limit: int = 256 << 20, per_peer: int = 32 << 20, patience: float = 5.0
+        self, limit: int = 256 << 20, per_peer: int = 32 << 20, slow_after: float = 5.0
     ) -> None:
         """The limits are in bytes, and `slow_after` is in seconds."""
         self.limit = limit
         self.per_peer = per_peer
-        self.slow_after = patience
+        self.slow_after = slow_after
         self.used = 0
         self.refused = 0
         self._peers: dict[int, int] = {}  # bytes under way, > 0

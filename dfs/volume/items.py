@@ -16,16 +16,13 @@ as a directory's entries. A value is a canonical msgpack tuple that starts with 
     ORPHAN    ino u64                     (1,)            on ino 0: unlinked, perhaps still open
     USAGE     -                           (1, bytes, inodes)     on ino 0
     QUOTA     -                           (1, bytes, inodes)     on ino 0: limits of USAGE, 0 = none
-    COPIES    -                           (1, number)            on ino 0: of each chunk that is
-                                                                 written, 0 = as the cluster keeps
-    SECRET    -                           (1, salt, cost, sealed key)     on ino 0: the key of an
-                                                                 encrypted volume, see
-                                                                 `dfs.client.encryption`
-    ROUND     -                           none, ever: who reads it depends on the collector's round
-    COMPANY   -                           none, ever: who reads it depends on who else is there
+    COPIES    -                           (1, number)            on ino 0: replicas, 0 = default
+    SECRET    -                           (1, salt, cost, sealed key)     on ino 0: encryption key
+    ROUND     -                           never stored; reading it depends on the GC cycle
+    COMPANY   -                           never stored; reading it depends on the open sessions
     VOLUME    name                        (1, volume_id, state, params)   on ino 2, system volume
-    STATE     volume_id, seq u64          (1, time, root, (writer, ...))  on ino 2: kept by policy
-    SNAPSHOT  volume_id, name             (1, seq, time, root, made_by)   on ino 2: kept by name
+    STATE     volume_id, seq u64          (1, time, root, (writer, ...))  on ino 2: restore point
+    SNAPSHOT  volume_id, name             (1, seq, time, root, made_by)   on ino 2: named snapshot
 
 kind is `S_IFMT(st_mode) >> 12`, mode is the permission bits 07777, and times are nanoseconds since
 the epoch. flags also caches the size of a file's holes (`dfs.volume.holes`).

@@ -6,7 +6,7 @@ from fakecluster import FakeCluster
 
 from dfs.admin import self_join
 from dfs.cli.commands import cli
-from dfs.cluster.change_plan import Remove, apply_edits
+from dfs.cluster.edits import Remove, apply_edits
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.daemon.datadir import read_map, read_marker
 from dfs.disk.real import RealDisk

@@ -19,7 +19,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
 from dfs.client.membership import STAGED
 from dfs.cluster import settings
-from dfs.cluster.change_plan import Drain, SetWeight, edit_from_fields
+from dfs.cluster.edits import Drain, SetWeight, edit_from_fields
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import (
     ConfigError,

@@ -8,16 +8,7 @@ from fakecluster import FakeCluster
 from dfs.base import codec
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.membership import STAGED, Membership
-from dfs.cluster.change_plan import (
-    Add,
-    Drain,
-    NewNode,
-    Remove,
-    Replace,
-    SetWeight,
-    Undrain,
-    edit_fields,
-)
+from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, edit_fields
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NoQuorum, StaleEpoch, Unreachable
 

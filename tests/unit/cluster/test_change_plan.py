@@ -5,7 +5,8 @@ import pytest
 
 from dfs.base import codec
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.change_plan import (
+from dfs.cluster.change_plan import plan
+from dfs.cluster.edits import (
     Add,
     Drain,
     NewNode,
@@ -18,9 +19,8 @@ from dfs.cluster.change_plan import (
     describe,
     edit_fields,
     edit_from_fields,
-    plan,
+    replacement_weights,
 )
-from dfs.cluster.edits import replacement_weights
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError, RemoteProtocolError
 from dfs.metadata.maps.steps import check_step

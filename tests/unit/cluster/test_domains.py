@@ -8,9 +8,9 @@ import pytest
 
 from dfs.admin.members import new_node, place_by_host
 from dfs.admin.spec import read_spec
-from dfs.cluster.change_plan import Add, apply_edits, edit_fields, edit_from_fields, plan
+from dfs.cluster.change_plan import plan
 from dfs.cluster.domains import avoidable_sharing, sharing_warning
-from dfs.cluster.edits import SetDomains
+from dfs.cluster.edits import Add, SetDomains, apply_edits, edit_fields, edit_from_fields
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError
 from dfs.metadata.maps.steps import check_step

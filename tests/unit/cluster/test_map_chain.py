@@ -7,16 +7,7 @@ import pytest
 from tiers import tiered
 
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.change_plan import (
-    Add,
-    Drain,
-    NewNode,
-    Remove,
-    Replace,
-    SetWeight,
-    Undrain,
-    apply_edits,
-)
+from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError
 from dfs.testing.maps.joint_simulation import member

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from dfs.cluster.change_plan import Drain, Remove, SetWeight, Undrain, apply_edits, plan
-from dfs.cluster.edits import NewNode, admit_node
+from dfs.cluster.change_plan import plan
+from dfs.cluster.edits import Drain, NewNode, Remove, SetWeight, Undrain, admit_node, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import OUT_AFTER, Observation, OutageHistory, decide, with_out
 from dfs.errors import ConfigError

@@ -183,14 +183,21 @@ async def test_three_daemons_on_real_sockets():
 async def simulated(count):
     cluster = a_map([(METADATA, f"tcp://10.0.0.{i}:1") for i in range(count)])
     world = SimpleNamespace(
-        map=cluster, gossips=[], endpoints=[], errors=[], maps=[cluster] * count
+        map=cluster, gossips=[], endpoints=[], errors=[], duplicates=[], maps=[cluster] * count
     )
     async with SimNetwork(random.Random(3), SystemClock()) as network:
         world.network = network
 
         async def start(number, boot, name, address="", scope=None):
             endpoint = network.endpoint(name)
-            gossip = gossip_of(endpoint, number, lambda: world.maps[number], boot, address=address)
+            gossip = gossip_of(
+                endpoint,
+                number,
+                lambda: world.maps[number],
+                boot,
+                address=address,
+                on_duplicate=world.duplicates.append,
+            )
 
             async def run(*, task_status):
                 try:
@@ -294,14 +301,12 @@ async def test_a_second_map_of_one_epoch_is_reported():
 async def test_a_usurped_daemon_stops():
     async with simulated(3) as world:
         await trio.sleep(2)
-        called = []
-        world.gossips[1].on_usurped = called.append
         second, _ = await world.start(1, 2, "second", "tcp://10.0.0.77:1")
         await trio.sleep(10)
         ((name, text),) = world.errors
         assert name == "n1"
         assert "another process runs as metadata 1" in text
-        assert called == [text]
+        assert world.duplicates == [text]
         assert not second.core.stopped
         assert world.gossips[0].status(1, METADATA) == "alive"
 

@@ -34,7 +34,7 @@ def check_the_process_is_charged_until_the_last_copy(cls):
 
 
 def check_a_peer_is_slow_once_full_for_long(cls):
-    budget = cls(limit=1000, per_peer=50, patience=5.0)
+    budget = cls(limit=1000, per_peer=50, slow_after=5.0)
     flight = full(budget)
     assert not budget.slow(1, 4.9)
     assert not budget.has_room(1, 1, 4.9)
