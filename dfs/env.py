@@ -196,7 +196,6 @@ class Deferred:
     __slots__ = ("_answer", "_sink")
 
     def __init__(self) -> None:
-        """Start without an answer and without a sink."""
         self._sink: Callable[[Reply | Exception], None] | None = None
         self._answer: Reply | Exception | None = None
 

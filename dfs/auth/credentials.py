@@ -74,7 +74,6 @@ class PeerIdentity(NamedTuple):
         return _SENDERS[self.kind]
 
     def __str__(self) -> str:
-        """The kind and the name, for messages."""
         return f"{self.kind} {self.name}".strip()
 
 

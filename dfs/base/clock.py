@@ -40,7 +40,6 @@ class SystemClock:
     __slots__ = ("monotonic",)
 
     def __init__(self) -> None:
-        """Bind `monotonic`, which must be called inside a trio run."""
         self.monotonic = current_clock()
 
     def elapsed_ns(self) -> int:

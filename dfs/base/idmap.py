@@ -37,7 +37,6 @@ class IdMap:
         return cls([_parse(text) for text in texts])
 
     def __bool__(self) -> bool:
-        """Whether anything is mapped."""
         return bool(self._inward)
 
     def inward(self, number: int) -> int:

@@ -19,7 +19,6 @@ class RateMeter:
     __slots__ = ("_buckets", "_since", "bytes", "items")
 
     def __init__(self) -> None:
-        """Nothing measured."""
         self.items = 0  # in all
         self.bytes = 0
         self._since: float | None = None

@@ -209,7 +209,6 @@ class ChunkHeader:
         *,
         sealed: bool = False,
     ) -> None:
-        """Use `ChunkHeader.parse`."""
         self.sealed = sealed
         self.sealer: Sealer | None = None  # without it, sealed blocks are only verified
         self.length = length

@@ -189,7 +189,6 @@ class Blockers:
     reasons: tuple[str, ...]  # messages for the operator
 
     def __bool__(self) -> bool:
-        """Whether anything is lacking."""
         return bool(self.partitions or self.journals)
 
 

@@ -16,7 +16,6 @@ class LostNodes:
     """Tracks since when other nodes have been unresponsive, as one node observes it."""
 
     def __init__(self) -> None:
-        """Start with all nodes responsive."""
         self._since: dict[int, float] = {}
 
     def note(self, silent: Iterable[int], now: float) -> None:

@@ -82,7 +82,6 @@ class ClusterMap(MapContent):
         return isinstance(other, ClusterMap) and self.digest == other.digest
 
     def __hash__(self) -> int:
-        """Hash of the digest."""
         return hash(self.digest)
 
     # ------------------------------------------------------------------------------ making maps

@@ -80,7 +80,6 @@ class OutageHistory:
     """Records how often each member was marked out, and when the last mass failure was."""
 
     def __init__(self, rules: MarkOutRules = RULES) -> None:
-        """Nothing happened yet."""
         self._rules = rules
         self._times: dict[Member, list[float]] = {}
         self._many = dict.fromkeys(ROLES, -float("inf"))  # time of the last mass failure

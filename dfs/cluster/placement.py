@@ -55,7 +55,6 @@ class Placer:
     """
 
     def __init__(self, candidates: Sequence[Candidate]) -> None:
-        """Draw nothing yet."""
         self.candidates = tuple(candidates)
         self._live = [i for i, c in enumerate(self.candidates) if c.weight > 0]
         # small numbers instead of names: the sort below counts in lists

@@ -21,7 +21,6 @@ class CpuShare:
     __slots__ = ("_nice", "_pid", "_waited")
 
     def __init__(self, pid: int) -> None:
-        """Of the child `pid`; nothing is set yet."""
         self._pid = pid
         self._nice = FAIR
         self._waited = 0.0

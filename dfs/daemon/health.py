@@ -59,7 +59,6 @@ class Health:
         return found
 
     def __str__(self) -> str:
-        """All problems in one line."""
         return "; ".join(self.reasons())
 
 

@@ -32,7 +32,6 @@ class WorkerProcesses:
     """A pool of up to `count` child processes. Close it before the trio run ends."""
 
     def __init__(self, count: int = 2) -> None:
-        """Start nothing yet."""
         self._slots = trio.Semaphore(count)
         self._idle: list[_Child] = []
         self._all: set[_Child] = set()
@@ -94,11 +93,9 @@ class WorkerProcesses:
             await self._discard(child)
 
     async def __aenter__(self) -> "WorkerProcesses":
-        """For `async with`."""
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
-        """Close."""
         await self.close()
 
     def statistics(self) -> dict[str, int]:

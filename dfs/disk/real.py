@@ -244,7 +244,6 @@ class RealFile:
                 self._direct = _NONE
 
     def __del__(self) -> None:
-        """Close the descriptor if the owner did not."""
         self.close()
 
 

@@ -35,7 +35,6 @@ class Disseminator:
     """The base class of `Swim` that builds and queues its outgoing messages."""
 
     def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
-        """Start with no other members and no updates."""
         self.me = me
         self.my_raw = encode(me)
         self.vitals = Vitals(me.key, me.boot, 0, 0, bytes(32), 0, 0, 0.0)

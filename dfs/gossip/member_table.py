@@ -44,7 +44,6 @@ class Member:
     __slots__ = ("at", "claim", "mapped", "mark", "raw", "since", "vitals", "vitals_raw")
 
     def __init__(self, claim: MemberClaim, raw: bytes, now: float) -> None:
-        """Known by a claim; without vitals."""
         self.claim = claim
         self.raw = raw
         self.since = now  # of the last change of status or boot
@@ -68,7 +67,6 @@ class MemberTable:
     """All known members except the local one, indexed for probing and for comparison."""
 
     def __init__(self, me: MemberClaim, chance: RandomSource) -> None:
-        """Start with no other members."""
         self.members: dict[int, Member] = {}
         self.peers: list[Member] = []
         self.dead: list[Member] = []

@@ -14,12 +14,10 @@ class Rumours:
     __slots__ = ("_by_sends", "_where")
 
     def __init__(self) -> None:
-        """Start empty."""
         self._by_sends: list[dict[int, bytes]] = [{}]  # by number of sends: member -> update
         self._where: dict[int, int] = {}  # member -> index into _by_sends
 
     def __len__(self) -> int:
-        """The number of queued updates."""
         return len(self._where)
 
     def add(self, key: int, raw: bytes) -> None:

@@ -32,7 +32,6 @@ class CircuitBreaker:
     )  # fmt: skip
 
     def __init__(self, random: Random) -> None:
-        """Start closed."""
         self._random = random
         self._failures: deque[tuple[float, int]] = deque(maxlen=ERRORS)  # (when, answers by then)
         self._pause = PAUSE[0]

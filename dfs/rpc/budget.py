@@ -22,7 +22,6 @@ class ConnectionShare:
     __slots__ = ("limit", "used")
 
     def __init__(self, limit: int) -> None:
-        """Nothing used."""
         self.limit = limit
         self.used = 0
 
@@ -209,7 +208,6 @@ class WriteCharge:
     __slots__ = ("_budget", "_closed", "_copies", "_size")
 
     def __init__(self, budget: WriteBudget, size: int) -> None:
-        """Made by `WriteBudget.acquire`."""
         self._budget = budget
         self._size = size
         self._copies: dict[int, int] = {}

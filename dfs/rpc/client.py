@@ -81,7 +81,6 @@ class PendingRequest:
         self, method: str, meta: bytes, data: Buffers, size: int, timeout: float, priority: int,
         epoch: int, *, cast: bool = False,
     ) -> None:  # fmt: skip
-        """Describe the request; `Link.submit` sends it."""
         self.cast = cast
         self.method = method
         self.meta = meta

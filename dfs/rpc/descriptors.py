@@ -179,7 +179,6 @@ class Descriptor:
     __slots__ = ("_users", "direct", "fd", "revoked")
 
     def __init__(self, fd: int, direct: int = -1) -> None:
-        """Own the descriptors."""
         self.fd = fd
         self.direct = direct
         self.revoked = False
@@ -207,7 +206,6 @@ class Descriptor:
             self.fd = self.direct = -1
 
     def __del__(self) -> None:
-        """Close the descriptors if the owner did not."""
         self._users = 0
         self.revoke()
 
@@ -216,7 +214,6 @@ class DescriptorClient:
     """A connection to a `DescriptorServer`, with an LRU cache of the received descriptors."""
 
     def __init__(self, sock: socket.socket, token: bytes, limit: int) -> None:
-        """Use `connect`."""
         self._sock = sock
         self._token = token
         self._limit = limit
@@ -241,7 +238,6 @@ class DescriptorClient:
         return cls(sock, token, limit)
 
     def __len__(self) -> int:
-        """Descriptors that are held."""
         return len(self._files)
 
     async def run(self) -> None:

@@ -61,7 +61,6 @@ class RpcEndpoint:
         users: GrantCache | None = None,
         audit: AuditLog | None = None,
     ) -> None:
-        """Build; opens nothing."""
         self.cluster_id = cluster_id
         self.name = name
         self._clock = clock

@@ -32,7 +32,6 @@ class GrantCache:
     def __init__(
         self, rpc: Rpc, get_map: Callable[[], ClusterMap], clock: Clock, random: Random
     ) -> None:
-        """Start empty."""
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock

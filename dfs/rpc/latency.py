@@ -56,7 +56,6 @@ class Latencies:
     """The estimates of one endpoint, by the address of the node."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """Nothing is measured yet."""
         self._now = now
         self._nodes: dict[str, Latency] = {}
         self._probed_at: dict[str, float] = {}

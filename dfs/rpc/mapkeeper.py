@@ -84,7 +84,7 @@ class MapKeeper:
         self._working: dict[int, int] = {}  # map epoch -> requests admitted under it, still running
 
     def __call__(self) -> ClusterMap:
-        """The newest map known here."""
+        """The newest known map."""
         return self.current
 
     # ---------------------------------------------------------------------------------- learning
@@ -438,7 +438,6 @@ class _Admitted:
         self._epoch = epoch
 
     def __await__(self) -> Generator[Any, Any, Reply]:
-        """Await the handler."""
         try:
             reply: Reply = yield from self._result.__await__()
             return reply

@@ -12,7 +12,6 @@ class MessageBatch:
     __slots__ = ("_fns", "_open")
 
     def __init__(self) -> None:
-        """Start outside a batch."""
         self._open = False
         self._fns: list[Callable[[], None]] = []
 

@@ -194,7 +194,6 @@ class _ServerConnection:
         self._drained: trio.Event | None = None
 
     def __str__(self) -> str:
-        """The peer's name and address, for messages."""
         return self._peer
 
     async def run(self) -> None:

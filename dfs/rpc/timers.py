@@ -27,7 +27,6 @@ class Timers:
     __slots__ = ("_alarm", "_dead", "_heap", "_next", "_ready", "_scope", "_serial")
 
     def __init__(self) -> None:
-        """Empty; nothing fires until `run`."""
         self._heap: list[Timer] = []
         self._ready: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._serial = 0

@@ -20,12 +20,10 @@ class UnresponsiveNodes:
     __slots__ = ("_monotonic", "_until")
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
-        """Nothing is known yet."""
         self._monotonic = monotonic
         self._until: dict[tuple[str, int], float] = {}
 
     def __bool__(self) -> bool:
-        """Whether any node may have to be tried last."""
         return bool(self._until)
 
     def failed(self, role: str, node: int) -> None:

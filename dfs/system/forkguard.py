@@ -15,7 +15,6 @@ class ForkGuard:
     __slots__ = ("_pid",)
 
     def __init__(self) -> None:
-        """The current process is the owner."""
         self._pid = os.getpid()
 
     @property

@@ -10,7 +10,6 @@ class LogLimiter(logging.Filter):
     """A filter that passes each message template `LINES` times a minute, and notes the cut-off."""
 
     def __init__(self) -> None:
-        """Nothing was logged yet."""
         super().__init__()
         self._since = 0.0
         self._counts: dict[tuple[str, str], int] = {}

@@ -27,7 +27,6 @@ class MountEntry(NamedTuple):
     options: str = ""  # of this mount: ro,nosuid ...
 
     def __str__(self) -> str:
-        """The source and the type, for messages."""
         return f"{self.source} ({self.kind})"
 
 

@@ -69,7 +69,6 @@ class Poller:
     """The poller of one trio run; `current_poller` returns it."""
 
     def __init__(self) -> None:
-        """Start disabled."""
         self._poll = select.poll()
         self._watched: dict[int, _Reader | None] = {}  # oldest first; None: only its task reads it
         self._runnable: set[Task] = set()

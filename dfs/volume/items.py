@@ -26,6 +26,7 @@ as a directory's entries. A value is a canonical msgpack tuple that starts with 
 
 kind is `S_IFMT(st_mode) >> 12`, mode is the permission bits 07777, and times are nanoseconds since
 the epoch. flags also caches the size of a file's holes (`dfs.volume.holes`).
+`dfs.client.encryption` describes SECRET.
 """
 
 import struct
@@ -217,7 +218,6 @@ class Inode:
         flags: int = 0,
         dataver: int = 0,
     ) -> None:
-        """Fields in the order of the value."""
         self.kind = kind
         self.mode = mode
         self.uid = uid
@@ -262,13 +262,11 @@ class Inode:
         return cls(*decode(value, INODE_FIELDS)[1:])
 
     def __eq__(self, other: object) -> bool:
-        """Equal when all fields are."""
         return isinstance(other, Inode) and self.fields() == other.fields()
 
     __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
-        """All fields with their names."""
         inner = ", ".join(f"{name}={getattr(self, name)}" for name in self.__slots__)
         return f"Inode({inner})"
 

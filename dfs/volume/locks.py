@@ -60,7 +60,6 @@ class LockTable:
     """
 
     def __init__(self) -> None:
-        """Nothing is locked."""
         self.decided: dict[Ticket, bool] = {}
         self._held: dict[LockTarget, list[RangeLock]] = {}
         self._queues: dict[LockTarget, dict[Ticket, RangeLock]] = {}

@@ -35,7 +35,6 @@ class Missing(Exception):
         self.hashes: tuple[bytes, ...] = hashes
 
     def __str__(self) -> str:
-        """The number of missing nodes and the first ID."""
         return f"{len(self.hashes)} tree nodes are not cached: {self.hashes[0].hex()[:16]}..."
 
 

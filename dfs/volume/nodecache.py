@@ -133,11 +133,9 @@ class NodeCache:
             self.evicted += node is not None or data is not None
 
     def __contains__(self, name: object) -> bool:
-        """Whether the node is cached."""
         return name in self._nodes or name in self._packed
 
     def __len__(self) -> int:
-        """Number of nodes."""
         return len(self._nodes.keys() | self._packed.keys())
 
     def clear(self) -> None:

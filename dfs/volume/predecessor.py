@@ -90,7 +90,6 @@ class KeyRangeIndex:
     __slots__ = ("_keys", "_overlay", "_own", "_values")
 
     def __init__(self, view: View, start: bytes, end: bytes) -> None:
-        """Take the keys there are; values of the view's own changes are looked up when wanted."""
         self._overlay = view._overlay
         self._own = self._overlay.keys(start, end)
         self._keys: list[bytes] = []

@@ -240,7 +240,6 @@ class Txn:
     __slots__ = ("_own", "_patches", "base", "effects", "groups", "keys", "view")
 
     def __init__(self, view: View) -> None:
-        """Use `View.begin`."""
         self.view = view
         self.base = view.seq
         self.keys: dict[bytes, None] = {}  # in order, as sets are not

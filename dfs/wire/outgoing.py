@@ -21,7 +21,6 @@ class SendQueue:
     __slots__ = ("_batch", "_queues", "size")
 
     def __init__(self) -> None:
-        """Empty."""
         self._queues: tuple[deque[tuple[bytes, Sequence[Buffer]]], ...] = tuple(
             deque() for _ in range(PRIORITIES)
         )
