@@ -102,7 +102,7 @@ class Membership:
         used: dict[tuple[str, int], int],
         disks: dict[tuple[str, int], tuple[int, int]] | None = None,
     ) -> ChangePlan:
-        """What the staged edits would do; the arguments are as for `dfs.cluster.change_plan.plan`."""
+        """What the staged edits would do; arguments are as for `dfs.cluster.change_plan.plan`."""
         staged = await self.staged()
         return make_plan(await self.newest(), staged.edits, used, disks)
 
