@@ -177,7 +177,7 @@ async def mounted(
     """
     find = partial(_find_root, fs, options)
     root = await (find() if held is None else held.root(fs, find))
-    transport = make_transport(options.transport) if held is None else held.transport()
+    transport = make_transport(options.transport) if held is None else held.transport
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
     squashed = options.anonymous is not None
@@ -207,7 +207,7 @@ async def mounted(
         acls=options.acls,
         atimes=atimes,
         # Root squashing awaits its permission checks first, so it would log the target too late.
-        on_target=None if held is None or squashed else held.requests.minted,
+        on_target=None if held is None or squashed else held.requests.note_inode,
     )
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__

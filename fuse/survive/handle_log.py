@@ -1,7 +1,7 @@
-"""Open handles of a mount that outlives its process: on the slate, for the next process.
+"""The mount's open handles in the handoff log.
 
-Each process numbers its handles from a range of its own. So a handle that cannot be restored
-stays unknown and gives an error; it never stands for a file that the next process has opened.
+Each process numbers its handles from a range of its own.  A handle that cannot be restored
+therefore gives an error, and never refers to a file that the next process has opened.
 """
 
 import os
@@ -18,28 +18,27 @@ from dfs.client.history.inode_numbers import HistoryInode
 from dfs.client.states import State
 from dfs.fuse.handles import OpenInodes
 from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.fuse.survive.record_kinds import RecordKind
 
-# Kinds of records: a handle of the volume; one in `.snapshots`, by its number without `HISTORY_INO`;
-# a handle whose program has not yet got the error for changes that were lost.
-HANDLE, PAST_HANDLE, UNTOLD = 12, 40, 41
-GENERATION = 40  # bits of a handle's number that count those of one process
-MARK = 32  # bits of the flags of open(2); above them is which request has made the handle
-_HANDLE = Struct("@QQ")  # inode, those flags; in `.snapshots` the inode's `HistoryInode` follows
-
-
-def mark(unique: int) -> int:
-    """A request's number, as far as there is room for it beside the flags of a handle."""
-    return unique >> 1 & (1 << 64 - MARK) - 1
+_HANDLE = RecordKind.HANDLE
+HANDLE_BITS = 40  # the low bits of a handle's number count the handles of one process
+FLAG_BITS = 32  # a record has the flags of open(2) in these bits, and a `request_tag` above them
+_RECORD = Struct("@QQ")  # inode, flags and tag; in `.snapshots` an encoded `HistoryInode` follows
 
 
-def encode_place(place: HistoryInode) -> bytes:
-    """What an inode number of `.snapshots` stands for, as the slate keeps it."""
-    state = place.state
-    return pack((place.name, place.ino, state.seq, state.time, state.root, state.name))
+def request_tag(unique: int) -> int:
+    """The bits of a request's ID that fit beside the flags in a handle's record."""
+    return unique >> 1 & (1 << 64 - FLAG_BITS) - 1
 
 
-def decode_place(data: bytes) -> HistoryInode:
-    """The inverse of `encode_place`."""
+def encode_history_inode(history: HistoryInode) -> bytes:
+    """Encode the meaning of an inode number in `.snapshots` for a record."""
+    state = history.state
+    return pack((history.name, history.ino, state.seq, state.time, state.root, state.name))
+
+
+def decode_history_inode(data: bytes) -> HistoryInode:
+    """The inverse of `encode_history_inode`."""
     name, ino, *state = unpack(data)
     return HistoryInode(name, State(*state), ino)
 
@@ -51,92 +50,97 @@ class InheritedHandle(NamedTuple):
     ino: int
     flags: int  # of open(2); O_DIRECTORY is set for directories only
     unnamed: bool  # it was opened with O_TMPFILE
-    request: int  # the `mark` of the request that opened it
-    place: HistoryInode | None  # in a past state
+    request: int  # the `request_tag` of the request that opened it
+    history: HistoryInode | None  # set in `.snapshots`
 
 
-def _left(number: int, record: bytes) -> InheritedHandle:
-    ino, marked = _HANDLE.unpack_from(record)
-    flags, place = marked & (1 << MARK) - 1, record[_HANDLE.size :]
+def _decode_handle(number: int, record: bytes) -> InheritedHandle:
+    ino, tagged = _RECORD.unpack_from(record)
+    flags, history = tagged & (1 << FLAG_BITS) - 1, record[_RECORD.size :]
     unnamed = flags & os.O_TMPFILE == os.O_TMPFILE  # which includes the bit of O_DIRECTORY
     if unnamed:
         flags &= ~os.O_TMPFILE
-    return InheritedHandle(
-        number, ino, flags, unnamed, marked >> MARK, decode_place(place) if place else None
-    )
+    inode = decode_history_inode(history) if history else None
+    return InheritedHandle(number, ino, flags, unnamed, tagged >> FLAG_BITS, inode)
 
 
 class LoggedHandles(OpenInodes):
-    """`OpenInodes` that are on the slate too; `left` are those of the previous process."""
+    """`OpenInodes` that are also recorded; `inherited` lists those of the previous process."""
 
-    __slots__ = ("_after", "_fs", "_request", "_slate", "_untold", "inherited")
+    __slots__ = ("_base", "_current_request", "_fs", "_handoff", "_unreported", "inherited")
 
-    def __init__(self, slate: HandoffLog, request: Callable[[], int], starts: int) -> None:
-        """`request()` is the request being handled; `starts` counts the earlier processes."""
+    def __init__(
+        self, handoff: HandoffLog, current_request: Callable[[], int], starts: int
+    ) -> None:
+        """`starts` is the number of earlier processes."""
         super().__init__()
-        self._slate, self._request, self._after = slate, request, starts << GENERATION
+        self._handoff, self._current_request = handoff, current_request
+        self._base = starts << HANDLE_BITS
         self._fs: FileSystem
-        self._untold: dict[int, FileHandle | DirHandle] = {}
-        self.inherited = [_left(number, record) for number, record in slate.records(HANDLE)]
-        self.inherited += [
-            _left(HISTORY_INO | n, record) for n, record in slate.records(PAST_HANDLE)
+        self._unreported: dict[int, FileHandle | DirHandle] = {}
+        self.inherited = [
+            _decode_handle(base | number, record)
+            for kind, base in ((_HANDLE, 0), (RecordKind.HISTORY_HANDLE, HISTORY_INO))
+            for number, record in handoff.records(kind)
         ]
 
     def reopen(self, fs: FileSystem) -> None:
         """Open the handles of the volume in `fs`, before it runs and could purge their files."""
         self._fs = fs
-        known: dict[int, FileHandle | DirHandle] = {}
-        for left in self.inherited:
-            if left.number >= HISTORY_INO:
+        handles: dict[int, FileHandle | DirHandle] = {}
+        for old in self.inherited:
+            if old.number >= HISTORY_INO:
                 continue
-            if left.flags & os.O_DIRECTORY:
-                known[left.number] = DirHandle(left.ino)
+            if old.flags & os.O_DIRECTORY:
+                handles[old.number] = DirHandle(old.ino)
                 continue
-            mode = left.flags & os.O_ACCMODE
+            mode = old.flags & os.O_ACCMODE
             readable = mode != os.O_WRONLY or fs.session.exclusive
-            file = fs.files.open(left.ino)
-            file.unnamed = file.unnamed or left.unnamed
-            known[left.number] = FileHandle(file, readable=readable, writable=mode != os.O_RDONLY)
-        fs.handles.resume(known, self._after)
-        for number, _ in self._slate.records(UNTOLD):
-            if number in known:
-                known[number].loss_unreported = True
-                self._untold[number] = known[number]
+            file = fs.files.open(old.ino)
+            file.unnamed = file.unnamed or old.unnamed
+            handles[old.number] = FileHandle(file, readable=readable, writable=mode != os.O_RDONLY)
+        fs.handles.resume(handles, self._base)
+        for number in self._handoff.numbers(RecordKind.UNREPORTED_LOSS):
+            if number in handles:
+                handles[number].loss_unreported = True
+                self._unreported[number] = handles[number]
         fs.handles.on_lost = self._lost
 
-    async def reopen_past(self) -> None:
+    async def reopen_history(self) -> None:
         """Open the handles in `.snapshots`, once the file system runs."""
         if isinstance(self._fs, BrowsingFileSystem):
-            for left in self.inherited:
-                if left.number >= HISTORY_INO:
-                    directory = bool(left.flags & os.O_DIRECTORY)
-                    await self._fs.resume(left.number, left.place, directory=directory)
+            for old in self.inherited:
+                if old.number >= HISTORY_INO:
+                    directory = bool(old.flags & os.O_DIRECTORY)
+                    await self._fs.resume(old.number, old.history, directory=directory)
 
     def opened(self, handle: int, ino: int, flags: int = 0) -> int:
-        """Write it down, unless an earlier process has."""
+        """Record the handle, unless an earlier process has done so."""
         number = handle & ~HISTORY_INO
-        if number > self._after:
-            record = _HANDLE.pack(ino, flags | mark(self._request()) << MARK)
+        if number > self._base:
+            record = _RECORD.pack(ino, flags | request_tag(self._current_request()) << FLAG_BITS)
             if ino > TOP and isinstance(self._fs, BrowsingFileSystem):
-                record += encode_place(self._fs.numbers.resolve(ino))
-            self._slate.put(HANDLE if handle == number else PAST_HANDLE, number, record)
+                record += encode_history_inode(self._fs.numbers.resolve(ino))
+            kind = _HANDLE if handle == number else RecordKind.HISTORY_HANDLE
+            self._handoff.put(kind, number, record)
         return super().opened(handle, ino)
 
     def released(self, handle: int) -> None:
-        """Remove its records."""
-        self._slate.drop(HANDLE if handle < HISTORY_INO else PAST_HANDLE, handle & ~HISTORY_INO)
-        if handle in self._untold:
-            del self._untold[handle]
-            self._slate.drop(UNTOLD, handle)
+        """Drop the handle's records."""
+        kind = _HANDLE if handle < HISTORY_INO else RecordKind.HISTORY_HANDLE
+        self._handoff.drop(kind, handle & ~HISTORY_INO)
+        if handle in self._unreported:
+            del self._unreported[handle]
+            self._handoff.drop(RecordKind.UNREPORTED_LOSS, handle)
         super().released(handle)
 
     def _lost(self, number: int, handle: FileHandle | DirHandle) -> None:
-        self._untold[number] = handle
-        self._slate.put(UNTOLD, number)
+        self._unreported[number] = handle
+        self._handoff.put(RecordKind.UNREPORTED_LOSS, number)
 
     def answered(self) -> None:
-        """A request was answered, perhaps with the error that a handle still owed its program."""
-        if self._untold:
-            for number in [n for n, handle in self._untold.items() if not handle.loss_unreported]:
-                del self._untold[number]
-                self._slate.drop(UNTOLD, number)
+        """Drop the record of each loss that the latest answer has reported."""
+        if self._unreported:
+            for number in [n for n, h in self._unreported.items() if not h.loss_unreported]:
+                del self._unreported[number]
+                self._handoff.drop(RecordKind.UNREPORTED_LOSS, number)

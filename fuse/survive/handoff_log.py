@@ -1,20 +1,18 @@
-"""Slate: what one mount process leaves to the next, in memory that both can see.
+"""The handoff log: records in shared memory that one mount process leaves to the next.
 
-Records by kind and number, in a shared memory file that the holder of the mount keeps
-(`dfs.fuse.survive.supervisor`).  A process may be killed at any instruction, and the next one finds every
-record that was there: it is complete before the word that says where the end is moves over it.
+A record is identified by its `RecordKind` and a number.  A process may be killed at any
+instruction, so a record is written completely before the position word moves past it.
 
-Records are appended to one of two spaces.  When it is crowded, or mostly full of what was dropped,
-those that are left are copied to the other one, and the same word changes over to that.  Most
-memory that is not used any more goes back to the kernel.
+Records are appended to one of two spaces.  When that space is full, or consists mostly of dropped
+records, the live records are copied to the other space, and the same word switches to it.
 
-The layout has a version: another version of dfs may read it.
+The layout is versioned, because another release of dfs may read it:
 
-    0        magic (8 bytes), version u64, where u64: space in the highest bit, end in the others
-    4096     the inbox: the request that was read last (`dfs.fuse.kernel.request_buffer`)
-    SPACES   two spaces of `room` bytes
-    record   size u64 with these 16 bytes, kind << 56 | number as u64, content, up to 8 bytes more;
-             kind 0 drops the records whose kinds and numbers follow
+    0        magic (8 bytes), version u64, position u64: the space in the highest bit, its end below
+    INBOX    the request that was read last (`dfs.fuse.kernel.request_buffer`)
+    SPACES   two spaces of `space_size` bytes
+    record   size u64 including these 16 bytes, key u64 (kind << 56 | number), content, padding to
+             8 bytes; a record of kind 0 drops the records whose keys it contains
 """
 
 import mmap
@@ -24,44 +22,42 @@ from struct import Struct
 
 from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
+from dfs.fuse.survive.record_kinds import RecordKind
 
 MAGIC, VERSION = int.from_bytes(b"dfsslate"), 1
 INBOX = 4096
 SPACES = INBOX + (1 << 20) + 4096
-ROOM = 256 << 20  # bytes of a space; memory is only taken for what is written
-TIDY = 8 << 20  # bytes that may lie there although they were dropped
-KEPT = TIDY + (1 << 20)  # bytes of a space that are kept: to get them again takes long
-RESERVE = 1 << 20  # of a space, for small records
-SMALL = 256  # bytes of those
+SPACE_SIZE = 256 << 20  # bytes; only the pages that are written use memory
+COMPACT_AFTER = 8 << 20  # bytes in a space below which dropped records stay
+RESIDENT = COMPACT_AFTER + (1 << 20)  # bytes of a space that are not freed: page faults are slow
+RESERVE = 1 << 20  # bytes of a space that only drops and small records may use
+SMALL = 256  # bytes up to which a record is small
 LARGE = 32 << 10  # bytes from which a system call is cheaper than a fault for each page
 _HEAD = Struct("@QQ")
 _KEY = Struct("@Q")
 
 
 class HandoffLogFull(Exception):
-    """There is no room for a record."""
+    """The handoff log has no space for a record."""
 
 
 def readable(file: int) -> bool:
-    """Whether this version of dfs can read it; empty it can."""
+    """Whether the file is empty or has the format of this release."""
     head = os.pread(file, _HEAD.size, 0)
     return not head or _HEAD.unpack(head) == (MAGIC, VERSION)
 
 
 class HandoffLog:
-    """The records; one process at a time has them."""
+    """The records in one shared memory file, which only one process at a time may use."""
 
-    def __init__(self, file: int, room: int = ROOM) -> None:
-        """Use the file, which stays open and may be empty.
-
-        Raises `ConfigError` for that of another version.
-        """
+    def __init__(self, file: int, space_size: int = SPACE_SIZE) -> None:
+        """Map the file, which may be empty; raises `ConfigError` if it has another format."""
         new = os.fstat(file).st_size == 0
         if new:
-            os.ftruncate(file, SPACES + 2 * room)
+            os.ftruncate(file, SPACES + 2 * space_size)
         self._memory = mmap.mmap(file, 0)
         self._view = memoryview(self._memory)
-        self._room, self._file = room, file
+        self._space_size, self._file = space_size, file
         self._words = self._view[:24].cast("Q")
         if new:
             self._words[1] = VERSION
@@ -71,8 +67,8 @@ class HandoffLog:
                 "the previous mount process left its state in the format of another dfs version"
             )
         self.inbox = self._view[INBOX:SPACES]
-        self._index: dict[int, tuple[int, int]] = {}  # key -> where its content is
-        self._live = 0  # bytes of these records
+        self._index: dict[int, tuple[int, int]] = {}  # key -> start and end of the content
+        self._live = 0  # bytes of the indexed records
         self._space, self._end = divmod(self._words[2], 1 << 63)
         self._load()
 
@@ -81,65 +77,67 @@ class HandoffLog:
         while at < stop:
             size, key = _HEAD.unpack_from(self._view, at)
             if key >> 56:
-                self._enter(key, at, size)
+                self._index_record(key, at, size)
             else:
-                for place in range(at + _HEAD.size, at + size, _KEY.size):
-                    self._leave(_KEY.unpack_from(self._view, place)[0])
+                for key_at in range(at + _HEAD.size, at + size, _KEY.size):
+                    self._unindex(_KEY.unpack_from(self._view, key_at)[0])
             at += size + -size % 8
 
     def _base(self) -> int:
-        return SPACES + self._space * self._room
+        return SPACES + self._space * self._space_size
 
-    def _enter(self, key: int, at: int, size: int) -> None:
-        self._leave(key)
+    def _index_record(self, key: int, at: int, size: int) -> None:
+        self._unindex(key)
         self._index[key] = (at + _HEAD.size, at + size)
         self._live += size
 
-    def _leave(self, key: int) -> bool:
+    def _unindex(self, key: int) -> bool:
         found = self._index.pop(key, None)
         if found is None:
             return False
         self._live -= found[1] - found[0] + _HEAD.size
         return True
 
-    # ------------------------------------------------------------------ records
-
-    def put(self, kind: int, number: int, *parts: Buffer) -> None:
-        """Write a record, in place of one with the same number; raises `HandoffLogFull`."""
+    def put(self, kind: RecordKind, number: int, *parts: Buffer) -> None:
+        """Write or replace a record; raises `HandoffLogFull`."""
         key = kind << 56 | number
-        self._enter(key, *self._append(key, parts))
+        self._index_record(key, *self._append(key, parts))
 
-    def drop(self, kind: int, *numbers: int) -> None:
-        """These records are not needed any more; fine if they are not there."""
-        keys = [key for number in numbers if self._leave(key := kind << 56 | number)]
+    def drop(self, kind: RecordKind, *numbers: int) -> None:
+        """Remove those of the records that exist."""
+        keys = [key for number in numbers if self._unindex(key := kind << 56 | number)]
         if keys:
             self._append(0, [_KEY.pack(key) for key in keys])
-            if self._end > TIDY and self._live < self._end >> 2:
-                self._move()
+            if self._end > COMPACT_AFTER and self._live < self._end >> 2:
+                self._compact()
 
-    def records(self, kind: int) -> Iterator[tuple[int, bytes]]:
-        """Numbers and contents of a kind, the oldest first."""
-        for key, (start, end) in list(self._index.items()):
-            if key >> 56 == kind:
-                yield key & (1 << 56) - 1, bytes(self._view[start:end])
+    def records(self, kind: RecordKind) -> Iterator[tuple[int, bytes]]:
+        """The number and content of each record of a kind, oldest first."""
+        for number in self.numbers(kind):  # the caller may write meanwhile, which can move records
+            start, end = self._index[kind << 56 | number]
+            yield number, bytes(self._view[start:end])
+
+    def numbers(self, kind: RecordKind) -> list[int]:
+        """The number of each record of a kind, oldest first."""
+        return [key & (1 << 56) - 1 for key in self._index if key >> 56 == kind]
+
+    def first(self, kind: RecordKind) -> bytes | None:
+        """The content of the oldest record of a kind, or None."""
+        return next((content for _, content in self.records(kind)), None)
 
     @property
     def half_full(self) -> bool:
-        """Whether half of the room is taken."""
-        return self._live > self._room >> 1
-
-    def statistics(self) -> dict[str, int]:
-        """Counters for people."""
-        return {"records": len(self._index), "bytes": self._live, "end": self._end}
+        """Whether the live records fill half of a space."""
+        return self._live > self._space_size >> 1
 
     def _append(self, key: int, parts: "list[bytes] | tuple[Buffer, ...]") -> tuple[int, int]:
-        """Write at the end; returns where, and the size."""
+        """Write a record at the end; returns its offset and size."""
         size = _HEAD.size + sum(map(len, parts))
-        limit = self._room - 8 - (0 if size <= SMALL or not key else RESERVE)
+        limit = self._space_size - 8 - (0 if size <= SMALL or not key else RESERVE)
         if self._end + size > limit:
             if self._live + size > limit:
                 raise HandoffLogFull(f"{self._live} bytes are waiting to be committed")
-            self._move()
+            self._compact()
         view, start = self._view, self._base() + self._end
         _HEAD.pack_into(view, start, size, key)
         at = start + _HEAD.size
@@ -157,8 +155,8 @@ class HandoffLog:
         except OSError as e:
             raise HandoffLogFull(f"no memory for {len(part)} bytes: {e.strerror}") from None
 
-    def _move(self) -> None:
-        """Copy what is left to the other space, and go on there."""
+    def _compact(self) -> None:
+        """Copy the live records to the other space, and free most memory of this one."""
         old, view = self._base(), self._view
         self._space ^= 1
         at = base = self._base()
@@ -170,6 +168,6 @@ class HandoffLog:
             at += size + -size % 8
         self._index, self._end = index, at - base
         self._words[2] = self._space << 63 | self._end
-        start = old + KEPT + -old % mmap.PAGESIZE
-        if start < old + self._room:
-            self._memory.madvise(mmap.MADV_REMOVE, start, old + self._room - start)
+        start = old + RESIDENT + -old % mmap.PAGESIZE
+        if start < old + self._space_size:
+            self._memory.madvise(mmap.MADV_REMOVE, start, old + self._space_size - start)

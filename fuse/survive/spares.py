@@ -1,12 +1,11 @@
-"""Turns: which process of a mount that outlives them serves it.
+"""Spare processes, which let a mount recover without loading the program again.
 
-A process that has loaded the program makes a copy of itself before it serves.  The copy, a
-*spare*, waits to be called by the holder (`dfs.fuse.survive.supervisor`), and begins by making a copy again.
-So to go on after a kill takes no time for loading, however soon the next one comes, and most memory
-is shared.
+A mount process forks a spare before it serves.  The spare waits until the supervisor calls it, and
+then forks the next spare first.  Recovery therefore never waits for imports, however quickly kills
+follow each other, and the processes share most of their memory.
 
-The holder adopts a spare whose parent is dead.  A thread that hangs in the kernel delays that,
-until whoever serves now has answered what it waits for.
+The supervisor adopts a spare whose parent has died.  A thread of the parent that is blocked in the
+kernel delays the adoption until the new process has answered the request that it waits for.
 """
 
 import ctypes
@@ -20,69 +19,64 @@ from typing import NamedTuple
 import trio
 
 from dfs.fuse.survive.handoff_log import readable
-from dfs.fuse.survive.supervisor import LOADED, NAME
+from dfs.fuse.survive.supervisor import LOADED, PROCESS_NAME
 
-LOOK = 0.05  # seconds
+POLL_INTERVAL = 0.05  # seconds
 _PDEATHSIG, _SET_NAME = 1, 15
 _prctl = ctypes.CDLL(None).prctl
 
 
 class SupervisorHandoff(NamedTuple):
-    """What the holder gives to the process that serves: descriptors, and its own number."""
+    """The descriptors that the supervisor passes to a mount process, and its own process ID."""
 
     log: int
     supervisor_socket: int
     device: int  # -1: nothing is mounted yet
-    session_file: int  # -1 then, too
+    session_file: int  # also -1 in that case
     supervisor: int
 
 
-def wait_until_called(told: str, leave: Callable[[], None]) -> SupervisorHandoff | None:
-    """Wait until it is our turn to serve; None if that never comes.
+def wait_until_called(held: str, on_spare: Callable[[], None]) -> SupervisorHandoff | None:
+    """Fork a spare, and return in the process that is to serve; None means that it must exit.
 
-    `told`: by the holder, `slate:socket:device:trace:calls:how`.  `leave` is called in spares, to
-    let go of what is only the first one's.
+    `held` is the value of `--held`: `log:socket:device:session file:call socket:serve|wait`.
+    Each spare calls `on_spare` to close what belongs to the first process alone.
     """
-    holder = os.getppid()
-    slate, ours, device, trace, calls, *how = told.split(":")
-    found = SupervisorHandoff(int(slate), int(ours), int(device), int(trace), holder)
-    if not how:  # that holder is of an older version, and has only one process wait, at a pipe
-        if int(calls) >= 0 and not os.read(int(calls), 1):
-            return None
-    else:
-        with socket.socket(fileno=int(calls)) as heard:
-            waits = how[0] == "wait"
-            if waits and not readable(found.log):
-                return None  # whoever serves now had better go on
-            while waits or not os.fork():
-                waits = False
-                leave()
-                _prctl(_SET_NAME, b"dfs-spare")
-                os.write(
-                    found.supervisor_socket, b"%b%d %d" % (LOADED, os.getpid(), heard.fileno())
-                )
-                said, passed, _, _ = socket.recv_fds(heard, 1, 2)
-                if not said:
-                    return None
-                found = found._replace(device=passed[0], session_file=passed[1])
-    _prctl(_SET_NAME, NAME)
-    if os.getppid() == holder:
-        _prctl(_PDEATHSIG, signal.SIGKILL)  # nobody would start the next one
-    return found if _holder_lives(found) else None
+    supervisor = os.getppid()
+    *descriptors, mode = held.split(":")
+    log_file, control, device, session_file, calls = map(int, descriptors)
+    handoff = SupervisorHandoff(log_file, control, device, session_file, supervisor)
+    with socket.socket(fileno=calls) as call_socket:
+        waits = mode == "wait"
+        if waits and not readable(log_file):
+            return None  # the running process keeps the mount
+        while waits or not os.fork():
+            waits = False
+            on_spare()
+            _prctl(_SET_NAME, b"dfs-spare")
+            os.write(control, b"%b%d %d" % (LOADED, os.getpid(), calls))
+            message, passed, _, _ = socket.recv_fds(call_socket, 1, 2)
+            if not message:
+                return None
+            handoff = handoff._replace(device=passed[0], session_file=passed[1])
+    _prctl(_SET_NAME, PROCESS_NAME)
+    if os.getppid() == supervisor:
+        _prctl(_PDEATHSIG, signal.SIGKILL)  # without a supervisor, no process could take over
+    return handoff if _supervisor_alive(handoff) else None
 
 
-def _holder_lives(turn: SupervisorHandoff) -> bool:
+def _supervisor_alive(handoff: SupervisorHandoff) -> bool:
     poll = select.poll()
-    poll.register(turn.supervisor_socket, 0)
-    return not poll.poll(0)  # it says only that the other side is closed
+    poll.register(handoff.supervisor_socket, 0)
+    return not poll.poll(0)  # with an empty mask, poll reports only a hang-up
 
 
-async def exit_with_supervisor(turn: SupervisorHandoff) -> None:
-    """End with the holder, also if it was not our parent yet when our turn came."""
-    while os.getppid() != turn.supervisor:
-        if not _holder_lives(turn):
+async def exit_with_supervisor(handoff: SupervisorHandoff) -> None:
+    """Make the kernel kill this process with the supervisor, as soon as that is its parent."""
+    while os.getppid() != handoff.supervisor:
+        if not _supervisor_alive(handoff):
             os.kill(os.getpid(), signal.SIGKILL)
-        await trio.sleep(LOOK)
+        await trio.sleep(POLL_INTERVAL)
     _prctl(_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != turn.supervisor:
+    if os.getppid() != handoff.supervisor:
         os.kill(os.getpid(), signal.SIGKILL)

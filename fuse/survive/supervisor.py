@@ -1,21 +1,16 @@
-"""Holder: the small process of a mount that outlives the one which serves it.
+"""The supervisor: the small process that keeps a `--survive` mount alive.
 
-`python -m fuse --survive ...` is this.  It keeps /dev/fuse open, so the kernel sees no end of the
-mount, and the slate (`dfs.fuse.survive.handoff_log`).  It starts the process that serves, and has another one go
-on when that was killed.  If none serves for `RESTART_TIMEOUT` seconds the mount ends: by then others may
-have the volume, and nobody shall wait for ever.  It ends with a process that ends in order, with
-its status.
+It keeps /dev/fuse and the handoff log open, starts the mount process, and calls a spare
+(`dfs.fuse.survive.spares`) when that process is killed.  After an orderly exit of the mount
+process, it exits with the same status.  If no process serves for `RESTART_TIMEOUT`, it ends the
+mount: other clients may have the volume by then, and programs must not hang forever.
 
-SIGTERM and SIGINT are for the process that serves.  If that was killed, the next one commits what
-it has left before it ends; so it does if the mount was gone already.  SIGUSR1 has a process of the
-version that is installed now go on, once that is loaded: if it cannot be, all stays as it is.
+SIGTERM and SIGINT are forwarded to the mount process.  If that has been killed, its successor first
+commits the inherited changes, even if the mount is already gone.  SIGUSR1 starts a process of the
+installed release, which takes over only if it loads.  If the supervisor is killed, all its
+processes die with it.
 
-Most of what a start takes is loading the program.  So each process that serves has first made a
-copy of itself, a *spare* (`dfs.fuse.survive.spares`), which waits to be called.
-
-If the holder is killed, so are all of them, and the mount is as dead as any.
-
-Only the standard library and `dfs.system.linux` are imported, and nothing on the mount is ever touched.
+This module imports only the standard library and `dfs.system.linux`, and never accesses the mount.
 """
 
 import contextlib
@@ -32,23 +27,23 @@ from pathlib import Path
 
 from dfs.system import linux
 
-RESTART_TIMEOUT = 15.0  # seconds without a process that serves
-LOOK = 1.0  # seconds between looks whether its main thread is gone and others are not
-PAUSE = 0.3  # seconds before another one is started that did not come to serve
-STABLE = 1.0  # seconds; who served for less was perhaps ended by what he was asked
-ATTEMPTS = 10  # of that kind in a row that count as service
-AGAIN = 60.0  # seconds after which another spare is made if one has died
+RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which the mount ends
+POLL_INTERVAL = 1.0  # seconds; no signal reports a dead main thread while other threads hang
+RESTART_PAUSE = 0.3  # seconds before a process that never served is replaced
+STABLE = 1.0  # seconds; a process that served for less may have died of a request
+CRASH_LOOP = 10  # from this many such processes in a row, they no longer count as serving
+SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
 
-# What processes tell; with the first comes the device, with the second a file whose lock says that
-# the mount lives (`dfs.fuse.session_files`), with the last the number of a spare that is loaded.
+# Messages from mount processes.  MOUNTED carries the device, SESSION_FILE the locked file of
+# `dfs.fuse.session_files`, and LOADED the process ID of a spare.  END asks to end the mount.
 MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
-NAME = b"dfs-serves"  # of the process that does, as `ps` shows it
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_SUBREAPER = 36  # of prctl(2): who is left by his parent becomes our child
+PROCESS_NAME = b"dfs-serves"  # of the serving process, as `ps` shows it
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_SUBREAPER = 36  # of prctl(2): orphaned descendants become our children
 
 
 def command(arguments: list[str]) -> tuple[list[str], int]:
-    """How to start the process that serves, without its `--ready-fd`, and that; -1: none."""
+    """The mount process's command line without `--ready-fd`, and that descriptor or -1."""
     *options, mountpoint = arguments
     ready = -1
     if "--ready-fd" in options:
@@ -60,158 +55,154 @@ def command(arguments: list[str]) -> tuple[list[str], int]:
 
 
 def is_mounted(device: int, number: str, point: str, table: str) -> bool:
-    """Whether a file system is mounted, by its number in the `table` /proc/self/mountinfo.
+    """Whether /proc/self/mountinfo (`table`) still has the mount with this device number.
 
-    Once it is gone another one may have that number, at once.  So when the kernel has closed
-    `device`, only one at its own place counts: that was cut off.
+    The kernel reuses the number of an unmounted file system at once.  After it has disconnected
+    `device`, an entry therefore counts only if it is at the original mount point.
     """
     lines = [line.split(" ") for line in table.split("\n") if line]
     points = [line[4] for line in lines if line[2] == number]
-    asked = select.poll()
-    asked.register(device, 0)
-    if any(events & select.POLLERR for _, events in asked.poll(0)):
+    poll = select.poll()
+    poll.register(device, 0)
+    if any(events & select.POLLERR for _, events in poll.poll(0)):
         escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", point)
         return escaped in points
     return bool(points)
 
 
 class SpareProcess:
-    """A process that is loaded, or about to be, and waits to be called."""
+    """The supervisor's view of a spare, and the socket on which the spare waits."""
 
     def __init__(self) -> None:
-        """There is none yet."""
         self.pid = 0  # 0: not loaded yet
-        self.calls, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._life = -1  # readable when it is over
+        self.calls, self.child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._pidfd = -1  # becomes readable when the process exits
 
     def loaded(self, pid: int) -> None:
-        """It waits."""
-        if self._life >= 0:
-            os.close(self._life)
-        self.pid, self._life = pid, -1
+        """Note that this process waits on the socket."""
+        if self._pidfd >= 0:
+            os.close(self._pidfd)
+        self.pid, self._pidfd = pid, -1
         with contextlib.suppress(OSError):  # it is dead already
-            self._life = linux.pidfd_open(pid)
+            self._pidfd = linux.pidfd_open(pid)
 
-    def lives(self) -> bool:
-        """Whether it can be called."""
-        return self._life >= 0 and not select.select([self._life], [], [], 0)[0]
+    def is_alive(self) -> bool:
+        """Whether the spare can be called."""
+        return self._pidfd >= 0 and not select.select([self._pidfd], [], [], 0)[0]
 
     def close(self) -> None:
-        """Whoever waits there ends."""
+        """Close the socket, upon which the spare exits."""
         self.calls.close()
-        self.theirs.close()
-        if self._life >= 0:
-            os.close(self._life)
-            self._life = -1
+        self.child_end.close()
+        if self._pidfd >= 0:
+            os.close(self._pidfd)
+            self._pidfd = -1
 
 
 class MountSupervisor:
-    """One mount; `run` returns the exit status."""
+    """Runs the processes of one mount, one after another."""
 
     def __init__(self, arguments: list[str]) -> None:
-        """Nothing is started."""
         self._command, self._ready = command(arguments)
-        self._slate = linux.memfd_create("dfs-slate")
-        self._ours, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._device = self._trace = -1
-        self._where = ""  # the mount, as in /proc/self/mountinfo
+        self._handoff_log = linux.memfd_create("dfs-slate")
+        self._socket, self._child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._device = self._session_file = -1
+        self._device_number = ""  # as in /proc/self/mountinfo
         self._child = 0  # the process that serves, or is about to
-        self._ended: dict[int, int] = {}  # status of children of ours
+        self._exited: dict[int, int] = {}  # exit status by process ID
         self._spare = SpareProcess()
-        self._next: SpareProcess | None = None  # of the version that is installed now
-        self._starts_next = 0  # its process
-        self._spare_due = 0.0  # when a spare that has died is replaced
-        self._to_end = self._to_renew = self._told = False
+        self._upgrade: SpareProcess | None = None  # during an upgrade: the spare of the new release
+        self._upgrade_pid = 0  # the process that was started for it
+        self._spare_due = 0.0  # when a dead spare is replaced
+        self._stop_requested = self._upgrade_requested = False
+        self._stop_sent = False  # whether `_child` has got SIGTERM
         self._given_up = False
-        self._serves_since: float | None = None
-        self._missed_since: float | None = None  # when the last one ended that served
-        self._short = 0  # how many in a row served for a moment only
+        self._serving_since: float | None = None
+        self._down_since: float | None = None  # when the last serving process ended
+        self._short_runs = 0  # processes in a row that served for less than STABLE
         ctypes.CDLL(None).prctl(_SUBREAPER, 1)
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        for number in (signal.SIGCHLD, signal.SIGUSR1, *ENDING):
-            signal.signal(number, self._hear_signal)
+        for number in (signal.SIGCHLD, signal.SIGUSR1, *STOP_SIGNALS):
+            signal.signal(number, self._on_signal)
 
-    def _hear_signal(self, number: int, _frame: object) -> None:
-        self._to_end = self._to_end or number in ENDING
-        self._to_renew = self._to_renew or number == signal.SIGUSR1
+    def _on_signal(self, number: int, _frame: object) -> None:
+        self._stop_requested = self._stop_requested or number in STOP_SIGNALS
+        self._upgrade_requested = self._upgrade_requested or number == signal.SIGUSR1
 
     def run(self) -> int:
-        """Until the mount is over."""
+        """Supervise until the mount ends; returns the exit status."""
         while True:
-            status = self._serve()
-            if self._given_up or self._late() or self._device < 0:
+            status = self._run_child()
+            if self._given_up or self._timed_out() or self._device < 0:
                 break
-            if status >= 0 and self._served() >= 0:  # it unmounts what it can
+            if status >= 0 and self._uptime() >= 0:  # an orderly exit
                 break
-            if self._served() < 0:
-                time.sleep(PAUSE)
-            self._say(
+            if self._uptime() < 0:
+                time.sleep(RESTART_PAUSE)
+            _report(
                 f"the mount process exited with status {status}, after a failure or for an upgrade;"
                 " starting a new one"
             )
         self._spare.close()
-        left = status != 0 and self._unmount()  # who ends in order has done that
+        still_mounted = status != 0 and self._unmount()  # with status 0, it has unmounted
         if status < 0:
-            status = 0 if self._to_end and self._device < 0 else 1
-        if left and not self._to_end:
-            self._say("error: no mount process started in time, so the mount has ended")
+            status = 0 if self._stop_requested and self._device < 0 else 1
+        if still_mounted and not self._stop_requested:
+            cause = "no mount process started in time"
+            if self._short_runs >= CRASH_LOOP and self._timed_out():
+                cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
+            _report(f"error: {cause}, so the mount has ended")
         return status
 
-    @staticmethod
-    def _say(line: str) -> None:
-        sys.stderr.write(line + "\n")
-        sys.stderr.flush()
-
-    def _late(self) -> bool:
-        """Whether nobody has served for too long."""
-        return (
-            self._missed_since is not None
-            and time.monotonic() > self._missed_since + RESTART_TIMEOUT
-        )
+    def _timed_out(self) -> bool:
+        """Whether no process has served for `RESTART_TIMEOUT`."""
+        since = self._down_since
+        return since is not None and time.monotonic() > since + RESTART_TIMEOUT
 
     # ------------------------------------------------------------------ processes
 
-    def _serve(self) -> int:
-        """Have a process serve and wait for its end; its status, below 0 for a signal."""
-        self._serves_since, self._told = None, False
-        self._ended.clear()
-        self._child = self._call() or self._start(self._spare, serves=True)
+    def _run_child(self) -> int:
+        """Run one mount process; returns its exit status, which is negative for a signal."""
+        self._serving_since, self._stop_sent = None, False
+        self._exited.clear()
+        self._child = self._call_spare() or self._start(self._spare, serves=True)
         while self._child and (status := self._status(self._child)) is None:
-            select.select([self._ours.fileno(), self._woken], [], [], LOOK)
-            self._hear()
-            # Who has not come to serve may have to commit first what another one left.
-            if self._to_end and not self._told and (self._served() >= 0 or self._device < 0):
-                self._told = True
+            select.select([self._socket.fileno(), self._woken], [], [], POLL_INTERVAL)
+            self._receive()
+            # A process that does not serve yet may first have to commit inherited changes.
+            may_stop = self._uptime() >= 0 or self._device < 0
+            if self._stop_requested and may_stop and not self._stop_sent:
+                self._stop_sent = True
                 self._signal(signal.SIGTERM)
-            if self._served() >= 0:
-                self._see_to_spare()
-            elif self._late():
+            if self._uptime() >= 0:
+                self._maintain_spare()
+            elif self._timed_out():
                 self._signal(signal.SIGKILL)
                 self._given_up = True
-        self._hear()
-        if self._served() >= 0:
-            self._short = self._short + 1 if self._served() < STABLE else 0
-        if (self._served() >= 0 and self._short < ATTEMPTS) or self._missed_since is None:
-            self._missed_since = time.monotonic()
+        self._receive()
+        if self._uptime() >= 0:
+            self._short_runs = self._short_runs + 1 if self._uptime() < STABLE else 0
+        if (self._uptime() >= 0 and self._short_runs < CRASH_LOOP) or self._down_since is None:
+            self._down_since = time.monotonic()
         return status if self._child and status is not None else -signal.SIGKILL
 
-    def _call(self) -> int:
-        """Have the spare serve; its number, or 0 if there is none."""
+    def _call_spare(self) -> int:
+        """Tell the spare to serve; returns its process ID, or 0 if there is none."""
         spare = self._spare
-        if spare.lives():
+        if spare.is_alive():
             called, spare.pid = spare.pid, 0
             with contextlib.suppress(OSError):
-                socket.send_fds(spare.calls, [b"s"], [self._device, self._trace])
+                socket.send_fds(spare.calls, [b"s"], [self._device, self._session_file])
                 return called
         spare.close()
         self._spare = SpareProcess()
         return 0
 
     def _start(self, spare: SpareProcess, *, serves: bool) -> int:
-        """Start a process that makes spares, and serves at once or when it is called; 0: cannot."""
-        passed = [self._slate, self._theirs.fileno(), self._device, self._trace]
-        passed += [spare.theirs.fileno()]
+        """Start a process that serves at once or waits as `spare`; returns its ID, or 0."""
+        passed = [self._handoff_log, self._child_socket.fileno(), self._device, self._session_file]
+        passed += [spare.child_end.fileno()]
         ready, self._ready = self._ready, -1
         options = ["--ready-fd", str(ready)] if ready >= 0 else []
         options.append(f"--held={':'.join(map(str, passed))}:{'serve' if serves else 'wait'}")
@@ -221,104 +212,109 @@ class MountSupervisor:
                 pass_fds=[fd for fd in (*passed, ready) if fd >= 0],
             )
         except OSError as e:  # no memory, or the program is just being replaced
-            self._say(f"cannot start a mount process: {e}")
+            _report(f"cannot start a mount process: {e}")
             return 0
         finally:
-            if ready >= 0:  # whoever waits there shall learn of its end
+            if ready >= 0:  # the reader must see EOF if the child dies
                 os.close(ready)
-        self._ended.pop(child.pid, None)
-        child.returncode = 0  # we wait for it ourselves, as for those that it leaves to us
+        self._exited.pop(child.pid, None)
+        child.returncode = 0  # `_status` reaps it, together with adopted spares
         return child.pid
 
     def _signal(self, number: int) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._child, number)
 
-    def _see_to_spare(self) -> None:
-        """Make another one if it has died, or for a new version."""
+    def _maintain_spare(self) -> None:
+        """Advance an upgrade, or replace a dead spare."""
         now = time.monotonic()
-        if self._to_renew:
-            self._to_renew = False
-            if self._next is not None:
-                self._next.close()
-            self._next = SpareProcess()
-            self._starts_next = self._start(self._next, serves=False)
-        if self._next is not None:
-            if self._next.pid:
+        if self._upgrade_requested:
+            self._upgrade_requested = False
+            if self._upgrade is not None:
+                self._upgrade.close()
+            self._upgrade = SpareProcess()
+            self._upgrade_pid = self._start(self._upgrade, serves=False)
+        if self._upgrade is not None:
+            if self._upgrade.pid:
                 self._spare.close()
-                self._spare, self._next = self._next, None
+                self._spare, self._upgrade = self._upgrade, None
                 self._signal(signal.SIGUSR1)
-            elif not self._starts_next or self._status(self._starts_next) is not None:
-                self._next.close()
-                self._next = None
-                self._say(
+            elif not self._upgrade_pid or self._status(self._upgrade_pid) is not None:
+                self._upgrade.close()
+                self._upgrade = None
+                _report(
                     "the installed version does not start, so the running mount process is kept"
                 )
-        elif self._spare.lives() or not self._spare.pid:
-            self._spare_due = now + AGAIN
+        elif self._spare.is_alive() or not self._spare.pid:
+            self._spare_due = now + SPARE_DELAY
         elif now > self._spare_due:
             self._spare.close()
             self._spare = SpareProcess()
             self._start(self._spare, serves=False)
 
     def _status(self, pid: int) -> int | None:
-        """Its status if it has ended, or if only threads are left that hang in the kernel.
+        """The exit status of a process whose main thread has ended, otherwise None.
 
-        They wait for somebody who waits for an answer, which the next process gives.
+        Its other threads may be blocked in the kernel until the next process answers a request.
         """
         with contextlib.suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                self._ended[ended[0]] = os.waitstatus_to_exitcode(ended[1])
-        if pid in self._ended:
-            return self._ended.pop(pid)
+                self._exited[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+        if pid in self._exited:
+            return self._exited.pop(pid)
         try:
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:  # it was left to us and is gone
+        except OSError:  # its former parent has reaped it
             return -signal.SIGKILL
         return os.waitstatus_to_exitcode(int(stat[-1])) if stat[0] in "ZX" else None
 
-    # ------------------------------------------------------------------ what is told
+    # ------------------------------------------------------------------ messages
 
-    def _hear(self) -> None:
-        """Take what processes tell."""
+    def _receive(self) -> None:
+        """Handle the pending messages from mount processes."""
         with contextlib.suppress(BlockingIOError):
             while os.read(self._woken, 4096):
                 pass
-        while select.select([self._ours.fileno()], [], [], 0)[0]:
-            said, descriptors, _, _ = socket.recv_fds(self._ours, 4096, 1)
-            if said[:1] == MOUNTED:
-                self._device, self._where = descriptors[0], said[1:].decode()
-            elif said == SESSION_FILE:
-                self._trace = descriptors[0]
-            elif said == SERVING:
-                self._serves_since = time.monotonic()
-            elif said == END:
+        while select.select([self._socket.fileno()], [], [], 0)[0]:
+            message, descriptors, _, _ = socket.recv_fds(self._socket, 4096, 1)
+            if message[:1] == MOUNTED:
+                self._device, self._device_number = descriptors[0], message[1:].decode()
+            elif message == SESSION_FILE:
+                self._session_file = descriptors[0]
+            elif message == SERVING:
+                self._serving_since = time.monotonic()
+            elif message == END:
                 self._given_up = True
-            elif said[:1] == LOADED:
-                pid, makes = map(int, said[1:].split())
-                renewed = self._next is not None and makes == self._next.theirs.fileno()
-                (self._next if renewed and self._next else self._spare).loaded(pid)
+            elif message[:1] == LOADED:
+                pid, call_socket = map(int, message[1:].split())
+                new = self._upgrade
+                (new if new and call_socket == new.child_end.fileno() else self._spare).loaded(pid)
 
-    def _served(self) -> float:
-        """Seconds for which the process has served; -1 before that."""
-        return -1.0 if self._serves_since is None else time.monotonic() - self._serves_since
+    def _uptime(self) -> float:
+        """Seconds since the current process began to serve; -1 before that."""
+        return -1.0 if self._serving_since is None else time.monotonic() - self._serving_since
 
     def _unmount(self) -> bool:
-        """End what is still mounted; whether there was something."""
+        """Unmount if the mount still exists; returns whether it did."""
         if self._device < 0:
             return False
         table = Path("/proc/self/mountinfo").read_text(errors="surrogateescape")
-        left = is_mounted(self._device, self._where, self._command[-1], table)
+        still_mounted = is_mounted(self._device, self._device_number, self._command[-1], table)
         os.close(self._device)
-        if not left:
+        if not still_mounted:
             return False
         tool = ["umount", "-c", "-i", "-l"] if os.geteuid() == 0 else ["fusermount3", "-u", "-z"]
         subprocess.run([*tool, "--", self._command[-1]], check=False)  # noqa: S603 - the system's own
         return True
 
 
+def _report(line: str) -> None:
+    sys.stderr.write(line + "\n")
+    sys.stderr.flush()
+
+
 def main(arguments: list[str]) -> int:
-    """Hold the mount that these arguments of `python -m fuse` describe."""
+    """Supervise the mount that these arguments of `python -m fuse` describe."""
     if "--daemon" in arguments:
         sys.stderr.write("error: --daemon and --survive exclude each other\n")
         return 2

@@ -8,19 +8,28 @@ RELEASED = "eacc23f"
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """The programs of the released version, unpacked."""
+def unpack(release, tmp_path_factory):
+    """The programs of a release, in a new directory."""
     git = ["git", "-C", str(ROOT)]
     found = subprocess.run(
-        [*git, "rev-parse", "--verify", f"{RELEASED}^{{commit}}"], capture_output=True, check=False
+        [*git, "rev-parse", "--verify", f"{release}^{{commit}}"], capture_output=True, check=False
     )
     if found.returncode and not os.environ.get("CI"):
-        pytest.skip(f"no commit {RELEASED} here: needs a clone with its history")
+        pytest.skip(f"no commit {release} here: needs a clone with its history")
     tree = tmp_path_factory.mktemp("released")
     programs = ("dfs", "metadata", "chunkserver", "fuse")
-    archive = subprocess.run(
-        [*git, "archive", RELEASED, *programs], capture_output=True, check=True
-    )
+    archive = subprocess.run([*git, "archive", release, *programs], capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", tree], input=archive.stdout, check=True)
     return tree
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    """The programs of the first release."""
+    return unpack(RELEASED, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def released_with_survive(tmp_path_factory):
+    """The programs of the first release that has `--survive`."""
+    return unpack("7bc1a43", tmp_path_factory)

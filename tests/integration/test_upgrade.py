@@ -7,6 +7,7 @@ import fcntl
 import filecmp
 import json
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -14,7 +15,9 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import LocalCluster, wait_until
+from localcluster import LocalCluster, wait_gone, wait_until
+
+from dfs.admin.mounts import servers_of
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.mount
@@ -282,3 +285,49 @@ def used(where):
     """Inodes that a volume holds."""
     found = os.statvfs(where)
     return found.f_files - found.f_ffree
+
+
+@pytest.mark.parametrize("how", ["upgrade", "kill"])
+def test_a_surviving_mount_of_a_release_is_taken_over(released_with_survive, tmp_path, how):
+    """`--upgrade` commits first; after a kill, the old handoff log also has uncommitted changes."""
+    installed = tmp_path / "installed"
+    installed.symlink_to(released_with_survive)
+    cluster = Versions(tmp_path, nodes=1)
+    try:
+        cluster.init().up()
+        cluster.dfs("volume", "create", "v")
+        cluster.tree = installed
+        where = cluster.mount("v", tmp_path / "mount", "--survive")
+        supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())
+        (old,) = servers_of(supervisor)
+        assert f"PYTHONPATH={installed}".encode() in Path(f"/proc/{old}/environ").read_bytes()
+        with (
+            open(where / "log", "a+b", buffering=0) as log,
+            open(where / "removed", "w+b", buffering=0) as removed,
+        ):
+            fcntl.flock(log, fcntl.LOCK_EX)
+            removed.write(b"content")
+            os.unlink(where / "removed")
+            installed.unlink()
+            installed.symlink_to(ROOT)
+            (where / "directory").mkdir()
+            log.write(b"before")
+            if how == "upgrade":
+                cluster.dfs("mount", "--upgrade", "v", where)
+            else:  # the spare has the old program too, so it must die first
+                for child in Path(f"/proc/{old}/task/{old}/children").read_text().split():
+                    if Path(f"/proc/{child}/comm").read_text() == "dfs-spare\n":
+                        os.kill(int(child), signal.SIGKILL)
+                        wait_gone(int(child))
+                os.kill(old, signal.SIGKILL)
+            log.write(b" and after")
+            os.fsync(log.fileno())
+            assert servers_of(supervisor) not in ([], [old])
+            assert os.pread(removed.fileno(), 99, 0) == b"content"
+            with open(where / "log") as other, pytest.raises(BlockingIOError):
+                fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert sorted(os.listdir(where)) == ["directory", "log"]
+        assert cluster.dfs("cat", "v:/log").stdout == "before and after"
+    finally:
+        cluster.tree = ROOT
+        cluster.destroy()

@@ -16,7 +16,7 @@ from tiers import tiered
 
 from dfs.admin.mounts import servers_of
 from dfs.system.mountinfo import mounts_at
-from tests.mount.heldmount import Mount
+from tests.mount.survivingmount import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 
@@ -227,7 +227,7 @@ def test_what_is_lost_is_said_once(sides):
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as program:
         assert program.stdout.readline() == "written\n"
         server = mount.server()
-        os.kill(mount.holder, signal.SIGSTOP)
+        os.kill(mount.supervisor, signal.SIGSTOP)
         try:
             os.kill(server, signal.SIGKILL)
             began = time.monotonic()
@@ -235,7 +235,7 @@ def test_what_is_lost_is_said_once(sides):
             (other / "theirs").write_text("x")
             assert time.monotonic() - began > 12  # it gets the volume after 15 s of silence
         finally:
-            os.kill(mount.holder, signal.SIGCONT)
+            os.kill(mount.supervisor, signal.SIGCONT)
         said, _ = program.communicate("\n")
     assert said == f"{[errno.EIO] + [0] * 11} {[0] * 12}\n"
     assert (mount.where / "theirs").read_text() == "x"
@@ -262,9 +262,9 @@ def test_it_ends_in_order(sides, tmp_path):
     mount.kill()
     server = mount.server()
     (mount.where / "file").write_text("x")
-    os.kill(mount.holder, signal.SIGTERM)
+    os.kill(mount.supervisor, signal.SIGTERM)
     wait_gone(server, 30)
-    wait_gone(mount.holder, 30)
+    wait_gone(mount.supervisor, 30)
     assert mounts_at(mount.where) == []
     assert sides.cluster.dfs("cat", "ends:/file").stdout == "x"
 
@@ -278,14 +278,14 @@ def test_an_unmount_names_the_process_that_is_stopped(sides):
         assert f"process {server} " in sides.cluster.refused("umount", mount.where)
     finally:
         os.kill(server, signal.SIGCONT)
-    wait_gone(mount.holder, 30)
+    wait_gone(mount.supervisor, 30)
 
 
 @pytest.mark.full
-def test_it_ends_with_its_holder(sides):
-    mount = Mount(sides, "holder")
+def test_it_ends_with_its_supervisor(sides):
+    mount = Mount(sides, "supervisor")
     server = mount.server()
-    os.kill(mount.holder, signal.SIGKILL)
+    os.kill(mount.supervisor, signal.SIGKILL)
     wait_gone(server)
     with pytest.raises(OSError, match="not connected") as e:
         os.statvfs(mount.where)
@@ -298,9 +298,9 @@ def test_it_ends_if_nobody_comes_to_serve(cluster, tmp_path):
     """Without a majority none does, and after 15 s others could have the volume."""
     cluster.dfs("volume", "create", "v")
     where = cluster.mount("v", tmp_path / "m", "--survive")
-    holder = int((cluster.dir / "run" / "mount-v.pid").read_text())
+    supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())
     file = os.open(where / "file", os.O_CREAT | os.O_WRONLY)
-    (server,) = servers_of(holder)
+    (server,) = servers_of(supervisor)
     for node in cluster.nodes:
         cluster.kill(node)
     os.kill(server, signal.SIGKILL)
@@ -311,5 +311,5 @@ def test_it_ends_if_nobody_comes_to_serve(cluster, tmp_path):
         os.close(file)
     assert e.value.errno in (errno.ECONNABORTED, errno.ENOTCONN)
     assert time.monotonic() - start < 40
-    wait_gone(holder)
+    wait_gone(supervisor)
     wait_until(lambda: mounts_at(where) == [], what="it is unmounted")

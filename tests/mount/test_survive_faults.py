@@ -11,7 +11,7 @@ from localcluster import wait_gone, wait_until
 
 from dfs.fuse.kernel.mounting import unmount
 from dfs.system.mountinfo import mounts_at
-from tests.mount.heldmount import Mount
+from tests.mount.survivingmount import Mount
 
 pytestmark = [
     pytest.mark.mount,
@@ -27,8 +27,8 @@ def test_who_is_told_to_end_while_nobody_serves_commits_first(sides):
     file = os.open(mount.where / "file", os.O_CREAT | os.O_WRONLY)
     os.write(file, b"x" * 200_000)
     os.kill(server, signal.SIGKILL)
-    os.kill(mount.holder, signal.SIGTERM)
-    wait_gone(mount.holder, 60)
+    os.kill(mount.supervisor, signal.SIGTERM)
+    wait_gone(mount.supervisor, 60)
     with contextlib.suppress(OSError):  # the mount is gone
         os.close(file)
     assert mounts_at(mount.where) == []
@@ -45,7 +45,7 @@ def test_what_is_not_committed_when_it_is_unmounted_outlives_the_process(sides):
         os.kill(server, signal.SIGSTOP)
         unmount(str(mount.where))  # not by a process of ours: it would wait to close the file
         os.kill(server, signal.SIGKILL)
-    wait_gone(mount.holder, 60)
+    wait_gone(mount.supervisor, 60)
     assert len(sides.cluster.dfs("cat", "unmounted:/file").stdout) == 200_000
 
 
@@ -58,20 +58,20 @@ def children(pid):
     return found
 
 
-def test_all_processes_but_the_holder_are_killed_at_once(sides):
+def test_all_processes_but_the_supervisor_are_killed_at_once(sides):
     """As by somebody who looks for them by name, or for memory."""
     mount = Mount(sides, "all-killed")
     with open(mount.where / "file", "w+b", buffering=0) as file:
         for _ in range(3):
             server = mount.server()
-            wait_until(lambda: len(children(mount.holder)) > 1, what="there is a spare process")
+            wait_until(lambda: len(children(mount.supervisor)) > 1, what="there is a spare process")
             file.write(b"x")
-            for pid in children(mount.holder):
+            for pid in children(mount.supervisor):
                 with contextlib.suppress(ProcessLookupError):  # some end with others
                     os.kill(pid, signal.SIGKILL)
             wait_gone(server)
         assert os.pread(file.fileno(), 99, 0) == b"xxx"
-    before = len(os.listdir(f"/proc/{mount.holder}/fd"))
+    before = len(os.listdir(f"/proc/{mount.supervisor}/fd"))
     assert before < 16  # descriptors
 
 
@@ -119,7 +119,7 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
     # The version that is installed now cannot even be started.
     (tmp_path / "sitecustomize.py").write_text("import os; os._exit(3)")
     server = mount.server()
-    os.kill(mount.holder, signal.SIGUSR1)
+    os.kill(mount.supervisor, signal.SIGUSR1)
     wait_until(lambda: "mount process is kept" in mount.log.read_text(), what="it is given up")
     assert mount.server() == server
     (tmp_path / "sitecustomize.py").unlink()
@@ -132,25 +132,25 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
 DEADLY = """
 import os, sys
 if "fuse" in " ".join(sys.orig_argv):
-    from dfs.fuse.kernel.requests import Requests
-    from dfs.fuse.survive.handoff_log import Slate
+    from dfs.fuse.kernel.requests import RequestDecoder
+    from dfs.fuse.survive.handoff_log import HandoffLog
     def die(when, data):
         if bytes(data).endswith(when.encode()) and not os.path.exists(f"{HERE}/{when}"):
             os.mkdir(f"{HERE}/{when}")
             os.kill(os.getpid(), 9)
-    def put(self, kind, number, *parts, put=Slate.put):
+    def put(self, kind, number, *parts, put=HandoffLog.put):
         if kind == 1:
             die("before", parts[-1])
         put(self, kind, number, *parts)
         if kind == 1:
             die("after", parts[-1])
-    async def write(self, head, body, write=Requests.write):
+    async def write(self, head, body, write=RequestDecoder.write):
         data = bytes(body)
         die("read", data)
         answer = await write(self, head, body)
         die("done", data)
         return answer
-    HERE, Slate.put, Requests.write = os.path.dirname(__file__), put, write
+    HERE, HandoffLog.put, RequestDecoder.write = os.path.dirname(__file__), put, write
 """
 
 

@@ -11,7 +11,7 @@ import pytest
 from localcluster import wait_until
 
 from dfs.system.mountinfo import mounts_at
-from tests.mount.heldmount import Mount
+from tests.mount.survivingmount import Mount
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 

@@ -1,7 +1,7 @@
 """Clients that die with work that is not committed, and go on as other processes: nothing is lost.
 
-A client works on the fake home, alone and mostly under the delegation; what it acknowledges is on a
-slate.  It dies at any moment between two operations, or while it restores; answers of the home are
+A client works on the fake home, alone and mostly under the delegation; what it acknowledges is in a
+handoff log.  It dies at any moment between two operations, or while it restores; answers of the home are
 lost, and the next one takes over.  What it finds must be what was acknowledged.
 """
 
@@ -16,9 +16,10 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
-from dfs.fuse.survive import change_log, recovery
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.testing.simulator.seeded import run_seeded
 from tests.pinned import expect_violation
 from tests.tiers import tiered
@@ -94,24 +95,29 @@ async def live(seed):
     """What the clients of one schedule find that is not as it should be."""
     random, home, model = Random(seed), new_home(), {}
     home.delegates = random.random() < 0.8
-    file = os.memfd_create("slate")
+    file = os.memfd_create("handoff")
     try:
         for life in range(LIVES):
-            slate = HandoffLog(file, 1 << 22)
-            heir = recovery._Heir(slate, SessionRecovery())
-            options = {"flush": False, "delegate": True, "succession": heir}
+            handoff = HandoffLog(file, 1 << 22)
+            sessions = LoggedSessions(handoff, SessionRecovery())
+            options = {"flush": False, "delegate": True, "succession": sessions}
             async with filesystem(home, seed=seed * 100 + life, **options) as fs:
-                changes = LoggedChanges(slate)
+                changes = LoggedChanges(handoff)
                 fs.files.dirty.unsaved = changes
-                fs.session.keep(changes)
-                restore = partial(changes.restore, fs, heir.outcome, lambda _, h=heir: h.own())
+                fs.session.set_change_recorder(changes)
+                restore = partial(
+                    changes.restore,
+                    fs,
+                    sessions.last_commit,
+                    lambda _, h=sessions: h.take_ownership(),
+                )
                 if life and random.random() < 0.25:
                     fs.files.write = slow(fs.files.write, random)
                     with trio.move_on_after(random.uniform(0, 4)):
                         await restore()
                     continue
                 known = await restore()
-                heir.settle()
+                sessions.finish_recovery()
                 if life and not known:
                     return f"life {life}: the home does not know the session before"
                 found = await content(fs)
@@ -137,7 +143,7 @@ async def test_what_was_acknowledged_is_there(block):
 def forgetful(self, ino, upto):
     """Takes a commit for one of all that was written by its end."""
     numbers = self._written.pop(ino, ())
-    self._slate.drop(change_log.WRITTEN, *numbers)
+    self._handoff.drop(RecordKind.WRITE, *numbers)
 
 
 MUTANTS = {

@@ -12,7 +12,7 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 
-class Heir(SessionRecovery):
+class Successor(SessionRecovery):
     """Of the client that opened its session under the last of these nonces."""
 
     def __init__(self, nonces):
@@ -23,28 +23,28 @@ class Heir(SessionRecovery):
 
 
 @pytest.fixture
-def slate():
-    file = os.memfd_create("slate")
+def handoff():
+    file = os.memfd_create("handoff")
     yield lambda: HandoffLog(file, 1 << 22)
     os.close(file)
 
 
-async def restored(fs, slate, heir):
-    changes = LoggedChanges(slate())
+async def restored(fs, handoff, successor):
+    changes = LoggedChanges(handoff())
     fs.files.dirty.unsaved = changes
-    fs.session.keep(changes)
-    return await changes.restore(fs, next(iter(heir.last_commits), ()), lambda _known: None)
+    fs.session.set_change_recorder(changes)
+    return await changes.restore(fs, next(iter(successor.last_commits), ()), lambda _known: None)
 
 
 @pytest.mark.parametrize("arrived", [True, False])
-async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(slate, arrived):
+async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(handoff, arrived):
     """Though the process died before it knew of the commit."""
     home, nonces = new_home(), []
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"first")
         options = {"flush": False, "deadline": 3.0}
-        async with filesystem(home, seed=1, succession=Heir(nonces), **options) as fs:
-            assert not await restored(fs, slate, fs.session._standing.recovery)
+        async with filesystem(home, seed=1, succession=Successor(nonces), **options) as fs:
+            assert not await restored(fs, handoff, fs.session._standing.recovery)
             handle = await fs.open(ino, writable=True)
             await fs.write(handle, 0, b"OLD")
             knob = "lose_answer" if arrived else "lose_request"
@@ -55,20 +55,20 @@ async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(sla
         await other.write(handle, 0, b"new")
         await other.fsync(handle)
         await other.release(handle)
-        heir = Heir(nonces)
-        async with filesystem(home, seed=2, succession=heir) as fs:
-            assert await restored(fs, slate, heir)
+        successor = Successor(nonces)
+        async with filesystem(home, seed=2, succession=successor) as fs:
+            assert await restored(fs, handoff, successor)
             await fs.shut_down()
             assert await read_file(other, ino) == (b"newst" if arrived else b"OLDst")
 
 
-async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_next(slate):
+async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_next(handoff):
     home, nonces = new_home(), []
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
-        heir = Heir(nonces)
-        async with filesystem(home, seed=1, succession=heir, flush=False) as fs:
-            await restored(fs, slate, heir)
+        successor = Successor(nonces)
+        async with filesystem(home, seed=1, succession=successor, flush=False) as fs:
+            await restored(fs, handoff, successor)
             handle = await fs.open(ino, writable=True)
             await fs.append(handle, b"one ")
             fs.rpc.lose_answer = 1.0
@@ -76,20 +76,20 @@ async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_
             assert await read_file(other, ino) == b"one "
             await fs.append(handle, b"two")
         for lives in (False, True):
-            heir = Heir(nonces)
-            async with filesystem(home, seed=2 + lives, succession=heir, flush=lives) as fs:
-                assert await restored(fs, slate, heir)
+            successor = Successor(nonces)
+            async with filesystem(home, seed=2 + lives, succession=successor, flush=lives) as fs:
+                assert await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"one two"
 
 
 @pytest.mark.parametrize(("waits", "content"), [(True, b"content"), (False, bytes(7))])
-async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(slate, waits, content):
+async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(handoff, waits, content):
     """The journal still has it as an orphan.  Without `purge_after`, its data is lost."""
     home, nonces = new_home(), []
     home.delegates = True
-    heir = Heir(nonces)
-    async with filesystem(home, seed=1, succession=heir, delegate=True, flush=False) as fs:
-        await restored(fs, slate, heir)
+    successor = Successor(nonces)
+    async with filesystem(home, seed=1, succession=successor, delegate=True, flush=False) as fs:
+        await restored(fs, handoff, successor)
         attr, handle = await fs.create_unnamed(1, 0o644)
         await fs.write(handle, 0, b"content")
         await fs.fsync(handle)
@@ -97,11 +97,11 @@ async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(slate
         fs.rpc.lose_request = 1.0
         await fs.link(attr.ino, 1, b"named")
         await fs.release(handle)
-    heir, done = Heir(nonces), trio.Event()
+    successor, done = Successor(nonces), trio.Event()
     options = {"delegate": True, "purge_after": done if waits else None}
-    async with filesystem(home, seed=2, succession=heir, **options) as fs:
+    async with filesystem(home, seed=2, succession=successor, **options) as fs:
         await trio.sleep(1)  # a busy machine
-        assert await restored(fs, slate, heir)
+        assert await restored(fs, handoff, successor)
         done.set()
         await trio.sleep(10)
         assert await read_file(fs, (await fs.lookup(1, b"named")).ino) == content
@@ -112,19 +112,19 @@ class Killed(Exception):
 
 
 @pytest.mark.parametrize("pieces", [1, 2, 3])
-async def test_nor_what_a_process_committed_while_it_was_restoring(slate, pieces, monkeypatch):
+async def test_nor_what_a_process_committed_while_it_was_restoring(handoff, pieces, monkeypatch):
     """It is slow, or there is much; it dies after so many pieces."""
     home, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
-        heir = Heir(nonces)
-        async with filesystem(home, seed=1, succession=heir, flush=False) as fs:
-            await restored(fs, slate, heir)
+        successor = Successor(nonces)
+        async with filesystem(home, seed=1, succession=successor, flush=False) as fs:
+            await restored(fs, handoff, successor)
             handle = await fs.open(ino, writable=True)
             for line in lines:
                 await fs.append(handle, line)
-        heir = Heir(nonces)
-        async with filesystem(home, seed=2, succession=heir, flush=False) as fs:
+        successor = Successor(nonces)
+        async with filesystem(home, seed=2, succession=successor, flush=False) as fs:
 
             async def slowly(file, data, append=fs.files.append):
                 await append(file, data)
@@ -134,31 +134,31 @@ async def test_nor_what_a_process_committed_while_it_was_restoring(slate, pieces
 
             monkeypatch.setattr(fs.files, "append", slowly)
             with pytest.raises(Killed):
-                await restored(fs, slate, heir)
+                await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"".join(lines[:pieces])
-        heir = Heir(nonces)
-        async with filesystem(home, seed=3, succession=heir) as fs:
-            assert await restored(fs, slate, heir)
+        successor = Successor(nonces)
+        async with filesystem(home, seed=3, succession=successor) as fs:
+            assert await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"one two three"
 
 
 @pytest.mark.parametrize("size", [3, 100_000], ids=["inline", "in-a-chunk"])
-async def test_what_an_operation_has_is_not_appended_again(slate, size, monkeypatch):
+async def test_what_an_operation_has_is_not_appended_again(handoff, size, monkeypatch):
     """It was appended in company and committed alone; the process died as soon as that was kept."""
     home, nonces, line = new_home(), [], b"x" * size
     home.delegates, home.delegate_wait = True, 0.0
-    heir = Heir(nonces)
-    async with filesystem(home, seed=1, succession=heir, flush=False, delegate=True) as fs:
-        await restored(fs, slate, heir)
+    successor = Successor(nonces)
+    async with filesystem(home, seed=1, succession=successor, flush=False, delegate=True) as fs:
+        await restored(fs, handoff, successor)
         ino = await write_file(fs, 1, b"f", b"")
         async with filesystem(home, seed=9) as other:
             await trio.sleep(5)
             handle = await fs.open(ino, writable=True)
-            assert fs.session.company
+            assert fs.session.has_peers
             await fs.append(handle, line)
         home.volumes[VOLUME].close(other.session.sid)
         with trio.fail_after(1):
-            while not fs.session.here:
+            while not fs.session.commits_locally:
                 await fs.session.refresh()
         assert fs.files.is_dirty(ino)
 
@@ -168,9 +168,9 @@ async def test_what_an_operation_has_is_not_appended_again(slate, size, monkeypa
         monkeypatch.setattr(fs.files.dirty.unsaved, "data_committed", killed)
         with pytest.raises(Killed):
             await fs.flush(handle)
-    heir = Heir(nonces)
-    async with filesystem(home, seed=2, succession=heir, delegate=True) as fs:
-        assert await restored(fs, slate, heir)
+    successor = Successor(nonces)
+    async with filesystem(home, seed=2, succession=successor, delegate=True) as fs:
+        assert await restored(fs, handoff, successor)
         assert await read_file(fs, ino) == line
 
 

@@ -1,4 +1,4 @@
-"""Handles, locks and inode records on the slate, as the next process finds them."""
+"""Handles, locks and inode records in the handoff log, as the next process finds them."""
 
 import contextlib
 import errno
@@ -13,7 +13,7 @@ from dfs.errors import FsError
 from dfs.fuse.locking.mount_locks import KernelLock
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
-from dfs.fuse.survive.inode_records import InodeRecords
+from dfs.fuse.survive.inode_log import InodeRecords
 from dfs.fuse.survive.lock_log import LoggedLocks
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
@@ -23,7 +23,7 @@ LOCK = KernelLock(0, 9, fcntl.F_WRLCK, PID)
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("slate")
+    fd = os.memfd_create("handoff")
     yield fd
     os.close(fd)
 
@@ -31,12 +31,12 @@ def file():
 @contextlib.asynccontextmanager
 async def process(home, file, starts):
     """(file system, handles, locks) of the process after `starts` others."""
-    slate = HandoffLog(file)
+    handoff = HandoffLog(file)
     async with filesystem(home, seed=starts, flush=False) as fs:
         fs.session.locks.keep_local()  # the fake home has no locks
-        handles = LoggedHandles(slate, int, starts)
+        handles = LoggedHandles(handoff, int, starts)
         handles.reopen(fs)
-        locks = LoggedLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), slate)
+        locks = LoggedLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), handoff)
         locks.restore({left.number: left.ino for left in handles.inherited})
         yield fs, handles, locks
 

@@ -8,66 +8,67 @@ import pytest
 from dfs.errors import ConfigError
 from dfs.fuse.survive import handoff_log as module
 from dfs.fuse.survive.handoff_log import SPACES, HandoffLog, HandoffLogFull
+from dfs.fuse.survive.record_kinds import RecordKind
 
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("slate")
+    fd = os.memfd_create("handoff")
     yield fd
     os.close(fd)
 
 
-def contents(slate):
-    return {(kind, n): data for kind in range(1, 4) for n, data in slate.records(kind)}
+def contents(handoff):
+    return {(kind, n): data for kind in range(1, 4) for n, data in handoff.records(kind)}
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeypatch):
     """The end is moved last, so a process that dies before has written nothing."""
-    monkeypatch.setattr(module, "TIDY", 4096)
+    monkeypatch.setattr(module, "COMPACT_AFTER", 4096)
     monkeypatch.setattr(module, "RESERVE", 4096)
     random = Random(seed)
-    slate, model = HandoffLog(file, 1 << 16), {}
+    handoff, model = HandoffLog(file, 1 << 16), {}
     for step in range(2000):
         kind, number = random.randint(1, 3), random.randrange(40)
         if random.random() < 0.6:
             data = random.randbytes(random.choice((0, 5, 800, 3000)))
             try:
-                slate.put(kind, number, data[:3], memoryview(data)[3:])
+                handoff.put(kind, number, data[:3], memoryview(data)[3:])
                 model[kind, number] = data
             except HandoffLogFull:
                 assert sum(map(len, model.values())) > 40_000
         else:
             numbers = [number, *(random.randrange(40) for _ in range(random.randrange(9)))]
-            slate.drop(kind, *numbers)
+            handoff.drop(kind, *numbers)
             for n in numbers:
                 model.pop((kind, n), None)
         if step % 50 == 0:
-            assert contents(slate) == model
+            assert contents(handoff) == model
             other = HandoffLog(file, 1 << 16)
             assert contents(other) == model
-            assert other.statistics() == slate.statistics()
-            slate = other
+            assert (other._live, other._end) == (handoff._live, handoff._end)
+            handoff = other
 
 
 def test_memory_of_what_was_dropped_goes_back(file):
-    slate = HandoffLog(file)
+    handoff = HandoffLog(file)
     data = bytes(1 << 20)
     for i in range(200):
-        slate.put(1, i, data)
-        slate.drop(1, i)
+        handoff.put(1, i, data)
+        handoff.drop(1, i)
     assert os.fstat(file).st_blocks * 512 < 20 << 20
 
 
 def test_records_keep_their_order(file, monkeypatch):
-    monkeypatch.setattr(module, "TIDY", 100)
-    slate = HandoffLog(file, 1 << 21)
+    monkeypatch.setattr(module, "COMPACT_AFTER", 100)
+    handoff = HandoffLog(file, 1 << 21)
     for i in (3, 1, 2, 9):
-        slate.put(1, i, b"x")
-    slate.drop(1, 9)
-    slate._move()
+        handoff.put(1, i, b"x")
+    handoff.drop(1, 9)
+    handoff._compact()
     assert (
-        [n for n, _ in slate.records(1)]
+        [n for n, _ in handoff.records(1)]
         == [n for n, _ in HandoffLog(file, 1 << 21).records(1)]
         == [3, 1, 2]
     )
@@ -78,3 +79,29 @@ def test_another_version_is_refused(file):
     with pytest.raises(ConfigError, match="another dfs version"):
         HandoffLog(file, 1 << 21)
     assert SPACES % 4096 == 0
+
+
+def test_records_can_be_dropped_while_they_are_read(file, monkeypatch):
+    """A drop may compact the log, which frees the memory where the later records were."""
+    monkeypatch.setattr(module, "COMPACT_AFTER", 100)
+    monkeypatch.setattr(module, "RESIDENT", 0)
+    handoff, written = HandoffLog(file, 1 << 21), [(1, bytes(50_000)), (2, b"second")]
+    for number, content in written:
+        handoff.put(1, number, content)
+    read = []
+    for number, content in handoff.records(1):
+        read.append((number, content))
+        handoff.drop(1, number)
+    assert read == written
+
+
+def test_the_record_kinds_have_the_numbers_that_released_versions_write():
+    assert {kind.value: kind.name for kind in RecordKind}.items() >= {
+        1: "WRITE", 2: "OPERATION", 3: "BATCH_SENT", 4: "OVERFLOW", 5: "APPEND_COMMIT",
+        6: "DATA_COMMIT", 7: "LEASED_APPEND", 10: "REQUEST", 11: "REQUEST_INODE", 12: "HANDLE",
+        13: "SESSION_NONCE", 14: "MOUNT_DEVICE", 15: "PROCESS_COUNT", 16: "INIT_AGREEMENT",
+        17: "OWNING_SESSION", 18: "SESSION_FILE_PATH", 19: "ROOT", 20: "LOCKS", 21: "HANDLE_LOCKS",
+        22: "RETRYING_THREAD", 23: "REQUEST_PROGRESS", 24: "OLD_RETRY_PIN", 25: "RETRY_PIN",
+        40: "HISTORY_HANDLE", 41: "UNREPORTED_LOSS", 42: "HISTORY_INODE", 43: "REMOVED_INODE",
+        44: "LINGERING_FILE", 45: "LOST_LOCKS", 46: "LOCK_PIDS", 60: "DATA_KEY",
+    }.items()  # fmt: skip

@@ -11,11 +11,12 @@ from pyfuse3 import FUSEError
 from dfs.fuse import protocol as wire
 from dfs.fuse.kernel import replies
 from dfs.fuse.protocol import Opcode
-from dfs.fuse.survive.replay import replay_request
+from dfs.fuse.survive.replay import RequestOutcome, replay_request
 from tests.unit.client.support import filesystem, new_home
 from tests.unit.fuse.handlers.test_operations import Told, handlers
 
 PARENT, MINE, OTHER = 1, 7, 8
+DONE = RequestOutcome.DONE
 
 
 class Names:
@@ -49,7 +50,8 @@ async def again(opcode, body, error, minted=0, **names):
         raise FUSEError(error)
 
     head = wire.RequestHeader(0, opcode, 2, PARENT, 0, 0, 0, 0)
-    return await replay_request(Names(**names), handler, head, memoryview(body), minted)
+    body = memoryview(body)
+    return await replay_request(Names(**names), handler, head, body, minted, RequestOutcome.UNKNOWN)
 
 
 CREATES = {
@@ -124,13 +126,13 @@ async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
         await operations.release(info.fh)
         await other.unlink(PARENT, b"f")
         await fs.session.refresh()
-        answer = await replay_request(operations, None, head, body, entry.st_ino, done=True)
+        answer = await replay_request(operations, None, head, body, entry.st_ino, DONE)
         handle = wire.OPEN_OUT.unpack_from(answer, wire.ENTRY_OUT.size)[0]
         assert await operations.write(handle, 0, b"x") == 1
         await operations.release(handle)
         await operations.cache.pins.unpin_all()
         await trio.sleep(60)  # now it is purged
         with pytest.raises(FUSEError) as e:
-            await replay_request(operations, None, head, body, entry.st_ino, done=True)
+            await replay_request(operations, None, head, body, entry.st_ino, DONE)
         assert e.value.errno == errno.EIO
         await operations.cache.pins.unpin_all()

@@ -1,4 +1,4 @@
-"""What the holder of a mount knows of its end."""
+"""How the supervisor finds out whether its mount still exists."""
 
 import os
 from pathlib import Path

@@ -9,13 +9,13 @@ from dfs.admin.mounts import servers_of
 
 
 class Mount:
-    """A mount with a holder."""
+    """A mount with a supervisor."""
 
     def __init__(self, sides, volume, *options):
         self.where = sides.mount(volume, "--survive", *options)
         run = sides.cluster.dir / "run"
         self.log = sides.cluster.dir / "log" / f"mount-{volume}.log"
-        self.holder = int((run / f"mount-{volume}.pid").read_text())
+        self.supervisor = int((run / f"mount-{volume}.pid").read_text())
 
     @classmethod
     def at(cls, sides, source, directory):
@@ -24,13 +24,13 @@ class Mount:
         self.where, pid_file = directory / "mount", directory / "mount.pid"
         self.where.mkdir()
         sides.cluster.dfs("mount", source, self.where, "--survive", "--pid-file", pid_file)
-        self.holder = int(pid_file.read_text())
+        self.supervisor = int(pid_file.read_text())
         return self
 
     def server(self):
         """The process that serves, once one does."""
         os.statvfs(self.where)
-        return servers_of(self.holder)[-1]
+        return servers_of(self.supervisor)[-1]
 
     def kill(self):
         server = self.server()

@@ -1,0 +1,270 @@
+"""Unanswered FUSE requests in the handoff log, and how far each of them has come.
+
+The kernel delivers a request only once, so the next process must answer it.  Requests are read
+directly into the log's inbox, and copied to a record only if their handler waits.  A namespace
+change or an append must not take effect twice, so the log also records its progress.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+from functools import partial
+from struct import Struct
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.session.change_recorder import Ranges
+from dfs.client.session.commit_trace import CommitTrace, was_committed
+from dfs.client.session.recovery import LastCommit
+from dfs.fuse import protocol as wire
+from dfs.fuse.binding import FUSEError
+from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.kernel.request_buffer import RequestBuffer
+from dfs.fuse.kernel.requests import Handler, Head
+from dfs.fuse.protocol import Opcode
+from dfs.fuse.survive.change_log import LoggedChanges
+from dfs.fuse.survive.handle_log import LoggedHandles, request_tag
+from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
+from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.fuse.survive.replay import RequestOutcome, replay_request
+
+log = logging.getLogger(__name__)
+
+
+class RequestProgress(IntEnum):
+    """The first word of a REQUEST_PROGRESS record.
+
+    Any other value is the number of the commit that carries the change.  The second word is then
+    the change's index in that commit.
+    """
+
+    UNDER_LEASE = 0  # applied locally: done if the change log is recovered completely
+    COPYING = (1 << 64) - 3  # an append: done if the second word is the number of a WRITE record
+    UNKNOWN = (1 << 64) - 2
+    DONE = (1 << 64) - 1  # the change is in the journal or in the change log
+
+
+_REQUEST, _INODE = RecordKind.REQUEST, RecordKind.REQUEST_INODE
+_PROGRESS = RecordKind.REQUEST_PROGRESS
+_UNDER_LEASE, _COPYING = RequestProgress.UNDER_LEASE, RequestProgress.COPYING
+_UNKNOWN, _DONE = RequestProgress.UNKNOWN, RequestProgress.DONE
+_PAIR = Struct("@QQ")
+_WORD = Struct("@Q")
+
+
+class LoggedRequestBuffer(RequestBuffer):
+    """Keeps each request in the handoff log until it is answered; `unique` is a request's ID."""
+
+    operations: Operations  # from `restore` on: the handlers are built after their transport
+
+    def __init__(self, handoff: HandoffLog, handles: LoggedHandles) -> None:
+        self.buffer = inbox = handoff.inbox
+        for at in range(0, len(inbox), 4096):  # a kill during a page fault would abort the read
+            inbox[at] = inbox[at]
+        self._handoff, self._handles = handoff, handles
+        self._header = inbox[: wire.HEAD.size // 8 * 8].cast("Q")  # word 1 is `unique`
+        self._recorded = {*handoff.numbers(_REQUEST), *handoff.numbers(_INODE)}
+        self._parked: dict[trio.lowlevel.Task, int] = {}  # requests that have left the inbox
+        self._traced: dict[trio.lowlevel.Task, int] = {}  # requests that have named their inode
+        self._sent: set[int] = set()  # requests whose change may be in the journal
+        self._retries: dict[int, int] = {}  # request -> the thread that retries with it
+        # The inherited requests: their inodes, their outcomes, and their handles by `request_tag`.
+        self._inodes = {n: _WORD.unpack(ino)[0] for n, ino in handoff.records(_INODE)}
+        self._outcomes: dict[int, RequestOutcome] = {}
+        self._opened = {handle.request: handle.number for handle in handles.inherited}
+        copied = set(handoff.numbers(RecordKind.WRITE))  # a commit would drop these records
+        for unique, record in handoff.records(_PROGRESS):
+            progress, number = _PAIR.unpack(record)
+            if progress == _COPYING and number in copied:
+                handoff.put(_PROGRESS, unique, _PAIR.pack(_DONE, 0))
+        if agreed := handoff.first(RecordKind.INIT_AGREEMENT):
+            minor, features = _PAIR.unpack(agreed)
+            self.agreement = wire.InitAgreement(minor, wire.InitFeature(features))
+
+    def agreed(self, agreement: wire.InitAgreement) -> None:
+        """Record the result of INIT, which the kernel sends only once."""
+        self._handoff.put(RecordKind.INIT_AGREEMENT, 0, _PAIR.pack(*agreement))
+
+    @property
+    def current(self) -> int:
+        """The request that the calling task handles."""
+        return self._parked.get(trio.lowlevel.current_task()) or self._header[1]
+
+    def park(self, size: int, by: trio.lowlevel.Task | None = None) -> None:
+        """Copy the request in the inbox to a record."""
+        unique = self._header[1]
+        if by is not None:
+            self._parked[by] = unique
+        try:
+            self._handoff.put(_REQUEST, unique, self._handoff.inbox[:size])
+        except HandoffLogFull as e:  # after a crash its sender would hang
+            log.warning("request %d is not recorded for crash recovery: %s", unique, e)
+        self._recorded.add(unique)
+
+    def answered(self, unique: int) -> None:
+        """Drop the records of a request."""
+        self._handles.answered()
+        if unique in self._recorded:
+            if (thread := self._retries.pop(unique, None)) is not None:
+                self._handoff.drop(RecordKind.RETRYING_THREAD, thread)
+            self._recorded.discard(unique)
+            self._handoff.drop(_REQUEST, unique)
+            self._handoff.drop(_INODE, unique)
+            task = trio.lowlevel.current_task()
+            for requests in (self._parked, self._traced):
+                if requests.get(task) == unique:  # a task may also answer another request's fsync
+                    del requests[task]
+            if unique in self._sent or unique in self._outcomes:
+                self._sent.discard(unique)
+                self._handoff.drop(_PROGRESS, unique)
+
+    def note_retry(self, thread: int, expected: bool) -> None:
+        """Record that the current request sends ESTALE to a thread (`expected`), or is its retry.
+
+        The kernel retries only once, so the next process must not send that thread ESTALE again.
+        """
+        unique = self.current
+        if expected:
+            self._retries.pop(unique, None)
+            with contextlib.suppress(HandoffLogFull):
+                self._handoff.put(RecordKind.RETRYING_THREAD, thread)
+        else:
+            self._retries[unique] = thread
+            self._recorded.add(unique)
+
+    # ------------------------------------------------------------------ progress
+
+    def note_inode(self, ino: int) -> None:
+        """Record the inode that the current request creates, or whose name or xattr it changes."""
+        unique = self.current
+        self._handoff.put(_INODE, unique, _WORD.pack(ino))
+        self._recorded.add(unique)
+        self._traced[trio.lowlevel.current_task()] = unique
+
+    def trace_commit(self) -> CommitTrace | None:
+        """A trace for the calling task's next commit, if that carries its request's change."""
+        unique = self._traced.get(trio.lowlevel.current_task())
+        if unique is None or unique in self._sent:  # later commits do not affect the answer
+            return None
+        return CommitTrace(partial(self._note_commit, unique))
+
+    def note_applied(self) -> None:
+        """Record that the calling task has applied its request's change under the write lease."""
+        unique = self._traced.get(trio.lowlevel.current_task())
+        if unique is not None and unique not in self._sent:
+            self._sent.add(unique)
+            self._handoff.put(_PROGRESS, unique, _PAIR.pack(_UNDER_LEASE, 0))
+
+    def note_append(self, progress: RequestProgress, write_number: int = 0) -> None:
+        """Record how far the current request has come with an append."""
+        unique = self.current
+        self._recorded.add(unique)
+        with contextlib.suppress(HandoffLogFull):  # the data does not fit either, which is logged
+            self._note_commit(unique, progress, write_number)
+
+    def _note_commit(self, unique: int, commit: int, index: int) -> None:
+        if commit:
+            self._sent.add(unique)
+            self._handoff.put(_PROGRESS, unique, _PAIR.pack(commit, index))
+        else:  # the leader has rejected the change
+            self._sent.discard(unique)
+            self._handoff.drop(_PROGRESS, unique)
+
+    # ------------------------------------------------------------------ recovery
+
+    def restore(self, operations: Operations) -> None:
+        """Begin to serve `operations`, and tell them which threads are about to retry."""
+        self.operations = operations
+        for thread in self._handoff.numbers(RecordKind.RETRYING_THREAD):
+            operations.cache.sizes.trust(thread)
+
+    def resolve(self, last_commit: LastCommit, *, complete: bool, redone: bool) -> None:
+        """Decide which inherited requests took effect, and record that without commit numbers.
+
+        `complete` is the result of `LoggedChanges.restore`.  If that has `redone` operations, one
+        of them may belong to a request whose progress the previous process had not yet recorded.
+        """
+        found = {unique: _PAIR.unpack(data) for unique, data in self._handoff.records(_PROGRESS)}
+        if redone:
+            found = dict.fromkeys(self._inodes, (_UNKNOWN, 0)) | found
+        for unique, (progress, index) in found.items():
+            outcome = _outcome(progress, index, last_commit, complete=complete)
+            if outcome is RequestOutcome.NOT_DONE:
+                self._handoff.drop(_PROGRESS, unique)
+            else:
+                self._outcomes[unique] = outcome
+                resolved = _DONE if outcome is RequestOutcome.DONE else _UNKNOWN
+                self._handoff.put(_PROGRESS, unique, _PAIR.pack(resolved, 0))
+
+    def inherited(self) -> Iterable[bytes]:
+        """The requests that the previous process had parked, and the one that it read last."""
+        found = dict(self._handoff.records(_REQUEST))
+        size, last = wire.HEAD.unpack_from(self.buffer)[0], self._header[1]
+        if wire.HEAD.size <= size <= len(self.buffer):
+            found.setdefault(last, bytes(self._handoff.inbox[:size]))
+            self._handoff.put(_REQUEST, last, found[last])
+            self._recorded.add(last)
+        return [found[unique] for unique in sorted(found)]
+
+    async def replay(self, handler: Handler, head: Head, body: memoryview) -> Buffer | None:
+        """Handle an inherited request, then close any handle that its first attempt had opened."""
+        opcode, unique, operations = head[1], head[2], self.operations
+        self._parked[trio.lowlevel.current_task()] = unique
+        ino = self._inodes.get(unique, 0)
+        leaked = self._opened.pop(request_tag(unique), 0)  # the kernel will never release it
+        # Appends and traced changes record their progress before they can be committed.
+        traced = opcode == Opcode.WRITE or unique in self._inodes
+        default = RequestOutcome.NOT_DONE if traced else RequestOutcome.UNKNOWN
+        try:
+            outcome = self._outcomes.get(unique, default)
+            return await replay_request(operations, handler, head, body, ino, outcome)
+        finally:
+            if leaked:
+                close = operations.releasedir if opcode == Opcode.OPENDIR else operations.release
+                with contextlib.suppress(FUSEError):
+                    await close(leaked)
+
+
+def _outcome(progress: int, index: int, last: LastCommit, *, complete: bool) -> RequestOutcome:
+    if progress == _DONE or (progress == _UNDER_LEASE and complete):
+        return RequestOutcome.DONE
+    if progress == _COPYING:  # the data never reached the log
+        return RequestOutcome.NOT_DONE
+    if progress in (_UNDER_LEASE, _UNKNOWN) or not last:
+        return RequestOutcome.UNKNOWN
+    return RequestOutcome.DONE if was_committed(last, progress, index) else RequestOutcome.NOT_DONE
+
+
+class TracedChanges(LoggedChanges):
+    """`LoggedChanges` that also record the progress of the request that makes each change."""
+
+    def __init__(self, handoff: HandoffLog, requests: LoggedRequestBuffer) -> None:
+        super().__init__(handoff)
+        self._requests = requests
+
+    def inode_allocated(self, ino: int) -> None:
+        """Record the inode that the current request creates."""
+        self._requests.note_inode(ino)
+
+    def trace_next_commit(self) -> CommitTrace | None:
+        """Trace the commit that carries the current request's change."""
+        return self._requests.trace_commit()
+
+    def data_written(self, ino: int, offset: int, data: Buffer) -> None:
+        """Copy the data, and record the progress if the write may be an append."""
+        if not self._requests.operations.cache.appends:
+            super().data_written(ino, offset, data)
+            return
+        self._requests.note_append(_COPYING, self.position() + 1)
+        super().data_written(ino, offset, data)
+        # Without a copy in the log, a kill may lose the data.
+        self._requests.note_append(_DONE if self._recording else _UNKNOWN)
+
+    def operation_applied(
+        self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int
+    ) -> None:
+        """Record the operation first, then the request's progress."""
+        super().operation_applied(batch, changes, ranges, oldest)
+        self._requests.note_applied()

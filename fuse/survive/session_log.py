@@ -1,0 +1,55 @@
+"""The sessions of a mount's processes, recorded so that the next process can take their place."""
+
+from collections.abc import Sequence
+
+from dfs.client.session.recovery import LastCommit, SessionRecovery
+from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.fuse.survive.record_kinds import RecordKind
+
+KEPT_NONCES = 4  # a process may die while it opens a session, so the newest nonce is not enough
+MAX_PREDECESSORS = 16
+
+
+class LoggedSessions(SessionRecovery):
+    """Makes the leader end the sessions of dead processes, and learns what they committed."""
+
+    def __init__(self, handoff: HandoffLog, other_mounts: SessionRecovery) -> None:
+        """`other_mounts` adds the sessions of earlier mounts of the volume that have crashed."""
+        self._handoff = handoff
+        self._other_mounts = other_mounts
+        self._opened = max(handoff.numbers(RecordKind.SESSION_NONCE), default=0)
+        self._owner = handoff.first(RecordKind.OWNING_SESSION) or b""
+        # The newest session comes first, because it knows what became of the older ones.
+        own = [nonce for _, nonce in handoff.records(RecordKind.SESSION_NONCE)][::-1]
+        if self._owner:  # any number of processes may have died since, before they served
+            own.append(self._owner)
+        nonces = dict.fromkeys((*own, *other_mounts.predecessors))
+        self.predecessors = tuple(nonces)[:MAX_PREDECESSORS]
+        self._nonce = b""
+        self.recovered = not self._owner
+        self.last_commit: LastCommit = ()  # of the session that made the changes in the log
+
+    def before_open(self, nonce: bytes) -> None:
+        """Record the nonce before the leader can know it."""
+        self._opened += 1
+        self._nonce = nonce
+        self._handoff.put(RecordKind.SESSION_NONCE, self._opened, nonce)
+        self._handoff.drop(RecordKind.SESSION_NONCE, self._opened - KEPT_NONCES)
+        self._other_mounts.before_open(nonce)
+
+    def after_open(self, outcomes: Sequence[LastCommit]) -> None:
+        """Set `last_commit`, and take the log over unless it must be recovered first."""
+        self.last_commit = dict(zip(self.predecessors, outcomes, strict=False)).get(self._owner, ())
+        super().after_open(outcomes)
+        self._other_mounts.after_open(outcomes)
+        if self.recovered:
+            self.take_ownership()
+
+    def take_ownership(self) -> None:
+        """Record that the commit numbers in the log belong to the session that is open."""
+        self._handoff.put(RecordKind.OWNING_SESSION, 0, self._nonce)
+
+    def finish_recovery(self) -> None:
+        """Take ownership, and allow the session to report its open files and locks."""
+        self.recovered = True
+        self.take_ownership()
