@@ -210,9 +210,9 @@ def _broken(mutant: str | None) -> Iterator[None]:
 
     with ExitStack() as stack:
         if mutant == "deaf":
-            stack.enter_context(_exchanged(OpenOrphanReports, "judge", deaf))
+            stack.enter_context(_exchanged(OpenOrphanReports, "usage", deaf))
         elif mutant == "trusting":
-            stack.enter_context(_exchanged(OpenOrphanReports, "judge", trusting))
+            stack.enter_context(_exchanged(OpenOrphanReports, "usage", trusting))
         elif mutant == "silent":
             stack.enter_context(_exchanged(FileSystem, "_holding", lambda _: ()))
         yield

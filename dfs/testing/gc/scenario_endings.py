@@ -312,7 +312,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "names_only": [
             (deleted_volumes, "forget", _names_first),
-            (VolumeReplica, "ended", _always),
+            (VolumeReplica, "is_deleted", _always),
         ],
         "volatile": [(JournalLog, "end", _volatile)],
         "uncarried": [(JournalLog, "_carry_ends", lambda _self, _number: None)],

@@ -87,7 +87,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
     saved = [
         (checkpointer, "CHECKPOINT_BYTES", checkpointer.CHECKPOINT_BYTES),
         (VolumeReplica, "core_class", VolumeReplica.core_class),
-        (LeaderTerm, "confirm", LeaderTerm.confirm_leadership),
+        (LeaderTerm, "confirm_leadership", LeaderTerm.confirm_leadership),
         (LeaderTerm, "end", LeaderTerm.end),
         (LeaderTerm, "submit", LeaderTerm.submit),
     ]

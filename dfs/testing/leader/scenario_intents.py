@@ -304,7 +304,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
         def broken(self: IntentGenerations, core: LeaderCore, request: Request) -> bool:
             return not isinstance(request, kind) and holds_back(self, core, request)
 
-        return IntentGenerations, "holds_back", broken
+        return IntentGenerations, "needs_replay", broken
 
     def unsealed(self: Witness, *args: Any) -> Any:
         with mock.patch.object(self, "_permits", {}):

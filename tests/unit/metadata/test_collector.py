@@ -81,7 +81,7 @@ async def test_who_waits_for_room_has_the_next_round_begin_and_leaves_the_collec
             nursery.start_soon(collector.run)
             await trio.sleep(0.1)
             for seconds, rounds in ((0.1, 1), (2, 1), (2, 1), (1, 2)):
-                collector.want()
+                collector.request_space()
                 await trio.sleep(seconds)
                 assert collector.searched == (rounds, rounds)
             nursery.cancel_scope.cancel()

@@ -197,7 +197,10 @@ async def test_a_home_that_was_deposed_gives_no_permit():
 
 
 def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
-    core, made = SimpleNamespace(holder=7, epoch=3, seq=10, controlling=False), IntentGenerations()
+    core, made = (
+        SimpleNamespace(holder=7, epoch=3, seq=10, control_pending=False),
+        IntentGenerations(),
+    )
     made.inherit(core)
     with pytest.raises(Busy, match="not committed an entry yet"):
         made.permit(core, 3)

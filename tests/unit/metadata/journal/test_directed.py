@@ -115,7 +115,7 @@ class Bench:
                 for seq in a.keys() & b.keys():
                     assert a[seq] == b[seq], f"agreement at seq {seq}"
         for r in self.replicas:
-            assert r.held.chosen == max(self.history[r.held.me], default=0), (
+            assert r.state.chosen == max(self.history[r.state.me], default=0), (
                 "chosen and delivered differ"
             )
 
@@ -133,15 +133,15 @@ def disturbed(mutant, kinds):
     waiting = b.propose(0, operation(1))
     b.replicas[0].proposer.refused = (9, 0)  # so that its next ballot is the higher one
     b.go({0, 1}, (ACCEPT, ACK), rounds=2)
-    assert b.replicas[0].held.members == (0, 1, 3)
+    assert b.replicas[0].state.members == (0, 1, 3)
     held, b.net = b.net, []  # that ballot is on its way
     b.own(1)
     b.go({1, 2})
     b.go({1, 3})
     b.propose(1, operation(2))
     b.go({1, 3}, kinds)
-    assert b.replicas[1].held.chosen >= 2
-    assert b.replicas[3].held.pending or b.replicas[3].held.chosen == 3
+    assert b.replicas[1].state.chosen >= 2
+    assert b.replicas[3].state.pending or b.replicas[3].state.chosen == 3
     b.net += held
     b.go({0, 3})
     b.go({0, 1, 3})
@@ -372,13 +372,13 @@ def test_followers_learn_the_last_entry_when_the_owner_is_idle():
     b.go({0, 1, 2})
     b.propose(0, operation(1))
     b.go({0, 1, 2})
-    assert [r.held.chosen for r in b.replicas] == [2, 1, 1]
+    assert [r.state.chosen for r in b.replicas] == [2, 1, 1]
     due = b.replicas[0].due()
     assert due == pytest.approx(0.2)
     b.now = due
     b.run(0, b.replicas[0].tick(due))
     b.go({0, 1, 2})
-    assert [r.held.chosen for r in b.replicas] == [2, 2, 2]
+    assert [r.state.chosen for r in b.replicas] == [2, 2, 2]
     assert b.replicas[0].due() is None, "an informed, idle journal needs no timer"
 
 
@@ -431,10 +431,10 @@ def test_a_lost_proposer_whose_entry_was_chosen_by_the_next_one_learns_it():
     b.net = []
     b.own(1)
     b.go({1, 2})
-    b.net = [(0, 1, (ANNOUNCE, b.replicas[1].held.chosen, b.replicas[1].held.head))]
+    b.net = [(0, 1, (ANNOUNCE, b.replicas[1].state.chosen, b.replicas[1].state.head))]
     b.go({0, 1, 2})
     assert b.results[doubt] == 2
-    assert not b.replicas[0].owned
+    assert not b.replicas[0].is_leader
 
 
 def test_who_is_no_member_names_the_members_and_tells_them():
@@ -450,10 +450,10 @@ def test_who_is_no_member_names_the_members_and_tells_them():
     assert isinstance(b.results[moved], NotHome)
     assert b.results[moved].details == (1, 2, 3)
     b.go({0, 1, 2, 3})
-    assert b.replicas[3].held.members == (1, 2, 3)
+    assert b.replicas[3].state.members == (1, 2, 3)
     b.own(3)
     b.go({1, 3})
-    assert b.replicas[3].owned
+    assert b.replicas[3].is_leader
     b.agree()
 
 
@@ -477,10 +477,10 @@ def test_a_blank_replica_proposes_nothing_but_fills_itself():
     refused = b.own(3)
     assert isinstance(b.results[refused], NotHome)
     assert b.do(3, "propose", operation(9)) in b.results
-    b.net = [(3, 0, (ANNOUNCE, 31, b.replicas[0].held.head))]
+    b.net = [(3, 0, (ANNOUNCE, 31, b.replicas[0].state.head))]
     b.go({0, 3})
-    assert b.replicas[3].held.chosen == 31
-    assert b.replicas[3].held.head == b.replicas[0].held.head
+    assert b.replicas[3].state.chosen == 31
+    assert b.replicas[3].state.head == b.replicas[0].state.head
     b.agree()
 
 
@@ -493,15 +493,15 @@ def test_who_is_behind_a_trimmed_journal_gets_its_base():
         b.go({0, 1})
     b.net = []
     b.run(0, b.replicas[0].trim(8, 0.0))
-    assert b.replicas[0].held.base[:1] == (8,)
-    b.net = [(2, 0, (ANNOUNCE, 11, b.replicas[0].held.head))]
+    assert b.replicas[0].state.base[:1] == (8,)
+    b.net = [(2, 0, (ANNOUNCE, 11, b.replicas[0].state.head))]
     b.go({0, 2})
     assert b.resets == [(2, 8)]
-    assert b.replicas[2].held.chosen == 11
-    assert b.replicas[2].held.base == b.replicas[0].held.base
-    assert b.replicas[2].held.base.genesis == genesis((0, 1, 2))
+    assert b.replicas[2].state.chosen == 11
+    assert b.replicas[2].state.base == b.replicas[0].state.base
+    assert b.replicas[2].state.base.genesis == genesis((0, 1, 2))
     again = replay(b.records[2])
-    assert (again.chosen, again.head) == (11, b.replicas[0].held.head)
+    assert (again.chosen, again.head) == (11, b.replicas[0].state.head)
     assert again.configs[-1][2] == (0, 1, 2)
 
 
@@ -512,11 +512,11 @@ def test_who_starts_again_while_it_is_cut_off_learns_the_last_entry_all_the_same
     b.propose(0, operation(1))
     b.go({0, 1, 2})
     owner = b.replicas[0]
-    b.net = [(1, 0, (ANNOUNCE, 2, owner.held.head))]
+    b.net = [(1, 0, (ANNOUNCE, 2, owner.state.head))]
     b.go({0, 1, 2})
-    assert b.replicas[1].held.chosen == 2
+    assert b.replicas[1].state.chosen == 2
     b.replicas[1] = b.make(1)  # nobody has a reason to tell it again
-    assert b.replicas[1].held.chosen == 1
+    assert b.replicas[1].state.chosen == 1
     asked, b.net = 0, []
     for step in range(1500):
         b.now = step / 20
@@ -526,7 +526,7 @@ def test_who_starts_again_while_it_is_cut_off_learns_the_last_entry_all_the_same
         if b.now < 30:
             b.net = []
         b.go({0, 1, 2})
-    assert b.replicas[1].held.chosen == 2
+    assert b.replicas[1].state.chosen == 2
     assert asked <= 12
     assert b.replicas[1].due() is None
 
@@ -537,9 +537,9 @@ def test_only_what_is_durable_is_said_to_be_known():
     b.go({0, 1})
     b.propose(0, operation(1))
     b.go({0, 1})
-    head, fill = b.replicas[0].held.head, b.replicas[0].learner
+    head, fill = b.replicas[0].state.head, b.replicas[0].learner
     fill.fill(2, 1)
-    (_, _, entries_) = fill.turn.end()[0]
+    (_, _, entries_) = fill.step.end()[0]
     effects = b.replicas[2].handle(0, entries_, 0.0)
     assert PERSIST in [e[0] for e in effects]
     assert (REPLY, 0, (LEARNED, 2)) in b.replicas[2].handle(0, (ANNOUNCE, 2, head), 0.0)

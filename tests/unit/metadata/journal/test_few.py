@@ -79,7 +79,7 @@ def test_who_is_not_asked_hears_of_everything_under_load():
         b.go(ALL)
         tick(b, b.now + STEP)
         b.go(ALL)
-        lag = max(lag, b.replicas[0].held.chosen - b.replicas[1].held.chosen)
+        lag = max(lag, b.replicas[0].state.chosen - b.replicas[1].state.chosen)
     assert lag <= FEED / STEP + 1
     b.agree()
 
@@ -90,14 +90,14 @@ def test_who_is_not_asked_hears_of_much_at_once():
     for k in range(20):
         b.propose(0, entries.encode(entries.DATA, k, ((1, k + 1, (True,), ()),), bytes(20_000)))
         b.go(ALL)
-        lag = max(lag, b.replicas[0].held.chosen - b.replicas[1].held.chosen)
+        lag = max(lag, b.replicas[0].state.chosen - b.replicas[1].state.chosen)
     assert 1 <= lag <= 4
     b.agree()
 
 
 def test_a_config_goes_to_all():
     b = settled(2)
-    version = b.replicas[0].held.configs[-1][1] + 1
+    version = b.replicas[0].state.configs[-1][1] + 1
     b.propose(0, entries.encode(entries.CONFIG, 1, version, (0, 1, 2)))
     assert asked(b) == [1, 2]
 

@@ -111,7 +111,7 @@ async def test_created_owned_written_read_everywhere():
         await trio.sleep(0.5)
         for i in HOMES:
             other = c.journal(i)
-            assert other.owner == 1
+            assert other.leader == 1
             assert other.members == HOMES
             assert other.entries(1) == [(k + 2, b"entry %d" % k) for k in range(3)]
             assert other.genesis == FIRST
@@ -173,8 +173,8 @@ async def test_a_lost_owner_is_told():
         await second.acquire(5)
         with pytest.raises(NotHome):
             await first.confirm(5)
-        assert not first.owned
-        assert first.owner == 1
+        assert not first.is_leader
+        assert first.leader == 1
         with pytest.raises(NotHome):
             await first.propose(b"x", 5)
         await second.confirm(5)
@@ -245,7 +245,7 @@ async def test_old_entries_come_from_the_log():
         payloads = [bytes([k]) * 50_000 for k in range(20)]
         for payload in payloads:
             await journal.propose(payload, 5)
-        assert len(journal.replica.held.tail) < 10
+        assert len(journal.replica.state.tail) < 10
         assert [p for _, p in journal.entries(1, 1 << 30)] == payloads
 
 
@@ -367,7 +367,7 @@ async def test_a_subscriber_may_act_on_what_it_hears():
         def heard(seq, payload):
             order.append(seq)
             if seq == 4:
-                journal._run(journal.replica.trim(2, 0.0))
+                journal._run_effects(journal.replica.trim(2, 0.0))
 
         journal.subscribe(heard)
         for _ in range(3):

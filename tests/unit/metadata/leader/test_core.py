@@ -62,7 +62,7 @@ class Journal:
     def again(self, start=0):
         core = LeaderCore(start)
         for seq in range(start + 1, len(self.log) + 1):
-            core.absorb(seq, self.log[seq - 1])
+            core.apply_entry(seq, self.log[seq - 1])
         return core
 
 
@@ -315,13 +315,13 @@ def test_config_entries_are_somebody_elses():
 def test_entries_that_are_not_understood_stop_the_home(entry):
     core = Journal(0).core
     with pytest.raises((Corrupt, RemoteProtocolError)):
-        core.absorb(2, entry)
+        core.apply_entry(2, entry)
 
 
 def test_entries_come_in_order():
     core = LeaderCore()
     with pytest.raises(Corrupt, match="follows"):
-        core.absorb(2, GENESIS)
+        core.apply_entry(2, GENESIS)
 
 
 def test_giving_up_keeps_the_batch_in_flight():

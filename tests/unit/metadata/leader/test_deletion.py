@@ -118,7 +118,7 @@ async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):
     async with cluster() as c:
         a = await Client(c, "a").open()
         home = c.nodes[homes(c)[0]].node.homes.find(b"v" * 16)
-        await home.current_term().run(Delete(99, "who died then", force=True))
+        await home.current_term().execute(Delete(99, "who died then", force=True))
         await trio.sleep(3)
         with pytest.raises(Fenced, match="deleted by who died then"):
             await a.watch()

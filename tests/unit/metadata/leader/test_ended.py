@@ -28,7 +28,7 @@ async def test_each_home_finds_out_by_its_own_journal():
         a = await Client(c, "a").open()
         home = c.nodes[homes(c)[0]].node.homes.find(VOLUME)
         assert not any([await ended(c, at) for at in homes(c)])
-        await home.current_term().run(Delete(99, "who died then", force=True))
+        await home.current_term().execute(Delete(99, "who died then", force=True))
         assert not any([await ended(c, at) for at in homes(c)]), "somebody has it open"
         await a.ask("delete", True, "an operator")
         await trio.sleep(1)

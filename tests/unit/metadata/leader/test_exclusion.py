@@ -31,7 +31,7 @@ def test_who_keeps_whom_out(there, asked):
         assert list(j.core.sessions) == [1]
     else:
         assert answer == 2
-    assert j.again().control(0) == j.core.control_state(0)
+    assert j.again().control_state(0) == j.core.control_state(0)
 
 
 def test_a_resent_open_finds_its_exclusive_session():
@@ -171,7 +171,7 @@ async def test_a_new_owner_gives_the_holder_its_time():
 async def test_who_is_about_to_end_is_told_nothing():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
-        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current().core
+        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term().core
         core.submit(Close((a.sid,)))
         assert core.is_being_fenced(a.sid)
         core.retract()

@@ -38,7 +38,7 @@ def home_of(sessions, **params):
     content = [(items.inode_key(ino), b"v" * 500) for ino in sorted(inodes)]
     root, nodes = tree.build(content, SALT)
     core = SimpleNamespace(params=params, root=root)
-    return SimpleNamespace(current=lambda: SimpleNamespace(core=core)), Blobs(nodes)
+    return SimpleNamespace(current_term=lambda: SimpleNamespace(core=core)), Blobs(nodes)
 
 
 @pytest.mark.parametrize("param", [FOREIGN, TIMELINE])

@@ -431,7 +431,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
             nursery.start_soon(commit)
             await slow.waits.wait()
             ending = RevokeLease(epoch) if end is RevokeLease else Close((a.sid,))
-            nursery.start_soon(home.current_term().run, ending)
+            nursery.start_soon(home.current_term().execute, ending)
             await trio.sleep(0.1)
             slow.go.set()
         assert got[0][2] == (True,)
@@ -465,14 +465,14 @@ async def test_a_beat_is_proved_by_what_was_proposed_after_it(flying, monkeypatc
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
         a.seq = (await a.commit(txn(5), epoch=epoch))[1]
-        present = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current()
-        confirms, confirm = [], present.confirm
+        present = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term()
+        confirms, confirm = [], present.confirm_leadership
 
         async def counted():
             confirms.append(trio.current_time())
             await confirm()
 
-        present.confirm = counted
+        present.confirm_leadership = counted
         slow.kinds = {entries.DATA}
         async with trio.open_nursery() as nursery:
             if flying:
@@ -533,7 +533,7 @@ BROKEN = {
     "a new owner knows of silence before it took over": (
         (
             write_lease.LeaseTimers,
-            "silence",
+            "idle_time",
             lambda self, sid, now: now - self._beats.get(sid, 0.0),
         ),
         lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
@@ -542,7 +542,7 @@ BROKEN = {
     "a new owner grants at once": (
         (
             write_lease.LeaseTimers,
-            "silence",
+            "idle_time",
             lambda self, sid, now: now - self._beats.get(sid, 0.0),
         ),
         lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
@@ -569,12 +569,12 @@ BROKEN = {
         "assert limit <= trio.current_time() - start",
     ),
     "a beat is answered while a revocation is under way": (
-        (LeaderCore, "losing", lambda _self, _sid: False),
+        (LeaderCore, "is_being_fenced", lambda _self, _sid: False),
         lambda m: test_no_beat_is_answered_while_a_revocation_is_under_way("watch", True, m),
         "DID NOT RAISE Busy",
     ),
     "a commit is a beat while a revocation is under way": (
-        (LeaderCore, "losing", lambda _self, _sid: False),
+        (LeaderCore, "is_being_fenced", lambda _self, _sid: False),
         lambda m: test_a_commit_in_flight_before_a_revocation_is_answered_after_it(RevokeLease, m),
         "== (epoch + 1, 0, False)",
     ),
@@ -584,12 +584,16 @@ BROKEN = {
         "DID NOT RAISE Busy",
     ),
     "what was in flight proves a beat": (
-        (LeaderCore, "launched", property(lambda self: self.count - self.flying, _launched)),
+        (
+            LeaderCore,
+            "batches_proposed",
+            property(lambda self: self.count - self.in_flight, _launched),
+        ),
         lambda m: test_a_beat_is_proved_by_what_was_proposed_after_it(True, m),
         "assert len(confirms) == flying",
     ),
     "an outcome from memory is a beat": (
-        (LeaderTerm, "confirm", _unconfirmed),
+        (LeaderTerm, "confirm_leadership", _unconfirmed),
         lambda _: test_the_holders_resend_is_no_beat_at_an_owner_cut_off(),
         "DID NOT RAISE any of (NoQuorum",
     ),

@@ -26,7 +26,7 @@ def test_commits_of_rounds_that_are_over_are_refused_for_good():
         1, 1, j.core.seq, txn(put(5)), oldest=gc_epoch_of(4)
     )  # touched: the same request
     assert j.run(again)[1] == (True,)
-    assert j.again().round == 5
+    assert j.again().gc_cycle == 5
 
 
 @pytest.mark.parametrize("stamp", [500, -500])  # by the wall clock, or an age

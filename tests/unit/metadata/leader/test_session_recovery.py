@@ -42,7 +42,7 @@ def test_one_entry_ends_a_session_and_gives_its_heir_what_it_had(holds):
     for core in (j.again(), j.core):  # whoever asks again, anywhere, is told the same
         j.core = core
         assert j.ask(Succeed(2, b"1")) == (5, written, (True,))
-    assert j.again().control(0) == j.core.control_state(0)
+    assert j.again().control_state(0) == j.core.control_state(0)
 
 
 def test_homes_that_know_no_heirs_read_the_same_in_these_entries():
@@ -162,7 +162,7 @@ async def test_the_next_owner_goes_on_where_two_sessions_are_open():
         await a.watch(wait=0)
         await a.hold()
         b = Heir(c, "b")
-        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current().core
+        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term().core
         form = core._form_control
 
         def crash(request, now, formed):

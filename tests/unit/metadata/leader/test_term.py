@@ -17,13 +17,13 @@ from dfs.volume import entries
 class Journal:
     """As much of a journal as a term needs; proposals wait in `launched`."""
 
-    owned, members = True, (1, 2, 3)
+    is_leader, members = True, (1, 2, 3)
 
     def __init__(self):
         self.launched = []
         self.error = None
 
-    def launch(self, payload, timeout, then):
+    def propose_with_callback(self, payload, timeout, then):
         self.launched.append((payload, then))
 
     async def confirm(self, timeout):
@@ -46,14 +46,14 @@ async def term():
 
 async def outcome(made, sid, got):
     try:
-        got[sid] = await made.run(Open(sid, "ro", bytes([sid]) * 16, ""), sid)
+        got[sid] = await made.execute(Open(sid, "ro", bytes([sid]) * 16, ""), sid)
     except (NoQuorum, NotHome, DiskFull) as e:
         got[sid] = e
 
 
 def choose(made, journal):
     payload, then = journal.launched.pop(0)
-    made.absorb(made.core.seq + 1, payload)
+    made.apply_entry(made.core.seq + 1, payload)
     then(made.core.seq)
 
 
@@ -79,12 +79,12 @@ async def test_whoever_waits_when_the_ballot_is_lost_is_told_so_once():
             await trio.testing.wait_all_tasks_blocked()
             journal.error = NotHome("node 2 has it")
             with pytest.raises(OwnershipLost):
-                await made.confirm()
+                await made.confirm_leadership()
             made.end("again")
         assert ended == ["over"]
         assert [type(e) for e in got.values()] == [OwnershipLost] * 2
         with pytest.raises(OwnershipLost):
-            await made.admitted(1, 0.0)
+            await made.wait_may_answer(1, 0.0)
 
 
 @pytest.mark.parametrize("error", [DiskFull("full"), NoQuorum("nobody answers")])
@@ -101,7 +101,7 @@ async def test_what_was_not_proposed_frees_the_way_and_what_is_undecided_blocks_
         await trio.testing.wait_all_tasks_blocked(0.01)
         if isinstance(error, NoQuorum):
             assert not journal.launched
-            made.absorb(2, payload)  # the journal decides it in the end
+            made.apply_entry(2, payload)  # the journal decides it in the end
             await trio.sleep(1)
         choose(made, journal)
     assert got[2] == 2

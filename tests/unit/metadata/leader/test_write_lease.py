@@ -84,7 +84,7 @@ def test_each_change_is_an_entry_of_the_next_epoch():
     assert list(j.core.sessions) == [1]
     bodies = [e.body for e in map(entries.decode, j.log) if e.kind == entries.DELEGATION]
     assert bodies == [(1, 1), (2, 0), (3, 2), (4, 0, 2)]
-    assert j.again().control(0) == j.core.control_state(0)
+    assert j.again().control_state(0) == j.core.control_state(0)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_closing_its_holder_ends_it_in_the_same_entry():
     assert j.state == (1, 1)
     j.ask(Close((1,)))
     assert j.state == (2, 0)
-    assert j.again().control(0) == j.core.control_state(0)
+    assert j.again().control_state(0) == j.core.control_state(0)
 
 
 def test_a_checkpoint_carries_it():

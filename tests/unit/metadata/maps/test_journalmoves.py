@@ -18,7 +18,7 @@ class Home:
         self.meanwhile = meanwhile
         self.asked = []
 
-    def ready(self):
+    def is_leader(self):
         return False
 
     async def take_over(self):

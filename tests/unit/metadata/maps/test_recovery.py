@@ -60,7 +60,7 @@ async def test_what_was_synced_to_the_intent_log_only_is_recovered():
                 await holder.transact(lambda txn, value=value: txn.put(KEY, value))
                 await holder.sync()
             witness = next(m for m in before if m.node.witness.statistics()["taken"] > before[m])
-            held = witness.node.journals.get(VOLUME).replica.held
+            held = witness.node.journals.get(VOLUME).replica.state
             assert value not in b"".join(cluster.entries[VOLUME].values())
             assert held.pending is None or value not in held.pending.payload
             cluster.network.isolate("holder")

@@ -395,9 +395,9 @@ def test_marks_are_written_before_the_loss_is_accepted():
     steps = repair_lost(node.sync, node.pull_first, losses, lost_registers=rename)
     for effect in steps:
         effects.append(type(effect).__name__)
-        if effects[-1] == "Write":
+        if effects[-1] == "WriteLocal":
             node.store.apply(effect.ops)
-    assert effects == ["Write", "Accept"]
+    assert effects == ["WriteLocal", "AcceptLoss"]
     again = PartitionDigests(Rows())
     recall(node.store, again)
     assert sorted(again.damaged) == [(REGISTERS, p) for p in range(0x300, 0x400)]
