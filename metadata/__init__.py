@@ -1,1 +1,1 @@
-"""Metadata node: LSM store, blobs, journals and volume homes."""
+"""The metadata node: local store, blobs, KV entries, journals and volume leaders."""

@@ -1,8 +1,7 @@
-"""How another machine gets a credential: an operator invites it, and it joins.
+"""Issues credentials: an operator invites a machine, and the machine joins with the token.
 
-An invitation is kept in memory, by the metadata node that gave it, and nowhere else.  So it works
-once, whatever fails, and nothing is to be agreed about; a node that starts again has forgotten it,
-and another is a command away.
+An invitation exists only in the memory of the node that issued it. It therefore works at most once
+and needs no agreement. A restart discards it, and the operator simply creates another.
 """
 
 import logging
@@ -26,16 +25,15 @@ LONGEST = 7 * 24 * 3600.0  # seconds
 
 
 class Admission:
-    """See the module's docstring; `handlers` has the requests."""
+    """The handlers of `auth.*`, and the open invitations of this node."""
 
     def __init__(self, env: Env, get_map: Callable[[], ClusterMap]) -> None:
-        """Nobody is invited."""
         self._env = env
         self._get_map = get_map
         self._invited: dict[bytes, tuple[bytes, float]] = {}  # token -> node id, until when
 
     def _read(self) -> bytes:
-        """The authority's file; b"" if the cluster has none."""
+        """The file of the certificate authority, or b"" if the cluster has none."""
         disk = self._env.disk
         if not disk.exists(FILE):
             return b""
@@ -55,7 +53,7 @@ class Admission:
         return authority
 
     def invite(self, node_id: bytes, seconds: float) -> bytes:
-        """A token with which somebody joins as that node; raises `ConfigError`."""
+        """Return a token with which a machine can join as that node; raises `ConfigError`."""
         self._read_or_refuse()
         self._node(node_id)
         now = self._env.clock.monotonic()
@@ -73,9 +71,9 @@ class Admission:
         return node
 
     async def join(self, token: bytes, public_key: bytes) -> tuple[bytes, bytes]:
-        """Certificates for who was invited, and the authority if he is to have it.
+        """Redeem a token, or raise `Forbidden`.
 
-        Raises `Forbidden`.
+        Returns the certificates, and the certificate authority if the node is a metadata node.
         """
         node_id, end = self._invited.pop(token, (b"", 0.0))
         if end <= self._env.clock.monotonic():

@@ -1,16 +1,12 @@
-"""Blobs of a metadata node: immutable bytes named by their BLAKE3, kept in the store.
+"""The blobs of a metadata node: immutable bytes in the store, addressed by their BLAKE3 hash.
 
-Every hash is verified on the way in and on the way out.  A blob whose stored bytes do not match is
-reported, removed, and answered as absent: the reader takes another replica and may put it again.
-Puts of blobs that are held cost a look-up; they are acknowledged only when the held copy is
-durable, like any other put.
+Every read and write verifies the hash. A corrupt copy is reported, removed and treated as absent,
+so the reader tries another replica. A put of an existing blob costs a lookup, and is also
+acknowledged only when the stored copy is durable.
 
-A blob and its share of the digests (`dfs.metadata.digests`) change in one batch.  The digests ask for
-one writer at a time, so a lock is held until a batch is in the store's log, not until it is on the
-disk.
-
-The collector deletes blobs that no tree names, unless somebody has put them since it decided
-(`dfs.daemon.arrivals`): it is asked in turn with the writes.
+A blob and its digests (`digests.py`) change in one batch. The digests allow one writer at a time,
+so a lock is held until the batch is in the store's log, but not until the sync. Deletions by the
+garbage collector take the same lock, and spare blobs that were put since it made its decision.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -34,25 +30,19 @@ LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
 
 
 class BlobService:
-    """Serves `blob.*` from a store; also the node's own way to its blobs."""
+    """The handlers of `blob.*`, and the node's local access to its blobs."""
 
     def __init__(
         self,
         store: Store,
         digests: PartitionDigests | None = None,
         *,
-        admit: Callable[[int], None] = lambda size: None,
         run: int = 0,
         known_round: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Keep blobs in `store` under `PREFIX`, and `digests` of them.
-
-        `admit(bytes)` raises `DiskFull` when no new blobs of that size are taken from others.
-        `run`: a random number of this run of the node; `known_round`: of the collector.
-        """
+        """`run` is a random ID of this start of the node; `known_round` returns the GC cycle."""
         self._arrivals = ArrivalLog(run, known_round, self._stored)
         self._store = store
-        self._admit = admit
         self._digests = digests
         self._writing = trio.Lock()
         self._bad: dict[bytes, None] = {}  # answered as absent until removed or put again
@@ -96,17 +86,15 @@ class BlobService:
         await self._store_all(list(zip(hashes, blobs, strict=True)))
         return hashes
 
-    async def _store_all(self, blobs: Sequence[tuple[bytes, bytes]], *, ours: bool = True) -> None:
+    async def _store_all(self, blobs: Sequence[tuple[bytes, bytes]]) -> None:
         missing: list[tuple[bytes, bytes | None]] = []
         size = 0
         for blob_hash, data in blobs:
-            self._arrivals.note(blob_hash)  # first: what is on its way must not be deleted
+            self._arrivals.note(blob_hash)  # first, so that the GC spares it from now on
             self.puts += 1
             if self.get(blob_hash) is not None:
                 self.held += 1
                 continue
-            if not ours:
-                self._admit(size + len(data))
             missing.append((blob_hash, data))
             size += len(data)
             if size >= BATCH:
@@ -115,7 +103,7 @@ class BlobService:
                 await trio.lowlevel.checkpoint()
         if missing:
             await self._write(missing)
-        await self._store.sync()  # the held ones may be on their way only
+        await self._store.sync()  # existing copies may not be durable yet
 
     async def merge(self, rows: Sequence[tuple[bytes, bytes]]) -> int:
         """Store rows (`PREFIX` + hash, blob) from a peer durably; returns how many were new.
@@ -166,15 +154,15 @@ class BlobService:
             raise
 
     async def change_digests(self, make: Callable[[], list[Op]]) -> None:
-        """Make and store operations on the digests of blobs, in turn with their writes; durable."""
+        """Durably apply the digest operations that `make` returns, under the write lock."""
         async with self._writing:
             await self._batch(make())
         await self._store.sync()
 
     async def discard(self, hashes: Sequence[bytes], allowed: Callable[[], bool]) -> int:
-        """Remove blobs of partitions that are others' now; returns how many.
+        """Remove blobs of partitions that have moved away, and return their number.
 
-        `allowed` is asked in turn with the writes: blobs that somebody puts later stay.
+        `allowed` is checked under the write lock, so blobs that are put later remain.
         """
         async with self._writing:
             if not allowed():
@@ -189,7 +177,7 @@ class BlobService:
         return [row[1:] for row, _ in self._store.scan(PREFIX, start, limit, skip_lost=True)]
 
     async def collect(self, hashes: Sequence[bytes], before: int) -> list[bytes]:
-        """Remove garbage, durably; returns what was put since round `before` and stays."""
+        """Durably remove garbage; return the blobs that remain, as they were put since `before`."""
         async with self._writing:
             young = [h for h in hashes if not self._arrivals.old(h, before)]
             kept = frozenset(young)
@@ -235,7 +223,7 @@ class BlobService:
             blobs.append((blob_hash, blob))
         if at != len(data):
             raise InvalidArgument(f"{len(data) - at} bytes of data belong to no blob")
-        await self._store_all(blobs, ours=False)
+        await self._store_all(blobs)
         return (len(blobs),), b""
 
     def _get(

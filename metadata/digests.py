@@ -1,25 +1,22 @@
-"""Digests of what a node holds: what lets two replicas find out in one message that they are equal.
+"""Digests of a node's rows, with which two replicas can detect equality in one message.
 
-The rows of a table and partition are spread over 256 buckets by a byte of a keyed BLAKE3 of the row
-key (keyed, because the plain hash also chooses the partition and would fill 16 buckets only).  A
+The rows of a table and partition are spread over 256 buckets by one byte of a keyed BLAKE3 of the
+row key. The plain hash would fill only 16 buckets, because it also selects the partition. A
 bucket's digest is
 
     sum mod 2^256 over its rows of BLAKE3(row key | BLAKE3(value))
 
-a multiset hash that is updated by a subtraction and an addition (AdHash: Bellare and Micciancio,
-"A New Paradigm for Collision-Free Hashing", EUROCRYPT 1997).  A sum, not an exclusive or: whoever
-chooses values could cancel the latter by linear algebra, and a row counted twice would vanish.
-A partition's digest is the sum of its buckets; it is kept in memory.
+This multiset hash is updated by a subtraction and an addition (AdHash: Bellare and Micciancio, "A
+New Paradigm for Collision-Free Hashing", EUROCRYPT 1997). With XOR instead of a sum, chosen values
+could cancel by linear algebra, and a row counted twice would vanish. A partition's digest is the
+sum of its buckets, and is kept in memory.
 
-In the store a bucket is the row `m` table:u8 partition:u16 bucket:u8 -> 32 bytes, big-endian; no
-row is zero.  The row changes in the same batch as the rows it describes, so there is nothing to
-rebuild after a crash.
+A bucket is stored as the row `m` table:u8 partition:u16 bucket:u8 -> 32 bytes, big-endian. A
+missing row means zero. It changes in the same batch as its rows, so a crash needs no rebuild.
 
-Contract.  `PartitionDigests.ops` computes new sums from the newest ones it knows, and counts on its result
-being applied next.  So for each table, between `ops` and the moment the store's reads see the batch
-no other `ops` of that table may run: one writer, or a lock around both.  When the store refuses the
-batch, or the caller does not know whether it took it, `reload` the operations: they are then
-whatever the store says.
+`PartitionDigests.ops` assumes that its result is applied next. No other `ops` for the same table
+may run until reads see that batch, so use one writer or a lock. If the batch fails or its outcome
+is unknown, call `reload` with its operations.
 """
 
 from collections.abc import Generator, Iterable, Sequence
@@ -49,17 +46,15 @@ _BITMAP = PARTITIONS * BUCKETS // 8  # bytes
 
 
 class OrderedRows(Protocol):
-    """An ordered map that is read synchronously: a store, a snapshot of it, or a test's dict."""
+    """An ordered map with synchronous reads: a store, a snapshot of it, or a test's dict."""
 
     def get(self, key: bytes) -> bytes | None:
         """The value, None if absent; raises `Corrupt` when damage hides it."""
-        ...
 
     def scan(
         self, prefix: bytes, after: bytes = b"", limit: int = 1000
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` items with the prefix and keys greater than `after`, ascending."""
-        ...
 
 
 def bucket_of(row: bytes) -> int:
@@ -117,7 +112,7 @@ def rows_of(
 
 
 class PartitionDigests:
-    """The digests of a node's tables; see the module's docstring for the contract."""
+    """The digests of a node's tables. The module docstring has the rules for writers."""
 
     def __init__(self, view: OrderedRows, *, cache_bytes: int = 16 << 20) -> None:
         """Read sums from `view` when needed and keep up to `cache_bytes` of them; call `load`."""

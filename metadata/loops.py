@@ -1,7 +1,6 @@
-"""The background loops of a metadata node that are no `Worker`, as `dfs node workers` lists them.
+"""Status reports, for `dfs node workers`, of the background loops that are not a `Worker`.
 
-They run when something is to be done and cannot be paused: a store that did not flush, or a log
-that was not tidied, would only fill the disk.
+These loops run on demand and cannot be paused, because that would only fill the disk.
 """
 
 from typing import Any
@@ -17,7 +16,7 @@ from dfs.metadata.store.engine import Store
 def loops(
     clock: Clock, store: Store, journals: JournalHost, homes: VolumeDispatcher
 ) -> tuple[ListedWorker, ...]:
-    """What the parts of the node say about their loops."""
+    """The loops of the store, the journal log and the checkpoints."""
 
     def flush() -> dict[str, Any]:
         s = store.statistics()

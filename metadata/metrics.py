@@ -1,6 +1,6 @@
-"""The numbers of a metadata node for Prometheus; see `dfs.daemon.metrics`.
+"""The Prometheus metrics of a metadata node.
 
-Each part is measured by its `.statistics()`; a part that a node does not have (yet) has no rows.
+The values come from each part's `statistics()`. A part that is not running has no metrics.
 """
 
 from collections.abc import Mapping

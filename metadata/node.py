@@ -1,13 +1,11 @@
-"""A metadata node: store, blobs, journals and volume homes behind one RPC address.
+"""A metadata node: composes the store, blobs, journals and volume leaders behind one RPC address.
 
-The node is composed here and nowhere else.  Start order is what recovery needs: the store first
-(session counters, blobs), then the journals (their log is replayed), then the homes, which only
-act once somebody asks for a volume, and the witness; the address is served last, so that nobody
-meets a half-started node.  Everything runs in one nursery: an error in any part ends the node,
-because a node that lost a part must not go on answering for it.
+Recovery dictates the start order: the store, the journals, the volume dispatcher, the witness.
+Apart from `EARLY`, no request is served before all of them run. All parts share one nursery, so an
+error in any part stops the node instead of leaving it half working.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -29,6 +27,7 @@ from dfs.metadata.collector import Collect, Collector, in_process
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.kv.replica import Request
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.leader.checkpoint import process_builder
 from dfs.metadata.leader.routing import TreeBuilder, VolumeDispatcher
@@ -53,7 +52,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 
-# Answered before a majority knows of the node: the others may be yet to come, with an invitation.
+# Served before a majority has recorded this start, because the other nodes may still have to join.
 EARLY = (
     "ping", "map.get", "node.status", "node.boot", "node.lineage",
     "auth.authority", "auth.invite", "auth.join",
@@ -63,11 +62,10 @@ MOST_RESERVE = 5 * (32 << 20)  # one table of each input of a merge, and of its 
 
 
 class MetadataNode:
-    """One metadata node of a cluster.
+    """One metadata node, with the number `number` in the cluster map.
 
-    `number` is the node's number in the map, `get_map` returns the newest map known here; with a
-    `MapKeeper` the node takes part in changing it, with a plain function the map never changes.
-    `folder` overrides how checkpoints are computed (the simulator folds inline).
+    Daemons pass a `MapKeeper` as `get_map`, and the node takes part in map changes. Simulations of
+    a fixed cluster pass a plain function; the node then runs no gossip, boot check or repair.
     """
 
     boot_class: type[BootGuard] = BootGuard
@@ -86,22 +84,20 @@ class MetadataNode:
         reserve: int = 0,
         ring: int = RING_SIZE,
     ) -> None:
-        """Keep what the node is made of; nothing is opened before `run`.
+        """Nothing is opened before `run`.
 
-        `collect` overrides how a round of the collector is run.
-
-        `reserve` is how many bytes at most are set aside for work on a full disk, `ring` how many
-        an intent log has that is made.
+        `folder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
+        bytes set aside for work on a full disk. `ring` is the size of a new intent log.
         """
         self._ring = ring
         self._reserve = reserve
         self._env = env
         self._number = number
         self._get_map = get_map
-        self._folder = folder
+        self._builder = folder
         self._collect = collect
         self._started = 0.0
-        self._room = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)
+        self._disk_watch = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)
         self.health = Health(env.clock)
         self.store: Store
         self.journals: JournalHost
@@ -131,13 +127,13 @@ class MetadataNode:
         env = self._env
         self._started = env.clock.monotonic()
         self.store = store = await Store.open(env, options=self._options())
-        self.rounds = rounds = GcCycleKeeper(env.disk, self._room.level)
+        self.rounds = rounds = GcCycleKeeper(env.disk, self._disk_watch.level)
         await rounds.load()
+        # A full disk still accepts blobs: they are checkpoints, which let journals be trimmed.
         self.sync = sync = Synchroniser(
-            env, self._number, self._get_map, store, known_round=lambda: rounds.now
-        )
-        # Blobs pass: they are checkpoints, which let journals be trimmed.
-        sync.admit_move = self._room.check_move
+            env, self._number, self._get_map, store, write=self._write_kv_rows, alive=self.is_up,
+            admit_move=self._disk_watch.check_move, known_round=lambda: rounds.now,
+        )  # fmt: skip
         sync.load()
         self.blobs = blobs = sync.blobs
         self._inflight = inflight = WriteBudget()
@@ -146,14 +142,12 @@ class MetadataNode:
             digests=sync.digests, hints=sync.keeper, is_up=self.is_up,
             admit=self._admit, waiting=sync.pull_first.waiting, inflight=inflight,
         )  # fmt: skip
-        sync.alive = self.is_up
-        sync.writer = kv.replica
         self.journals = journals = self.journals_class(env, self._number, self._get_map)
         client = BlobClient(env.rpc, self._get_map, env.clock, inflight=inflight)
-        folder = self._folder or process_builder(env.processes, self._get_map, client)
+        builder = self._builder or process_builder(env.processes, self._get_map, client)
         self.homes = homes = VolumeDispatcher(
             env, self._number, self._get_map, journals, client, store,
-            folder=folder, is_up=self.is_up,
+            builder=builder, is_up=self.is_up,
         )  # fmt: skip
         self.witness = witness = Witness(
             env, self._number, self._get_map, journals, homes, self._ring
@@ -187,7 +181,7 @@ class MetadataNode:
             nursery.start_soon(store.run)
             nursery.start_soon(scrub.run)
             if isinstance(keeper, MapKeeper):
-                await self._live(keeper, nursery, address, handlers, task_status)
+                await self._serve_as_member(keeper, nursery, address, handlers, task_status)
             else:
                 await nursery.start(journals.run)
                 await nursery.start(homes.run)
@@ -196,7 +190,7 @@ class MetadataNode:
                 self.health.starting = ""
                 await env.rpc.serve(address, handlers, started=task_status.started)
 
-    async def _live(
+    async def _serve_as_member(
         self,
         keeper: MapKeeper,
         nursery: trio.Nursery,
@@ -204,17 +198,17 @@ class MetadataNode:
         handlers: dict[str, Handler],
         task_status: trio.TaskStatus[str],
     ) -> None:
-        """Serve as a member of a cluster that changes.
+        """Serve as a member of a cluster whose map can change.
 
-        Until a majority of the metadata nodes knows of this start the node answers for itself only
-        and takes no part in anything; see `dfs.metadata.maps.boot`.
+        Until a majority has recorded this start (`maps/boot.py`), only `EARLY` methods are served.
         """
         env, number, store = self._env, self._number, self.store
         self.boot = boot = self.boot_class(env, number, keeper().node(number), keeper, store)
         sync = self.sync
         self.life = life = self.life_class(
-            env, number, keeper, store, self.journals, self.homes, sync.push
-        )
+            env, number, keeper, store, self.journals, self.homes, sync.push,
+            self.is_up, self._chunkserver_is_gone,
+        )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
         discard = Discard(env, sync)
         self.workers += (*life_loops(env.clock, life), *synchronising, discard)
@@ -234,8 +228,6 @@ class MetadataNode:
             env, number, keeper, boot=boot.boot, load=self._load,
             returned=returned, usurped=boot.on_superseded,
         )  # fmt: skip
-        life.driver.is_gone = presence.lacks_chunkserver
-        life.rebalance.is_up = presence.is_up
         self.redundancy = redundancy = self.redundancy_class(
             env, number, keeper, life.maps, presence.gossip.members
         )
@@ -268,8 +260,11 @@ class MetadataNode:
         self.health.starting = ""
         await boot.run()
 
+    async def _write_kv_rows(self, requests: Sequence[Request]) -> list[Any]:
+        return await self.kv.replica.write(requests)
+
     def _lost_registers(self) -> Steps[None]:
-        """Mint under another name from now on; what follows is in the same queue, behind it."""
+        """Switch to a new KV actor. Later writes queue behind this change."""
         self.kv.registers.actors.renew()
         yield WriteLocal(())
 
@@ -287,19 +282,22 @@ class MetadataNode:
         return LsmOptions(own=OWN, reserve_bytes=reserve)
 
     def _admit(self, size: int) -> None:
-        """Raise `DiskFull` or `Busy` when a client's value of that size is not taken now."""
-        self._room.check_write(size)
+        """Raise `DiskFull` or `Busy` if a client's value of that size cannot be accepted now."""
+        self._disk_watch.check_write(size)
         self._inflight.check(size)
 
     def is_up(self, node: int) -> bool:
         """Whether metadata node `node` answers, as far as gossip knows."""
         return self.presence is None or self.presence.is_up(node)
 
+    def _chunkserver_is_gone(self, node: int) -> bool:
+        return self.presence is not None and self.presence.lacks_chunkserver(node)
+
     def _load(self) -> float:
         return float(self.kv.statistics().get("under_way", 0))
 
     def measure(self, page: MetricsPage) -> None:
-        """Write the numbers of now into a page of metrics."""
+        """Write the current metrics to `page`."""
         measure(
             page,
             self._get_map(),
@@ -313,13 +311,13 @@ class MetadataNode:
             waits=len(self._redundancy().get("waits", ())),
         )
         page.workers(self.workers)
-        measure_disk_level(page, self._room.level().label)
+        measure_disk_level(page, self._disk_watch.level().label)
 
     def _redundancy(self) -> dict[str, Any]:
         return self.redundancy.report() if self.redundancy is not None else {}
 
     def _watch_health(self) -> None:
-        """Name every state in which this node cannot do its work, or must not be trusted."""
+        """Register the conditions under which this node is unhealthy."""
         store, journals, keeper, health = self.store, self.journals, self._get_map, self.health
 
         def quarantined() -> str:
@@ -329,7 +327,7 @@ class MetadataNode:
         health.add(lambda: store.failed and f"the store accepts no writes: {store.failed}")
         health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "")
         health.add(quarantined)
-        watch_disk(health, self._env.disk, self._room)
+        watch_disk(health, self._env.disk, self._disk_watch)
         health.add(lambda: failing_workers(self.workers))
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
@@ -346,7 +344,6 @@ class MetadataNode:
         return (self._get_map().encode(),), b""
 
     def _journals_full(self) -> bool:
-        """Whether the disk has no room for another entry of a journal."""
         try:
             self.journals.check()
         except DfsError as e:
@@ -381,13 +378,13 @@ class MetadataNode:
             "unhealthy": str(self.health),
             "workers": lines(self.workers),
             "metrics": self.metrics_address,
-            "disk_level": self._room.level().label,
+            "disk_level": self._disk_watch.level().label,
             "forks": tuple(map(tuple, self.journals.forks.open())),
             "journals_full": self._journals_full(),
             "gives_back": self.collector.can_free_space,
             "searched": self.collector.searched,
             "reclaimable": self.collector.reclaimable,
-            "disk_room": self._room.room(),
+            "disk_room": self._disk_watch.room(),
             "disk_path": self._env.disk.path(),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),

@@ -1,7 +1,7 @@
-"""A metadata node's part in the gossip: it is seen, sees who is alive, and hears of newer maps.
+"""A metadata node's part in gossip, which reports liveness and spreads newer maps.
 
-Liveness orders whom a coordinator asks, sends hints on their way and wakes anti-entropy; it never
-changes where anything belongs.  A later life of this very node, seen anywhere, ends this one.
+Liveness orders a coordinator's requests, triggers hint delivery and wakes anti-entropy. It never
+changes placement. If gossip shows a later start of this same node, this process stops.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 
 class MetadataPresence(membership.DaemonMembership):
-    """The gossip, connected with the map keeper and with those who want to know of returns."""
+    """Connects gossip to the map keeper, and to the workers that wait for nodes to return."""
 
     def __init__(
         self,
@@ -41,6 +41,6 @@ class MetadataPresence(membership.DaemonMembership):
         return self.gossip.status(node, CHUNK) == "dead"
 
     def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
-        """Also a restart that nobody missed is told: as "alive" to "alive"."""
+        """Handle a change of status. An unnoticed restart arrives as "alive" to "alive"."""
         if member.role == METADATA and member.number != self._number and new == "alive":
             self._returned(member.number)

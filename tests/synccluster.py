@@ -44,8 +44,15 @@ class Node:
         self.endpoint = cluster.network.endpoint(f"n{number}")
         self.env = Env(Clock(), self.disk, self.endpoint, SimProcesses(random), random)
         self.store = await Store.open(self.env, options=cluster.options)
+        self.admit_move = lambda size: None  # tests of a full disk replace it
         self.sync = Synchroniser(
-            self.env, number, lambda: cluster.map, self.store, alive=lambda n: n not in cluster.down
+            self.env,
+            number,
+            lambda: cluster.map,
+            self.store,
+            write=lambda requests: self.writer.write(requests),
+            alive=lambda n: n not in cluster.down,
+            admit_move=lambda size: self.admit_move(size),
         )
         self.sync.load()
         self.registers = registers = KvReplica(
@@ -56,7 +63,7 @@ class Node:
             hints=self.sync.keeper,
             waiting=self.sync.pull_first.waiting,
         )
-        self.sync.writer = self.writer = KvWriter(registers, self.store, self.env.clock)
+        self.writer = KvWriter(registers, self.store, self.env.clock)
         self.scope = trio.CancelScope()
 
         def renamed():

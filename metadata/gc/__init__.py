@@ -1,1 +1,1 @@
-"""The collector: gives back the space of what nothing names any more; see README.md here."""
+"""The garbage collector, which deletes unreferenced chunks and tree nodes; see README.md."""

@@ -1,4 +1,4 @@
-"""Accounts of users at chunkservers: what the collector knows to be named is taken off them.
+"""Removes referenced chunks from the users' accounts on the chunkservers.
 
 See "Accounts of users" in `chunkserver/README.md`.
 """
@@ -17,10 +17,10 @@ Ask = Callable[[int, tuple[Any, ...]], Awaitable[tuple[int, tuple[tuple[bytes, b
 async def settle(
     counts: RefCounts, servers: Iterable[int], ask: Ask, *, believe: bool
 ) -> dict[int, DfsError]:
-    """Look at all accounts; errors by server.  `ask` sends `chunk.accounts` to one.
+    """Settle the accounts on all servers through `ask` (`chunk.accounts`); return the errors.
 
-    `believe`: not all trees could be read, so whatever is on an account may be named.  What is not,
-    and has to go soon, is due from now on.
+    With `believe`, some trees were unreadable, so every chunk counts as referenced. An unreferenced
+    chunk that a server marks as urgent loses its grace period.
     """
     failed: dict[int, DfsError] = {}
     for number in servers:

@@ -1,8 +1,8 @@
-"""Counting: which nodes and chunks the roots reach, by reading only what is new or gone.
+"""Reference counting of tree nodes and chunks, which reads only what has changed.
 
-The count of a node is how many living nodes and roots name it.  Naming a root counts it once more;
-whatever comes to life by that names its children in turn.  Giving a root up is the reverse.  So a
-tree that shares most of its nodes with another costs their difference, and a clone one row.
+A node's count is the number of live nodes and roots that reference it. Adding a root increments its
+count, and every node that becomes live increments its children. Removing a root does the reverse. A
+tree thus costs only its difference from the counted trees, and a clone costs one row.
 """
 
 from collections import Counter
@@ -19,11 +19,11 @@ Fetch = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
 
 
 class Unreadable(DfsError):
-    """A tree has a node that cannot be read, so nobody knows what it names."""
+    """A tree node cannot be read, so the tree's references are unknown."""
 
 
 class RootCounter:
-    """Keeps `counts` true to a changing set of roots."""
+    """Keeps `counts` consistent with a changing set of roots."""
 
     def __init__(self, counts: RefCounts, fetch: Fetch) -> None:
         """`fetch` gets encoded nodes; it raises `NotFound` or `NoQuorum` if it cannot."""
@@ -33,20 +33,20 @@ class RootCounter:
         self.read_bytes = 0
 
     async def add_root(self, root: bytes, family: bytes) -> None:
-        """Count a root and what it brings to life; raises `Unreadable`, and nothing has changed."""
+        """Count a root and the nodes that become live. `Unreadable` leaves the counts unchanged."""
         with self._counts.attempt():
             todo = self._counts.ref_nodes({root: 1})
             while todo:
-                children, found = await self._look(root, todo)
+                children, found = await self._read_children(root, todo)
                 self._counts.ref_chunks(found, family)
                 todo += self._counts.ref_nodes(children)
             self._counts.put_root(root, family)
 
     async def remove_root(self, root: bytes, family: bytes) -> None:
-        """Give a root up, and note as garbage what nothing names any more; raises as `name`.
+        """Remove a root, and record what becomes unreferenced as garbage; raises like `add_root`.
 
-        Also where a node is only not found for now: another collector may have deleted it, so that
-        the last copy is at a server that is down, and who waits for that gives no space back.
+        A node that is only unavailable also counts as unreadable. Another collector may have
+        deleted all copies but one on a server that is down, and waiting for it would free nothing.
         """
         with self._counts.attempt():
             todo = self._counts.unref_nodes({root: 1})
@@ -55,7 +55,7 @@ class RootCounter:
                     Garbage(NODE, name, AT_REPLICAS, family, 0, 0) for name in todo[-AT_ONCE:]
                 )
                 try:
-                    children, gone = await self._look(root, todo)
+                    children, gone = await self._read_children(root, todo)
                 except NoQuorum as e:
                     raise _unreadable(root, e) from e
                 dead = self._counts.unref_chunks(gone)
@@ -65,8 +65,10 @@ class RootCounter:
                 todo += self._counts.unref_nodes(children)
             self._counts.drop_root(root)
 
-    async def _look(self, root: bytes, todo: list[bytes]) -> tuple[Counter[bytes], list[Reference]]:
-        """Take some nodes off the end of `todo`; what they name: nodes, chunks."""
+    async def _read_children(
+        self, root: bytes, todo: list[bytes]
+    ) -> tuple[Counter[bytes], list[Reference]]:
+        """Pop some nodes from `todo`, and return the nodes and chunks that they reference."""
         names = todo[-AT_ONCE:]
         del todo[-AT_ONCE:]
         children: Counter[bytes] = Counter()
@@ -91,7 +93,7 @@ def _unreadable(root: bytes, why: DfsError) -> Unreadable:
 
 
 def references(leaf: TreeNode) -> Iterator[Reference]:
-    """Chunks that the extents in a leaf name, each as often as it is named."""
+    """Yield one reference for each extent of a leaf that points to a chunk."""
     for key, value in zip(leaf.keys, leaf.values, strict=True):
         if key[8] == EXTENT:
             extent = decode_extent(value)

@@ -1,7 +1,7 @@
-"""One round of the collector; README.md here has the protocol and why it is safe.
+"""One GC cycle; README.md has the protocol and explains why it is safe.
 
-It runs in a process of its own, as a client of the cluster: volumes answer it as they do anybody,
-and chunkservers and metadata nodes judge each deletion themselves.
+The cycle runs in its own process, as an ordinary client of the cluster. Chunkservers and metadata
+nodes check each deletion themselves.
 """
 
 import logging
@@ -37,15 +37,15 @@ from dfs.volume.retention import least_useful, policy_of, surplus
 
 log = logging.getLogger(__name__)
 
-TOLD = 5.0  # seconds that a daemon is given to know a round
-FOLD = 600.0  # seconds that a volume is given to fold up to its MARK
-ANSWER = 30.0  # seconds that its homes are given to say anything
+ANNOUNCE_TIMEOUT = 5.0  # seconds for a daemon to acknowledge a new cycle
+CHECKPOINT_TIMEOUT = 600.0  # seconds for a volume's checkpoint up to its MARK
+ANSWER = 30.0  # seconds for any reply from its replicas
 VOLUMES = 16  # marked at once
 PAGE = 1000  # names in one request
 REQUEST = 30.0  # seconds for one
-DAY = 24 * 3600 * 10**9  # ns that what no tree ever named is spared, unless room is needed
-SPREAD = 60.0  # seconds that a round may take to delete slowly
-SHARE = 2  # one in so many states of history goes in each round while room is needed
+DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
+SPREAD = 60.0  # seconds that rate-limited deletion may take in one cycle
+SHARE = 2  # while space is low, each cycle expires 1/SHARE of the history
 
 USERS = "volumes that users may write"  # a note
 
@@ -54,25 +54,25 @@ _METHODS = {table.CHUNK: "chunk", table.NODE: "blob"}
 
 
 class GcServer(NamedTuple):
-    """A daemon in one of its roles, as `counts` numbers them."""
+    """A metadata node or chunkserver, as `RefCounts` identifies it."""
 
     kind: int
     number: int
 
 
 class GcRoots(NamedTuple):
-    """Trees that are kept."""
+    """The trees that are retained."""
 
     named: dict[bytes, bytes]  # root -> family of its volume: its salt
     heads: dict[bytes, tuple[bytes, bytes]]  # volume -> newest root, and the one before
 
 
 class GcCycle:
-    """Runs one round over `counts`; make a new one for the next."""
+    """Runs one GC cycle on `counts`. Each cycle needs a new instance."""
 
-    KNOWN = 1  # a server deletes if it was told of the round so many before this one
-    JUDGED = 2  # what came to a server is judged up to the round so many before this one
-    SPARED = 1  # rounds before this one in which nothing that was put or touched is deleted
+    KNOWN = 1  # a server may delete only if it knew the cycle this many before the current one
+    JUDGED = 2  # new objects are checked up to the cycle this many before the current one
+    SPARED = 1  # objects that were put or touched in this many previous cycles are spared
 
     def __init__(
         self,
@@ -84,11 +84,11 @@ class GcCycle:
         rate: float = 0.0,
         retention_time: int | None = None,
     ) -> None:
-        """`urgent`: somebody wants room now; all garbage goes, but no history.
+        """Set the options of the cycle.
 
-        `dry`: garbage is found and counted, and stays.  `rate`: deletions in a second at most, if
-        no room is needed; what is left after a minute is the next round's.  `retention_time`: the
-        time in ns by which things expire (`retentionclock.py`); by default the wall clock's.
+        `urgent` deletes all garbage at once, but no history. `dry` only counts garbage. `rate`
+        limits the deletions per second unless space is low; what remains after a minute waits for
+        the next cycle. `retention_time` is the time in ns for expiry, by default the wall clock.
         """
         self._cluster = cluster
         self._counts = counts
@@ -96,30 +96,32 @@ class GcCycle:
         self._retention_time = retention_time
         self._urgent = urgent
         self.report = GcReport(rate=rate)
-        self._blocked: set[bytes] = set()  # families of volumes of which not all is known
+        self._blocked: set[bytes] = set()  # volume families whose references are incomplete
         self._dry = dry
         self._asked: set[bytes] = set()  # volumes that were to be marked
-        self._waits = False  # nothing at all is deleted in this round
+        self._waits = False  # this cycle deletes nothing
 
     async def run(self) -> GcReport:
-        """Raises `DfsError` if the round cannot begin, or its number may be somebody else's."""
+        """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
         report, clock = self.report, self._clock
         report.began, started = clock.time_ns(), clock.monotonic()
-        own = await force_checkpoint(self._cluster, SYSTEM_VOLUME, NEXT, deadline=FOLD)
+        own = await force_checkpoint(
+            self._cluster, SYSTEM_VOLUME, NEXT, deadline=CHECKPOINT_TIMEOUT
+        )
         report.round = number = own.gc_cycle
         if self._counts.note("round") != number - 1:
-            self._counts.forget_cursors()  # what others judged meanwhile is not known here
+            self._counts.forget_cursors()  # another collector ran in between
             self._hold(
                 "this is the first GC cycle on this node: it counts references and deletes nothing"
                 " yet"
             )
-        if number == 1:  # whoever put something before it is not told that it may be gone
+        if number == 1:  # clients that wrote before the first cycle cannot detect deletions
             self._hold(
                 "this is the cluster's first GC cycle: it counts references and deletes nothing yet"
             )
-        ready = await self._tell(number)
+        ready = await self._announce(number)
         async with open_session(
-            self._cluster, SYSTEM_VOLUME, name="the collector", deadline=TOLD
+            self._cluster, SYSTEM_VOLUME, name="the collector", deadline=ANNOUNCE_TIMEOUT
         ) as session:
             registry = Registry(self._cluster, session)
             volumes = await registry.list()
@@ -127,19 +129,21 @@ class GcCycle:
             marks = await self._mark_all(volumes, number)
             await self._purge(volumes, marks)
             await self._keep_history(session, volumes, marks)
-            # Whoever asked for a tree before its volume was marked lists it by now, or has to ask
-            # again (`dfs.client.snapshots`).
-            await force_checkpoint(self._cluster, SYSTEM_VOLUME, BARRIER, deadline=FOLD)
+            # A client that got a tree before its volume was marked has registered it by now, or
+            # must ask again (`dfs.client.snapshots`).
+            await force_checkpoint(
+                self._cluster, SYSTEM_VOLUME, BARRIER, deadline=CHECKPOINT_TIMEOUT
+            )
             volumes = await registry.list()
             late = [info for info in volumes if info.volume_id not in self._asked]
             marks |= await self._mark_all(late, number)
             roots = await self._roots(session, volumes, marks, own)
-            # A volume may have been made of it, or rolled back to it, since its tree was looked at.
+            # A clone or rollback may have used one of these trees since the marks.
             roots.named.update(listed)
             if not self._dry:
                 report.forgotten = await deleted_volumes.forget(self._cluster, registry)
         await self._count(roots)
-        await self._look_after_users(volumes, marks, roots)
+        await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
             await self._judge(ready, number)
         if not self._waits and not self._dry:
@@ -156,7 +160,7 @@ class GcCycle:
         return self._clock.time_ns() if self._retention_time is None else self._retention_time
 
     def _hold(self, why: str, family: bytes | None = None) -> None:
-        """Something is not collected: of a family of volumes, or nothing at all."""
+        """Block deletion for one family of volumes, or for all, and report why."""
         log.info("GC cycle %d: %s", self.report.round, why)
         self.report.held_up.append(why)
         if family is None:
@@ -164,21 +168,21 @@ class GcCycle:
         else:
             self._blocked.add(family)
 
-    # ------------------------------------------------------------------------- rounds and marks
+    # ---------------------------------------------------------------------------- cycles and marks
 
-    async def _tell(self, number: int) -> set[GcServer]:
-        """Tell all daemons of the round; those that knew the one before, which may delete."""
+    async def _announce(self, number: int) -> set[GcServer]:
+        """Announce the cycle to all daemons, and return those that knew the previous one."""
         ready: set[GcServer] = set()
 
         async def tell(kind: int, node: ClusterNode) -> None:
             name = f"{_ROLES[kind]} daemon of {node.name}"
             try:
                 (before, level), _ = await self._call(
-                    kind, node.number, "gc.round", (number,), TOLD
+                    kind, node.number, "gc.round", (number,), ANNOUNCE_TIMEOUT
                 )
             except UnknownMethod:
                 self._hold(f"the {name} runs a version without garbage collection: upgrade it")
-            except DfsError as e:  # it deletes nothing, and is judged anew when it is back
+            except DfsError as e:  # it deletes nothing, and is checked again when it returns
                 self.report.held_up.append(f"the {name} is skipped: {e}")
                 self._counts.put_cursor(kind, node.number, b"")
             else:
@@ -206,7 +210,11 @@ class GcCycle:
             async with slots:
                 try:
                     found = await force_checkpoint(
-                        self._cluster, info.volume_id, number, deadline=FOLD, patience=ANSWER
+                        self._cluster,
+                        info.volume_id,
+                        number,
+                        deadline=CHECKPOINT_TIMEOUT,
+                        patience=ANSWER,
                     )
                 except (VolumeNotFound, VolumeDeleted):
                     return  # its creation did not come to a journal, or that is forgotten
@@ -232,7 +240,7 @@ class GcCycle:
     async def _purge(
         self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
     ) -> None:
-        """Remove what programs that are gone had open of deleted files, where nobody else can."""
+        """Purge the orphans of dead clients in volumes that have no writer."""
         for info in volumes:
             found = marks.get(info.volume_id)
             if found is None or found.writers or info.state != CREATED:
@@ -254,13 +262,13 @@ class GcCycle:
     async def _keep_history(
         self, session: Session, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint]
     ) -> None:
-        """Add the states of this round, and give up what the policies or the disks ask for."""
+        """Add this cycle's restore points, and expire others by policy or for lack of space."""
         now = self._clock.time_ns()
         # New states are dated by the wall clock, and expire by the retention clock.
         expiry = self._expiry_time()
 
         def in_round() -> bool:
-            """Whether no other collector has begun one since: it may have collected these trees."""
+            """Whether no other collector, which could delete these trees, has begun a cycle."""
             return gc_cycle_of(session.least_stamp) < self.report.round
 
         for info in volumes:
@@ -295,7 +303,7 @@ class GcCycle:
         return [kept[i] for i in sorted(gone)]
 
     async def _listed(self, session: Session, volumes: Sequence[VolumeInfo]) -> dict[bytes, bytes]:
-        """What somebody keeps by name or makes a volume of: root -> family."""
+        """The roots of snapshots and of the origins of clones: root -> family."""
         found: dict[bytes, bytes] = {}
         for info in volumes:
             family = info.params.get("salt", b"")
@@ -311,7 +319,7 @@ class GcCycle:
         marks: dict[bytes, ForcedCheckpoint],
         own: ForcedCheckpoint,
     ) -> GcRoots:
-        """Everything that keeps something, as the system volume has it now."""
+        """All retained roots, according to the current state of the system volume."""
         before = self._counts.heads()
         heads: dict[bytes, tuple[bytes, bytes]] = {}
         roots: dict[bytes, bytes] = {}
@@ -319,7 +327,7 @@ class GcCycle:
         def add(volume: bytes, family: bytes, root: bytes) -> None:
             last, older = before.get(volume, (b"", b""))
             heads[volume] = (root, last) if root != last else (root, older)
-            # Somebody may be reading the tree before: where room is needed he has to move on.
+            # Clients may still read the previous tree, so it is kept unless space is low.
             keep = (root,) if self.report.need else (root, last)
             roots.update((r, family) for r in keep if r)
 
@@ -343,13 +351,13 @@ class GcCycle:
         """Have the table count these roots and no others."""
         try:
             await self._recount(roots)
-        except Unreadable as e:  # of a tree that is given up: nobody knows what it named
+        except Unreadable as e:  # the references of a removed tree are unknown
             self._hold(f"{e}: all references are recounted, and nothing is deleted yet")
             self._counts.reset()
             await self._recount(roots)
 
     async def _recount(self, roots: GcRoots) -> None:
-        """Births come before deaths: what both trees have does not die."""
+        """Add new roots before removing old ones, so that shared nodes stay live."""
 
         async def fetch(names: Sequence[bytes]) -> dict[bytes, bytes]:
             return await self._cluster.blobs.get_many(names, timeout=REQUEST)
@@ -370,10 +378,10 @@ class GcCycle:
         report.read += tally.read
         report.read_bytes += tally.read_bytes
 
-    async def _look_after_users(
+    async def _enforce_user_limits(
         self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint], roots: GcRoots
     ) -> None:
-        """Take off their accounts what is named, and see who writes past a quota."""
+        """Settle the users' accounts, and enforce the quotas."""
         try:
             users = await writable(self._cluster)
         except DfsError as e:
@@ -381,7 +389,8 @@ class GcCycle:
             return
         if not users and not self._counts.note(USERS):
             return
-        self._counts.put_note(USERS, len(users))  # after the last one there is one more look
+        # one more check follows after the last user is gone
+        self._counts.put_note(USERS, len(users))
 
         async def ask(number: int, args: tuple[Any, ...]) -> Any:
             answer, _ = await self._call(table.CHUNK, number, "chunk.accounts", args)
@@ -399,7 +408,7 @@ class GcCycle:
     # ------------------------------------------------------------------------- what goes
 
     async def _judge(self, ready: set[GcServer], number: int) -> None:
-        """Look whether anything names what has come to each server up to two rounds ago."""
+        """Check each server's new objects, up to two cycles ago, for references."""
         for server in sorted(ready):
             cursor = self._counts.cursor(*server)
             method = f"{_METHODS[server.kind]}.arrived"
@@ -416,7 +425,7 @@ class GcCycle:
                     break
 
     def _note(self, server: GcServer, found: Sequence[tuple[bytes, int]]) -> None:
-        """Note as garbage what nothing names of the things that came to a server."""
+        """Record the unreferenced ones among a server's new objects as garbage."""
         kind, number = server
         named = self._counts.referenced(kind, [name for name, _ in found])
         now = self._clock.time_ns()
@@ -424,7 +433,7 @@ class GcCycle:
             Garbage(
                 kind,
                 name,
-                AT_REPLICAS if number in self._homes(kind, name) else number,
+                AT_REPLICAS if number in self._locations(kind, name) else number,
                 b"",
                 now,
                 n,
@@ -435,7 +444,7 @@ class GcCycle:
         self.report.judged += len(found)
 
     async def _sweep(self, ready: set[GcServer], number: int) -> None:
-        """Delete garbage where it is, but what may be in use there."""
+        """Delete the garbage that is due, except what a server reports as recently used."""
         report = self.report
         rate = 0.0 if self._urgent or report.need else report.rate
         most = min(PAGE, max(1, int(rate))) if rate else PAGE
@@ -468,17 +477,17 @@ class GcCycle:
     async def _delete(
         self, kind: int, rows: Sequence[Garbage], ready: set[GcServer], number: int
     ) -> set[bytes]:
-        """Ask for deletion; what stays somewhere since it was put or touched lately."""
+        """Request the deletion, and return the objects that were put or touched recently."""
         stayed: set[bytes] = set()
         before = number - self.SPARED
         before = gc_epoch_of(before) if kind == table.CHUNK else before
         places: dict[int, list[bytes]] = {}
         for row in rows:
-            for node in self._homes(kind, row.id) if row.place == AT_REPLICAS else (row.place,):
+            for node in self._locations(kind, row.id) if row.place == AT_REPLICAS else (row.place,):
                 places.setdefault(node, []).append(row.id)
         for node, names in places.items():
             if GcServer(kind, node) not in ready:
-                self._counts.put_cursor(kind, node, b"")  # it is judged anew when it is back
+                self._counts.put_cursor(kind, node, b"")  # it is checked again when it returns
                 continue
             try:
                 method = f"{_METHODS[kind]}.delete"
@@ -490,8 +499,8 @@ class GcCycle:
                 stayed.update(left)
         return stayed
 
-    def _homes(self, kind: int, name: bytes) -> tuple[int, ...]:
-        """Where it belongs, while homes move where it belonged, and who is out and keeps all."""
+    def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
+        """The nodes that may store an object: current and old replicas, and out nodes."""
         cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
         homes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
         homes += cluster.out(role)

@@ -1,13 +1,12 @@
-"""Journals of deleted volumes: the collector has their homes forget them.
+"""Makes all nodes remove the journals of deleted volumes.
 
-A volume has a name before it has a journal, and loses it after that journal has ended.  So if some
-node held a journal before the names were listed, and it has none, nobody will find that volume
-again.  If it has ended, too, nothing but that need be known of it (`metadata/journal/README.md`).
+A volume gets its name before its journal, and loses the name after its journal records the
+deletion. If a journal existed before the names were listed and has no name, the volume can never be
+found again. If its deletion is also recorded, only that fact must be kept. A nameless journal
+without a deletion stays, because the collector never deletes a volume.
 
-What has no name and has not ended is kept: the collector ends no volume.
-
-Whoever knows of the end answers for all: a node that was away, or is no home any more, may have
-missed it.  Everything may be repeated, and what fails is tried again in the next round.
+One node that knows of the deletion is enough, since others may have missed it. All steps are
+idempotent, and the next GC cycle retries failures.
 """
 
 import logging
@@ -28,19 +27,19 @@ log = logging.getLogger(__name__)
 
 PAGE = 1000  # volumes in one request
 REQUEST = 30.0  # seconds for one: a node may have to read that many journals
-SETTLING = 5.0  # seconds for homes to decide what was in doubt when they started
+SETTLING = 5.0  # seconds for replicas to decide entries that were undecided when they started
 AT_ONCE = 16  # volumes that are asked for that
 
 
 class Names(Protocol):
-    """What lists all volumes: a `dfs.client.registry.Registry`."""
+    """The part of `dfs.client.registry.Registry` that lists the volumes."""
 
     async def list(self) -> Sequence[VolumeInfo]:
         """Those that have a name now."""
 
 
 async def forget(cluster: Cluster, names: Names) -> int:
-    """Have all nodes forget what has ended and has no name; returns how many volumes that were."""
+    """Remove the journals of deleted, nameless volumes on all nodes, and return their number."""
     nodes = [node.number for node in cluster.get_map().nodes if node.metadata_addr]
     held = await _ask_all(cluster, "jrnl.volumes", dict.fromkeys(nodes, ()))
     if held is None:
@@ -53,19 +52,21 @@ async def forget(cluster: Cluster, names: Names) -> int:
         page = tuple(gone[start : start + PAGE])
         answers = await _ask_all(cluster, "vol.ended", dict.fromkeys(nodes, (page,))) or {}
         ended = set().union(*answers.values())
-        await _settle(cluster, [volume for volume in page if volume not in ended])
+        await _decide_last_entries(cluster, [volume for volume in page if volume not in ended])
         told = {}
         for node in nodes:
             mine = held.get(node, frozenset())
-            if found := tuple(v for v in sorted(ended) if v in mine or _is_home(cluster, node, v)):
+            if found := tuple(
+                v for v in sorted(ended) if v in mine or _is_replica(cluster, node, v)
+            ):
                 told[node] = (found,)
         await _ask_all(cluster, "jrnl.forget", told)
         forgotten += len(ended)
     return forgotten
 
 
-async def _settle(cluster: Cluster, volumes: Collection[bytes]) -> None:
-    """Have some home decide the last entry, which may be in doubt since all of them started."""
+async def _decide_last_entries(cluster: Cluster, volumes: Collection[bytes]) -> None:
+    """Make a replica decide each last entry, which may be undecided since all restarted."""
     slots = trio.Semaphore(AT_ONCE)
 
     async def one(volume: bytes) -> None:
@@ -83,8 +84,8 @@ async def _settle(cluster: Cluster, volumes: Collection[bytes]) -> None:
             nursery.start_soon(one, volume)
 
 
-def _is_home(cluster: Cluster, node: int, volume: bytes) -> bool:
-    """Whether a late genesis would find its way there."""
+def _is_replica(cluster: Cluster, node: int, volume: bytes) -> bool:
+    """Whether a delayed genesis could still reach this node."""
     current = cluster.get_map()
     old = current.old_replicas(METADATA, partition_of(digest(volume)))
     return node in current.volume_replicas(volume) or node in old

@@ -1,4 +1,4 @@
-"""Changes of the list of states that are kept: what a round adds to it and takes from it."""
+"""The changes that a GC cycle makes to a volume's list of restore points."""
 
 from collections.abc import Callable, Container, Sequence
 from typing import Any
@@ -7,11 +7,11 @@ from dfs.client import states
 from dfs.client.states import State
 from dfs.volume.items import ROUND_KEY
 
-WRITERS = 8  # names of sessions that a state tells
+WRITERS = 8  # writer names that a restore point records
 
 
 def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:
-    """States that stay and tell now who wrote for those before them that go; `gone`: their seqs."""
+    """Return the restore points that inherit writer names from expired ones (`gone`: seqs)."""
     found: list[State] = []
     names: dict[str, None] = {}
     for state in kept:
@@ -32,12 +32,15 @@ def history_transaction(
     pins: Sequence[str],
     in_round: Callable[[], bool],
 ) -> Callable[[Any], None]:
-    """The transaction that does it.  `in_round`: whether no other collector began a round since."""
+    """Return the transaction that adds `new`, and removes `gone` and the snapshots `pins`.
+
+    `in_round` returns False once another collector has begun a cycle.
+    """
 
     def op(txn: Any) -> None:
-        txn.reads(ROUND_KEY)  # so this is run again if a round begins before it is committed
-        # What somebody has given up meanwhile stays so, and what is older than a state that he has
-        # listed is not added any more (`dfs.client.history.purge`).
+        txn.reads(ROUND_KEY)  # conflicts with a cycle that begins before the commit
+        # A concurrent purge wins: its removals stay, and no restore point older than a listed one
+        # is added (`dfs.client.history.purge`).
         listed = {state.seq for state in states.history(txn, volume_id)}
         last = max(listed, default=-1)
         for state in new:

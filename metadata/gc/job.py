@@ -1,4 +1,4 @@
-"""What the collector's process runs: one round, with nothing but its arguments."""
+"""The entry points of the collector's worker process."""
 
 from random import SystemRandom
 from typing import Any
@@ -26,9 +26,9 @@ def about(path: str, prefix: bytes) -> list[dict[str, Any]]:
 
 
 async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[str, Any]:
-    """Run a round over the counts in the file `path`; its report as a codec value.
+    """Run a GC cycle with the database at `path`, and return its report as a codec value.
 
-    Homes may move meanwhile, so it learns newer maps as any client does.
+    Replicas may move meanwhile, so the process follows the cluster map like any client.
     """
     first = ClusterMap.decode(map_bytes)
     clock, random = SystemClock(), SystemRandom()
@@ -52,7 +52,7 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
 
 
 async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: bool) -> GcReport:
-    """One round, with the cluster's settings and its retention clock."""
+    """Run one GC cycle with the cluster's settings and its retention clock."""
     rate = (await Membership(cluster).settings()).gc_rate
     reading = await retentionclock.tick(cluster)
     now = reading.now

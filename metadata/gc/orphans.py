@@ -1,7 +1,6 @@
-"""Orphans: files that were deleted while programs had them open, and whose clients are gone.
+"""Purges orphans, the deleted files that dead clients had open, in volumes without a writer.
 
-Whoever else writes to the volume purges them (`dfs.client.data.orphans`).  Where nobody does, the
-collector does.
+In other volumes, the writing clients purge them (`dfs.client.data.orphans`).
 """
 
 from collections.abc import Sequence
@@ -35,7 +34,7 @@ async def left_in(cluster: Cluster, root: bytes) -> list[int]:
 
 
 async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
-    """Remove those orphans of a volume that nobody has open; returns how many."""
+    """Remove those of the orphans that no session has open, and return their number."""
     purged = 0
     async with open_session(
         cluster, info.volume_id, name="the collector", deadline=TIMEOUT
@@ -53,7 +52,7 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
 
 
 async def _free(session: Session, inos: list[int]) -> list[int]:
-    """Those that nobody has open, if that can be known."""
+    """The orphans that are known not to be open."""
     if not session.company:
         return inos if session.last else []  # an older program may have them open
     seq, give_up = session.view.seq, trio.current_time() + TIMEOUT

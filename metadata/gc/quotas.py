@@ -1,7 +1,7 @@
-"""Quotas: finds who writes past that of a volume, whatever his client counts.
+"""Detects volumes that grow past their quota, regardless of what their clients count.
 
-`README.md` has the rules.  Noted of a volume that is over its quota is how much it took when that
-was first seen, and a number below 0 once it is closed.
+README.md has the rules. For a volume over its quota, the database notes its size when that was
+first seen, or a negative number once the volume is closed to users.
 """
 
 import logging
@@ -47,7 +47,7 @@ async def writable(cluster: Cluster) -> set[bytes]:
 
 
 class QuotaEnforcer:
-    """Of all volumes, in one round of the collector."""
+    """Checks the quotas of all user-writable volumes in one GC cycle."""
 
     def __init__(
         self,
@@ -57,10 +57,7 @@ class QuotaEnforcer:
         roots: Mapping[bytes, bytes],
         users: set[bytes],
     ) -> None:
-        """`roots`: all trees that are kept, and the families of their volumes.
-
-        `users`: volumes that some may write.
-        """
+        """`roots` maps all retained trees to their families; `users` are the writable volumes."""
         self._cluster = cluster
         self._counts = counts
         self._volumes = [info for info in volumes if info.volume_id in users]
@@ -70,27 +67,24 @@ class QuotaEnforcer:
         self.errors: list[str] = []
 
     async def check(self, heads: Mapping[bytes, bytes]) -> dict[bytes, str]:
-        """Look at volumes whose newest trees are `heads`; those that are closed to users, and why.
-
-        All metadata nodes are told which those are.
-        """
+        """Check the trees `heads`, notify all nodes, and return {closed volume: reason}."""
         closed = {info.volume_id: _why(info) for info in self._volumes if self._is_closed(info)}
         for info in self._volumes:
             if root := heads.get(info.volume_id, b""):
                 try:
-                    await self._look(info, root)
+                    await self._check_volume(info, root)
                 except DfsError as e:
                     self.errors.append(f"the quota of volume {info.name}: {e}")
             if self._is_closed(info) and info.volume_id not in closed:
                 closed[info.volume_id] = _why(info)
-                await self._tell(closed)  # before somebody has the delegation again
+                await self._notify_nodes(closed)  # before a client gets the write lease again
             elif not self._is_closed(info):
                 closed.pop(info.volume_id, None)
-        await self._tell(closed)  # also nodes that have started since
+        await self._notify_nodes(closed)  # also nodes that have started since
         return closed
 
-    async def _look(self, info: VolumeInfo, root: bytes) -> None:
-        """Compare what a tree holds with what it says and with what it may."""
+    async def _check_volume(self, info: VolumeInfo, root: bytes) -> None:
+        """Compare a tree's real size with its usage record and its quota."""
         counts, name = self._counts, f"{OVER}{info.volume_id.hex()}"
         looked, tree_now = f"{name} looked", int.from_bytes(root[:7])
         if counts.note(looked) == tree_now:
@@ -101,19 +95,19 @@ class QuotaEnforcer:
         limits = limits_of(info.params, quota)
         if not any(limits):
             for what in _LIMITS:
-                self._judge(f"{name} {what}", 0, 0, 0)
+                self._update_note(f"{name} {what}", 0, 0, 0)
         else:
             was_closed = self._is_closed(info)
             usual = self._cluster.get_map().n
             size = await measure(counts, self._fetch, root, usual)
             stored = size.stored // ((asked and items.decode_copies(asked)) or usual)
             taken = max(size.files, stored, size.items - PER_INODE * size.inodes)
-            self._judge(f"{name} bytes", taken, limits[0], BYTES)
-            self._judge(f"{name} inodes", size.inodes, limits[1], INODES)
+            self._update_note(f"{name} bytes", taken, limits[0], BYTES)
+            self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)
             family = info.params.get("salt", b"")
             if self._members[family] == 1:
                 most = CHUNKS * limits[0] * self._states[family]
-                self._judge(f"{name} chunks", self._chunks_of(family), most, BYTES)
+                self._update_note(f"{name} chunks", self._chunks_of(family), most, BYTES)
             said = (0, 0) if usage is None else items.decode_usage(usage)
             wrong = size.files - said[0], size.inodes - said[1]
             if any(wrong) or (self._is_closed(info) and not was_closed):
@@ -130,7 +124,7 @@ class QuotaEnforcer:
         name = f"{OVER}{info.volume_id.hex()}"
         return any(self._counts.note(f"{name} {what}") < 0 for what in _LIMITS)
 
-    def _judge(self, name: str, taken: int, limit: int, margin: int) -> None:
+    def _update_note(self, name: str, taken: int, limit: int, margin: int) -> None:
         counts, before = self._counts, self._counts.note(name)
         if not limit or taken <= limit:
             if before:
@@ -157,9 +151,9 @@ class QuotaEnforcer:
                 nodes.add(await self._fetch(e.hashes))
 
     async def _correct(self, info: VolumeInfo, size: int, inodes: int) -> None:
-        """Add to what a volume says it holds.  Whoever has the delegation loses it by that.
+        """Add a correction to a volume's usage record. This recalls the write lease.
 
-        Others may change the volume meanwhile, so it is the difference that is right.
+        A difference stays correct when other sessions change the volume meanwhile.
         """
         changes = tuple(
             (field, ADD, max(more, INT_MIN))
@@ -178,7 +172,7 @@ class QuotaEnforcer:
             if changes:
                 await session.transact(add)
 
-    async def _tell(self, closed: Mapping[bytes, str]) -> None:
+    async def _notify_nodes(self, closed: Mapping[bytes, str]) -> None:
         current = self._cluster.get_map()
 
         async def tell(address: str) -> None:
@@ -190,7 +184,7 @@ class QuotaEnforcer:
                     timeout=TIMEOUT,
                     priority=Priority.BACKGROUND,
                 )
-            except DfsError as e:  # it is told in the next round
+            except DfsError as e:  # the next cycle repeats the call
                 log.info("%s does not know which volumes are closed: %s", address, e)
 
         async with trio.open_nursery() as nursery:

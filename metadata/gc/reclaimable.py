@@ -1,7 +1,7 @@
-"""Room that can be made where it is needed: what only history names.  `df` calls it free.
+"""Estimates the space that only the history references, which `df` reports as free.
 
-An estimate from below: what the newest trees and snapshots of a family of volumes hold is added up,
-though they share much of it.  So where there are many, their history is taken for nothing.
+The estimate is a lower bound. It subtracts the sizes of a family's newest trees and snapshots,
+although they share much data. With many snapshots, the estimate is therefore zero.
 """
 
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ TIMEOUT = 10.0  # seconds
 
 
 async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes, bytes]) -> int:
-    """Plain bytes of chunks that can be given up; `stays`: roots that cannot -> their family."""
+    """Return the reclaimable uncompressed bytes; `stays` maps permanent roots to families."""
     known, needed = counts.sizes(), dict[bytes, int]()
     left = counts.families()
     for root, family in stays.items():
@@ -25,7 +25,7 @@ async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes,
             continue
         try:
             needed[root] = known[root] if root in known else await _size(cluster, root)
-        except DfsError:  # the round has told what cannot be read
+        except DfsError:  # the cycle has already reported unreadable trees
             left[family] = 0
         else:
             left[family] -= needed[root]

@@ -1,10 +1,8 @@
-"""Counts: how often each tree node and chunk is named, by nodes that are alive and by roots.
+"""The collector's SQLite database of reference counts and garbage.
 
-A scratch table beside the node's data, in SQLite: it can be made anew from the trees at any time,
-and is, when it does not fit them any more.  Rows of what nobody names do not exist.  Names are cut
-to 16 bytes, which tell a hundred million of them apart.
-
-Everything a round of the collector changes is one transaction.
+It is scratch data in the node's directory, and is rebuilt from the trees whenever it no longer
+matches them. Unreferenced objects have no count row. IDs are truncated to 16 bytes, which is enough
+for a hundred million objects. A cycle changes the counts in one transaction.
 """
 
 import contextlib
@@ -38,7 +36,7 @@ CREATE TABLE server (kind INTEGER, number INTEGER, cursor BLOB NOT NULL,
                      PRIMARY KEY (kind, number)) WITHOUT ROWID;
 CREATE TABLE note (name TEXT PRIMARY KEY, value INTEGER NOT NULL) WITHOUT ROWID;
 """
-# Of nodes that are counted: what `dfs.metadata.gc.sizes` says.
+# The sizes of counted nodes; see `sizes.py`.
 _SIZES = """
 CREATE TABLE IF NOT EXISTS size (id BLOB PRIMARY KEY, files INTEGER, inodes INTEGER,
                                  stored INTEGER, items INTEGER) WITHOUT ROWID;
@@ -46,7 +44,7 @@ CREATE TABLE IF NOT EXISTS size (id BLOB PRIMARY KEY, files INTEGER, inodes INTE
 
 
 class Reference(NamedTuple):
-    """A chunk as one extent names it."""
+    """One extent's reference to a chunk."""
 
     chunk_id: bytes
     size: int  # plain bytes of the chunk
@@ -54,21 +52,21 @@ class Reference(NamedTuple):
 
 
 class Garbage(NamedTuple):
-    """Something that nothing names, and that is not deleted yet."""
+    """An unreferenced object that is not yet deleted."""
 
     kind: int
     id: bytes
-    place: int  # the node that has it and is no home of it; HOMES: its homes may have it
-    family: bytes  # of the volume that named it last; b"" if none ever did, as far as is known
-    since: int  # ns: when it was found by itself; 0: something named it before
+    place: int  # the node with a misplaced copy, or AT_REPLICAS
+    family: bytes  # of the volume that last referenced it; b"" if none is known
+    since: int  # when it was found on a server, in ns; 0 if it was once referenced
     size: int
 
 
 class RefCounts:
-    """The table; `path` may be ":memory:"."""
+    """The open database; `path` may be ":memory:"."""
 
     def __init__(self, path: str) -> None:
-        """Open it, and begin anew if it is of another format or damaged."""
+        """Open the database, and reset it if it is damaged or of another format."""
         self._db = _connect(path)
         try:
             (found,) = self._db.execute("PRAGMA user_version").fetchone()
@@ -119,10 +117,10 @@ class RefCounts:
             raise
         self._db.execute("RELEASE attempt")
 
-    # -- what is named
+    # -- references
 
     def ref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
-        """Count that nodes are named so many times more; those that nobody named before."""
+        """Add references to nodes, and return the nodes that had none."""
         held = self._held("node", times)
         self._db.executemany(
             "INSERT INTO node VALUES (?, ?) ON CONFLICT (id) DO UPDATE SET n = n + excluded.n",
@@ -131,7 +129,7 @@ class RefCounts:
         return [name for name in times if name[:SHORT] not in held]
 
     def unref_nodes(self, times: Mapping[bytes, int]) -> list[bytes]:
-        """Count that nodes are named so many times less; those that nobody names any more."""
+        """Remove references to nodes, and return the nodes that have none left."""
         self._db.executemany(
             "UPDATE node SET n = n - ? WHERE id = ?",
             [(n, name[:SHORT]) for name, n in times.items()],
@@ -151,7 +149,7 @@ class RefCounts:
         return found
 
     def put_sizes_of(self, nodes: Mapping[bytes, tuple[int, ...]]) -> None:
-        """Note what nodes hold, for as long as something names them; not within a transaction."""
+        """Cache the sizes of nodes while they are referenced. Call it outside a transaction."""
         with self.transaction():
             self._db.executemany(
                 "INSERT OR REPLACE INTO size VALUES (?, ?, ?, ?, ?)",
@@ -166,7 +164,7 @@ class RefCounts:
         )
 
     def unref_chunks(self, gone: Sequence[Reference]) -> list[Reference]:
-        """Count references that are gone; one to each chunk that has none left."""
+        """Remove references to chunks, and return one for each chunk that has none left."""
         self._db.executemany(
             "UPDATE chunk SET n = n - 1 WHERE id = ?", [(r.chunk_id[:SHORT],) for r in gone]
         )
@@ -174,7 +172,7 @@ class RefCounts:
         return [each[name] for name in self._dead("chunk", each)]
 
     def referenced(self, kind: int, names: Iterable[bytes]) -> set[bytes]:
-        """Those that something names."""
+        """Those of `names` that are referenced."""
         names = list(names)
         held = self._held("chunk" if kind == CHUNK else "node", names)
         return {name for name in names if name[:SHORT] in held}
@@ -200,11 +198,10 @@ class RefCounts:
         return dead
 
     def about(self, prefix: bytes, limit: int = 20) -> list[dict[str, Any]]:
-        """What is known of chunks whose ids begin so.
+        """Describe the chunks whose IDs begin with `prefix`.
 
-        Keys: `id`, `size`, `references` (0: garbage), `family` (salt of the volumes that name it,
-        or did), `inode` (one that has it), `since` (ns: when it was found to be named by nobody, 0
-        if somebody did before).
+        The keys are `id`, `size`, `references` (0 for garbage), `family` (the salt of the volumes
+        that use or used it), `inode` (one that uses it) and `since` (see `Garbage`).
         """
         end = prefix + b"\xff" * (33 - len(prefix))
         named = self._db.execute(
@@ -230,15 +227,15 @@ class RefCounts:
         self._db.execute("INSERT INTO root VALUES (?, ?)", (root, family))
 
     def drop_root(self, root: bytes) -> None:
-        """It is not any more."""
+        """Record that a root is no longer counted."""
         self._db.execute("DELETE FROM root WHERE id = ?", (root,))
 
     def heads(self) -> dict[bytes, tuple[bytes, bytes]]:
-        """The newest tree of each volume in the last round, and that of the round before."""
+        """Each volume's newest root in the last GC cycle, and the root before that."""
         return {v: (a, b) for v, a, b in self._db.execute("SELECT volume, root, before FROM head")}
 
     def put_heads(self, heads: Mapping[bytes, tuple[bytes, bytes]]) -> None:
-        """Replace all of them; of other volumes nothing stays noted."""
+        """Replace all heads, and delete the notes of volumes that are not among them."""
         self._db.execute("DELETE FROM head")
         self._db.executemany(
             "INSERT INTO head VALUES (?, ?, ?)", [(v, a, b) for v, (a, b) in heads.items()]
@@ -251,7 +248,7 @@ class RefCounts:
             )
 
     def families(self) -> dict[bytes, int]:
-        """Plain bytes of the chunks that volumes of each family name: reads the whole table."""
+        """The uncompressed chunk bytes that each family references. It reads the whole table."""
         return dict(self._db.execute("SELECT family, sum(size) FROM chunk GROUP BY family"))
 
     def sizes(self) -> dict[bytes, int]:
@@ -271,7 +268,7 @@ class RefCounts:
     # -- garbage
 
     def add_garbage(self, rows: Iterable[Garbage]) -> None:
-        """Note what nothing names; what is noted already keeps its age."""
+        """Record garbage. Existing rows keep their age."""
         self._db.executemany("INSERT OR IGNORE INTO waiting VALUES (?, ?, ?, ?, ?, ?)", rows)
 
     def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Garbage]:
@@ -284,13 +281,13 @@ class RefCounts:
         return [Garbage(*row) for row in rows]
 
     def end_grace(self, kind: int, names: Sequence[bytes]) -> None:
-        """What nothing ever named, as far as is known, is not spared any more."""
+        """End the grace period of objects that were never referenced."""
         self._db.executemany(
             "UPDATE waiting SET since = 0 WHERE kind = ? AND id = ?", [(kind, i) for i in names]
         )
 
     def remove_garbage(self, rows: Iterable[Garbage]) -> None:
-        """It is deleted, or named again."""
+        """Forget garbage that was deleted or is referenced again."""
         self._db.executemany(
             "DELETE FROM waiting WHERE kind = ? AND id = ? AND place = ?", [row[:3] for row in rows]
         )
@@ -298,18 +295,18 @@ class RefCounts:
     # -- servers, and other notes
 
     def cursor(self, kind: int, number: int) -> bytes:
-        """Up to where the arrivals of a server are judged; b"": none of them are."""
+        """The position up to which a server's new objects are checked; b"" if none are."""
         row = self._db.execute(
             "SELECT cursor FROM server WHERE kind = ? AND number = ?", (kind, number)
         ).fetchone()
         return row[0] if row else b""
 
     def put_cursor(self, kind: int, number: int, cursor: bytes) -> None:
-        """See `cursor`; with b"" everything is judged anew."""
+        """Set a server's `cursor`. With b"", all its objects are checked again."""
         self._db.execute("INSERT OR REPLACE INTO server VALUES (?, ?, ?)", (kind, number, cursor))
 
     def forget_cursors(self) -> None:
-        """Judge everything anew, everywhere."""
+        """Check all objects on all servers again."""
         self._db.execute("DELETE FROM server")
 
     def note(self, name: str) -> int:

@@ -1,4 +1,4 @@
-"""`GcReport`: what a round of the collector came to."""
+"""The report of a GC cycle."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 
 @dataclass(slots=True)
 class GcReport:
-    """What a round came to; `as_dict` is what `dfs gc status` shows."""
+    """The results of a GC cycle. `dfs gc status` shows `as_dict`, so the field names are fixed."""
 
     round: int = 0
     began: int = 0  # ns of wall time
@@ -14,21 +14,21 @@ class GcReport:
     need: bool = False  # a disk has passed its first level
     level: int = 0  # of the fullest disk, as `dfs.base.disk_limits.DiskLevel`
     volumes: int = 0
-    states: int = 0  # kept by history, after this round
-    dropped: int = 0  # states of history given up
+    states: int = 0  # restore points of the history after this cycle
+    dropped: int = 0  # expired restore points
     read: int = 0  # tree nodes
     read_bytes: int = 0
-    purged: int = 0  # deleted files that were open, of programs that are gone
+    purged: int = 0  # orphans of dead clients
     forgotten: int = 0  # journals of deleted volumes
-    judged: int = 0  # arrivals
+    judged: int = 0  # new objects that were checked for references
     swept: bool = False  # garbage was deleted, if there was any
     deleted: int = 0
     deleted_bytes: int = 0
-    young: int = 0  # garbage that somebody has touched, or that may become something
+    young: int = 0  # garbage that was touched recently or is in its grace period
     rate: float = 0.0  # things deleted in a second at most; 0: no limit
     held_up: list[str] = field(default_factory=list)  # why something is not collected
     closed: list[str] = field(default_factory=list)  # which volumes users may not add to, and why
-    reclaimable: int = 0  # plain bytes that only history names, and would make room
+    reclaimable: int = 0  # uncompressed bytes that only the history references
     totals: dict[str, int] = field(default_factory=dict)
 
     def as_dict(self) -> dict[str, Any]:

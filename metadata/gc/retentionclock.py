@@ -1,14 +1,13 @@
-"""The time by which the collector expires history: the wall clock, without its jumps.
+"""The clock by which history expires: the wall clock without its jumps.
 
-Retention policies are stated in wall-clock time, so a clock that is a month ahead would expire all
-history in one round.  The *retention clock* follows the wall clock only in steps of up to `STEP`
-per round.  After a larger jump it goes on from where it was.  It catches up once the wall clock
-has stayed ahead for as long as the jump, or for a day, and then only as far as the clocks of a
-majority of the metadata nodes agree.  A cluster that was switched off looks like a jump, too, and
-merely keeps its history longer.
+Retention policies use wall-clock time, so a clock that is a month ahead would expire all history at
+once. The *retention clock* follows the wall clock by at most `STEP` per GC cycle. After a larger
+jump it continues from its old value. It catches up once the wall clock has stayed ahead for the
+length of the jump, or for a day, and only as far as a majority of the metadata nodes agrees. A
+cluster that was switched off also looks like a jump, and merely keeps its history longer.
 
-The state is the register `gc/clock` of the cluster's own space, so that it survives a change of the
-collector: the `dfs.base.codec` tuple (format, retention time, wall time, doubted), all in nanoseconds.
+The state is the KV entry `gc/clock` in the cluster's own space, so it survives a change of
+collector. It is the codec tuple (format, retention time, wall time, doubted), in nanoseconds.
 """
 
 import logging
@@ -27,11 +26,11 @@ KEY = b"gc/clock"
 FORMAT = 1
 STEP = 600 * 10**9  # ns by which the retention clock advances in one round at most
 DOUBT = 24 * 3600 * 10**9  # ns for which a jump is not believed at most
-ASK = 5.0  # seconds that a node is given to tell its time
+ASK = 5.0  # seconds for a node to report its time
 
 
 class Reading(NamedTuple):
-    """The retention clock in one round; nanoseconds."""
+    """The retention clock in one GC cycle, in nanoseconds."""
 
     retention: int
     wall: int  # the collector's wall clock in that round

@@ -1,7 +1,7 @@
-"""Sizes: what a tree holds, as the sum over its nodes.
+"""Measures a tree as the sum of its nodes.
 
-Equal nodes hold the same, so what each comes to is kept in the table for as long as the node lives:
-a tree that shares most of its nodes with another costs their difference.
+Each node's size is cached in the database while the node is live, so measuring a tree costs only
+its difference from trees that were measured before.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -20,7 +20,7 @@ Fetch = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
 
 
 class Size(NamedTuple):
-    """What a node holds, or a tree; bytes, but for the inodes."""
+    """The contents of a node or tree. All fields but `inodes` are bytes."""
 
     files: int = 0  # as the sizes of regular files say
     inodes: int = 0

@@ -1,1 +1,1 @@
-"""The intent log: what the holder of a delegation has synced, until its journal has it."""
+"""The intent log, which holds a lease holder's synced changes until they are in the journal."""

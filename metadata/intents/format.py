@@ -1,22 +1,22 @@
-"""The format of the intent log, and how a torn frame is told from damage.
+"""The on-disk format of the intent log, and how recovery distinguishes a torn frame from damage.
 
 Format 1, little-endian.  `intents.made` says that there is a ring, and which:
 
-    magic "dfsintn\\n" | u16 format | u64 bytes of the ring | 16s salt | u32 crc of the above
+    magic "dfsintn\n" | u16 format | u64 bytes of the ring | 16s salt | u32 crc of the above
 
 `intents.ring` holds frames, each from the beginning of a page on:
 
     16s salt | u32 crc of the rest | u32 length of the body | u64 at | u64 previous | u64 oldest
     body       msgpack ((volume, epoch, generation, after, upto, effects), ...)
 
-Positions grow for ever; a frame lies at `at` modulo the size of the ring, and none lies across its
-end.  `previous` is the position of the frame before, `oldest` that of the first one which is still
-needed.  The salt is random and never leaves the node, so that nothing which a client has written
-can pass for a frame in a later round.
+Positions only grow. A frame lies at `at` modulo the size of the ring, and never crosses its end.
+`previous` is the position of the preceding frame, and `oldest` that of the first frame that is
+still needed. The salt is random and never leaves the node, so client data from an earlier lap
+cannot be mistaken for a frame.
 
-A frame is written when all before it are durable, and over none that the last of those needs.  So
-whatever the newest intact frame needs was durable: if it cannot be read, that is damage.  A frame
-without intents follows the last one when the log falls idle, to say so of that one, too.
+A frame is written only when all earlier frames are durable, and never over one that the last of
+them needs. Everything that the newest intact frame needs was therefore durable, and is damaged if
+it is unreadable. When the log becomes idle, an empty frame extends this proof to the last one.
 """
 
 from struct import Struct
@@ -37,7 +37,7 @@ _CRC = Struct("<I")
 
 
 class Frame(NamedTuple):
-    """One write to the ring, as it is read; `end` is the position of the page after it."""
+    """One frame as read from the ring; `end` is the position of the page after it."""
 
     at: int
     end: int

@@ -1,11 +1,11 @@
-"""`IntentRing`: the intents that a node holds, in memory and in one file that is written round and round.
+"""The intents that a node stores, in memory and in one circular file.
 
-One frame is under way at a time.  On a quick medium whoever brings an intent writes it, and is
-answered in the same step; else the ring's task does, with all that has gathered meanwhile.
+One frame is written at a time. On a fast disk, `append` writes it inline and replies in the same
+step. Otherwise the ring's task writes it, with all intents that have arrived meanwhile.
 
-Room never runs out.  What is held is a quarter of the ring at most, and so is a frame; an intent is
-written again when it is a quarter behind.  So what the last frame needs, that frame, the one under
-way and what one of them skips at the end of the file stay within one round.
+The ring cannot overflow. The live intents, and any one frame, take at most a quarter of it, and an
+intent is rewritten when it falls a quarter behind. The last frame, the frames that it needs, the
+frame being written and any gap at the end of the file therefore fit into one lap.
 """
 
 import logging
@@ -28,7 +28,7 @@ OVERHEAD = 80  # bytes that an intent takes in a frame beside its effects, at mo
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk that copies what is overwritten
 _STEP = 1 << 20  # bytes of zeros at a time
 _USUAL = 128 << 10  # bytes of frames for which memory is kept
-_NOWHERE = 1 << 63  # the position of what is in no frame yet
+_NOWHERE = 1 << 63  # the position of an intent that is in no frame yet
 _DONE: Reply = ((), b"")
 
 
@@ -38,17 +38,16 @@ class StoredIntent:
     __slots__ = ("at", "intent", "volume")
 
     def __init__(self, volume: bytes, intent: Intent, at: int) -> None:
-        """See the class; `volume` is b"" once it is forgotten."""
+        """`volume` becomes b"" when the intent is discarded."""
         self.volume = volume
         self.intent = intent
         self.at = at
 
 
 class IntentRing:
-    """Made by `open` or `make`, driven by `run`; `held` has each volume's intents as they came."""
+    """The open ring, which `run` drives. `intents` has each volume's intents, oldest first."""
 
     def __init__(self, disk: Disk, file: DiskFile, size: int, salt: bytes) -> None:
-        """Use `open` or `make`."""
         self.intents: dict[bytes, deque[StoredIntent]] = {}
         self.bytes = 0  # of those, with their `OVERHEAD`
         self.frames = 0  # written since the start
@@ -71,7 +70,7 @@ class IntentRing:
 
     @classmethod
     def make(cls, disk: Disk, size: int, salt: bytes) -> "IntentRing":
-        """A new one, all of whose blocks are on the medium; blocking.  Raises `DiskFull`."""
+        """Create a ring and write all its blocks. It blocks, and raises `DiskFull`."""
         file = disk.open(RING, create=True, truncate=True)
         try:
             zeros = _zeros(_STEP)
@@ -90,7 +89,7 @@ class IntentRing:
 
     @classmethod
     def open(cls, disk: Disk) -> "IntentRing | None":
-        """The one that is there, None if none was made; blocking.  Raises `StoreFailed`."""
+        """Recover the ring, or return None if there is none. It blocks; raises `StoreFailed`."""
         if not disk.exists(MADE):
             return None
         name = MADE
@@ -108,7 +107,7 @@ class IntentRing:
                 " synced changes may be lost with it, so this node must not serve them: keep the"
                 " directory for inspection and replace the node under a new id"
             ) from e
-        if ring._last == 0:  # nothing has relied on the names: are they durable?
+        if ring._last == 0:  # unused, so the file names may not be durable
             disk.write_atomic(MADE, made)
         return ring
 
@@ -129,7 +128,7 @@ class IntentRing:
     # ---------------------------------------------------------------------------------- intents
 
     def append(self, volume: bytes, intent: Intent) -> Reply | Deferred:
-        """Hold an intent; answered when it is durable.  Raises `Busy`, `StoreFailed`."""
+        """Store an intent, and reply when it is durable. Raises `Busy` or `StoreFailed`."""
         if self._failure is not None:
             raise StoreFailed(str(self._failure))
         if self.bytes + OVERHEAD + len(intent.effects) > self._quarter:
@@ -160,7 +159,7 @@ class IntentRing:
         self.bytes += OVERHEAD + len(kept.intent.effects)
 
     def forget(self, volume: bytes, done: Callable[[Intent], bool]) -> None:
-        """Hold a volume's first intents no longer, as far as they are `done`."""
+        """Discard a volume's oldest intents for as long as `done` accepts them."""
         its = self.intents.get(volume)
         if its is None:
             return
@@ -173,18 +172,18 @@ class IntentRing:
 
     @property
     def spent(self) -> bool:
-        """Whether nothing is held, and the disk says so, too."""
+        """Whether the ring is empty, both in memory and on disk."""
         return self._spent and not self.intents
 
     def mark(self) -> None:
-        """Have a frame say that those before it are durable, and which of them are needed."""
-        if self.bytes <= self._quarter:  # a start finds more: also what was forgotten
+        """Write a frame that declares the earlier ones durable, and says which are still needed."""
+        if self.bytes <= self._quarter:  # recovery also loads discarded intents, and may exceed it
             self._wake()
 
     # ---------------------------------------------------------------------------------- writing
 
     def _form(self) -> None:
-        """Put the next frame together, of what has gathered."""
+        """Assemble the next frame from the buffered intents."""
         order, fresh, at = self._order, self._fresh, self._next
         self._fresh = []
         while order and (not order[0].volume or at - order[0].at > self._quarter):
@@ -202,7 +201,7 @@ class IntentRing:
         self._last, self._next, self._spent = at, at + len(self._frame), not order
 
     def _fill(self, data: bytes) -> None:
-        """What is left of the last page stays as it is: older frames, whose salt is elsewhere."""
+        """Copy a frame into the page buffer. Stale bytes remain, but never start a page."""
         size = len(data)
         whole = size + -size % PAGE
         self._frame = self._pages[:whole] if whole <= _USUAL else _zeros(whole)
@@ -227,7 +226,7 @@ class IntentRing:
             if self._failure is not None:
                 raise self._failure
             self._work = trio.Event()
-            if self._frame:  # of who found the medium too slow: he waits first
+            if self._frame:  # `append` found the disk too slow for this frame; its caller is first
                 waiting = [self._waiting.pop(0)]
             else:
                 waiting, self._waiting = self._waiting, []

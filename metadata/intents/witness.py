@@ -1,6 +1,6 @@
-"""`Witness`: a node's part in the intent logs of its volumes; README.md has the rules.
+"""A node's role as a witness in the intent logs of its volumes; README.md has the rules.
 
-Taking an intent and sealing are plain functions: each happens wholly before or after the other.
+The handlers that store an intent and seal a generation never await, so they cannot interleave.
 """
 
 import logging
@@ -21,8 +21,8 @@ from dfs.metadata.leader.routing import VolumeDispatcher
 
 log = logging.getLogger(__name__)
 
-LOOK = 1.0  # seconds between looks; what is held at two of them in a row is asked about
-ASK = 1.0  # seconds that a member has to show that it knows intents
+POLL = 1.0  # seconds between checks; intents that survive two checks are replayed
+ASK = 1.0  # seconds for a member to show that it supports intents
 ROOM = 8  # times the size of a ring that must be free for one to be made
 
 
@@ -32,7 +32,7 @@ class _Permit(NamedTuple):
 
 
 class _Asking:
-    """A permit that is being asked for, and up to which generation a seal has overtaken it."""
+    """A pending request for a permit, and the generation that was sealed while it waited."""
 
     __slots__ = ("sealed", "volume")
 
@@ -42,7 +42,7 @@ class _Asking:
 
 
 class Witness:
-    """Of node `number`; `run` follows `JournalHost.run` and `VolumeDispatcher.run`."""
+    """The witness of node `number`. Start it after `JournalHost` and `VolumeDispatcher`."""
 
     def __init__(
         self,
@@ -50,23 +50,23 @@ class Witness:
         number: int,
         get_map: Callable[[], ClusterMap],
         journals: JournalHost,
-        homes: VolumeDispatcher,
+        volumes: VolumeDispatcher,
         size: int,
     ) -> None:
-        """Nothing is read before `run`; `size`: bytes of a ring that is made."""
+        """`size` is the size in bytes of a newly created ring."""
         self._size = size
         self._env = env
         self._number = number
         self._get_map = get_map
         self._journals = journals
-        self._homes = homes
+        self._volumes = volumes
         self._ring: IntentRing | None = None
         self._making = trio.Lock()
         self._nursery: trio.Nursery
         self._permits: dict[bytes, _Permit] = {}
         self._asking: list[_Asking] = []
-        self._replaying = {number}  # nodes that were seen to know of intents
-        self._stirred = trio.Event()
+        self._replaying = {number}  # nodes that are known to support intents
+        self._intent_stored = trio.Event()
         self._taken = 0
 
     def handlers(self) -> dict[str, Handler]:
@@ -89,7 +89,7 @@ class Witness:
     def _begin(self, ring: IntentRing) -> None:
         self._ring = ring
         self._nursery.start_soon(ring.run)
-        self._nursery.start_soon(self._look_after, ring)
+        self._nursery.start_soon(self._replay_leftovers, ring)
 
     # -------------------------------------------------------------------------------- handlers
 
@@ -99,7 +99,7 @@ class Witness:
         asking = _Asking(volume)
         self._asking.append(asking)
         try:
-            generation, members, collector_round = await self._homes.permit(volume, epoch)
+            generation, members, collector_round = await self._volumes.permit(volume, epoch)
             if self._number not in members:
                 raise NotHome(
                     f"node {self._number} is not a replica of volume {volume.hex()}", *members
@@ -131,7 +131,7 @@ class Witness:
             self._begin(ring)
 
     async def _check_versions(self, volume: bytes, members: tuple[int, ...]) -> None:
-        """Raise unless each member, should it become the volume's home, would replay."""
+        """Raise `Busy` unless every member could replay intents if it became the leader."""
         for member in members:
             if member not in self._replaying:
                 current = self._get_map()
@@ -153,11 +153,11 @@ class Witness:
             raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")
         self._journals.check()
         if ctx.grants is not None:
-            self._homes.check_user(volume, (((), (), unpack(effects)),))
+            self._volumes.check_user(volume, (((), (), unpack(effects)),))
         epoch = permit.epoch
         held = ring.intents.get(volume)
         if held is None:
-            self._stirred.set()
+            self._intent_stored.set()
         elif (first := held[0].intent).upto <= journaled or first.epoch < epoch:
             ring.forget(volume, lambda old: old.upto <= journaled or old.epoch < epoch)
         self._taken += 1
@@ -174,33 +174,35 @@ class Witness:
         found = tuple(kept.intent for kept in held if kept.intent.generation <= generation)
         return (self._number, found), b""
 
-    # ------------------------------------------------------------------- what nobody takes back
+    # ---------------------------------------------------------------------------- leftover intents
 
-    async def _look_after(self, ring: IntentRing) -> None:
-        """Until cancelled; sleeps while nothing is held."""
+    async def _replay_leftovers(self, ring: IntentRing) -> None:
+        """Request the replay of intents that stay in the ring, until cancelled."""
         asking: set[bytes] = set()
         while True:
             if ring.spent:
-                self._stirred = trio.Event()
-                await self._stirred.wait()
+                self._intent_stored = trio.Event()
+                await self._intent_stored.wait()
             written = ring.frames
             before = {volume: its[-1] for volume, its in ring.intents.items()}
-            await trio.sleep(self._homes.quorum.stretch(LOOK))  # under load commits are late
+            await trio.sleep(self._volumes.quorum.stretch(POLL))  # under load commits are late
             for volume, last in before.items():
                 if last.volume and volume not in asking:
                     asking.add(volume)
-                    self._nursery.start_soon(self._have_replayed, ring, volume, asking)
+                    self._nursery.start_soon(self._replay_and_discard, ring, volume, asking)
             if ring.frames == written:
                 ring.mark()
 
-    async def _have_replayed(self, ring: IntentRing, volume: bytes, asking: set[bytes]) -> None:
-        """Forget a volume's intents, once the journal has what matters of them."""
+    async def _replay_and_discard(
+        self, ring: IntentRing, volume: bytes, asking: set[bytes]
+    ) -> None:
+        """Discard a volume's intents, after the leader has replayed those that are needed."""
         held = [kept.intent for kept in ring.intents.get(volume, ())]
         generation = max((intent.generation for intent in held), default=0)
         last = max(((intent.epoch, intent.upto) for intent in held), default=(0, 0))
         try:
             if held and not self._has_left(volume, generation):
-                await self._homes.replay(volume, *last)
+                await self._volumes.replay(volume, *last)
         except DfsError as e:
             log.info("volume %s: intents are not replayed yet: %s", volume.hex(), e)
         else:
@@ -209,7 +211,7 @@ class Witness:
             asking.discard(volume)
 
     def _has_left(self, volume: bytes, generation: int) -> bool:
-        """Whether a volume has ended, or has moved since: a replay came before that."""
+        """Whether the volume was deleted or has moved away. A replay precedes both."""
         journal = self._journals.get(volume)
         if journal is None:
             return volume in self._journals.deleted

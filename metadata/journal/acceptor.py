@@ -1,10 +1,10 @@
-"""The acceptor of a journal replica, sans-IO: what it promises, accepts and confirms.
+"""The Paxos acceptor of a journal replica. It does no I/O.
 
-Its whole memory is what the replica holds: the highest ballot promised, and one entry accepted on
-top of the chosen prefix.  It calls the learner, when a message shows that somebody lacks entries,
-and never the proposer: `PaxosReplica` tells that one of higher ballots first.
+Its only state is in `ReplicaState`: the highest promised ballot, and one accepted entry on top of
+the chosen prefix. It calls the learner when a message shows that a replica lacks entries. It never
+calls the proposer; `PaxosReplica` notifies the proposer of higher ballots first.
 
-Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
+Each `rule_*` method decides one protocol rule, so that a mutant can override it.
 """
 
 from dfs.metadata.journal.learner import Learner
@@ -23,12 +23,11 @@ from dfs.metadata.journal.replica_state import ReplicaState
 
 
 class Acceptor:
-    """Votes on what proposers send, the one of this replica included."""
+    """Votes on the requests of all proposers, including the local one."""
 
-    def __init__(self, held: ReplicaState, turn: PaxosStep, learner: Learner) -> None:
-        """Go on from what is held."""
-        self.state = held
-        self.step = turn
+    def __init__(self, state: ReplicaState, step: PaxosStep, learner: Learner) -> None:
+        self.state = state
+        self.step = step
         self.learner = learner
 
     def rule_on_top(self, seq: int, prev_hash: bytes) -> bool:
@@ -40,18 +39,18 @@ class Acceptor:
         return self.state.promised <= ballot
 
     def on_prepare(self, sender: int, ballot: Ballot, have: int) -> None:
-        """Promise to accept no lower ballot any more, and say what was accepted."""
-        held, out = self.state, self.step.out
-        if ballot < held.promised:
-            out.append((SEND, sender, (NACK, ballot, held.promised)))
+        """Promise to reject lower ballots, and report the accepted entry."""
+        state, out = self.state, self.step.out
+        if ballot < state.promised:
+            out.append((SEND, sender, (NACK, ballot, state.promised)))
             return
-        if ballot > held.promised:
-            held.promised = ballot
+        if ballot > state.promised:
+            state.promised = ballot
             out.append((PERSIST, (PROMISED, ballot)))
-        if held.chosen > have:
+        if state.chosen > have:
             self.learner.fill(sender, have)
-        pending = held.pending and held.pending[:2]
-        out.append((REPLY, sender, (PROMISE, ballot, held.chosen, pending)))
+        pending = state.pending and state.pending[:2]
+        out.append((REPLY, sender, (PROMISE, ballot, state.chosen, pending)))
 
     def on_accept(
         self,
@@ -63,37 +62,37 @@ class Acceptor:
         *,
         here: bytes | None = None,  # the chain hash, where it is known
     ) -> None:
-        """Accept an entry; that promises its ballot, and shows that the entry below is chosen."""
-        held, out = self.state, self.step.out
-        if ballot < held.promised:
-            out.append((SEND, sender, (NACK, ballot, held.promised)))
+        """Accept an entry. This also promises its ballot, and shows that the previous is chosen."""
+        state, out = self.state, self.step.out
+        if ballot < state.promised:
+            out.append((SEND, sender, (NACK, ballot, state.promised)))
             return
-        raised = ballot > held.promised
-        held.promised = ballot
-        pending = held.pending
-        if pending and seq == held.chosen + 2 and pending.hash == prev_hash:
-            held.choose(pending.payload, pending.hash)
+        raised = ballot > state.promised
+        state.promised = ballot
+        pending = state.pending
+        if pending and seq == state.chosen + 2 and pending.hash == prev_hash:
+            state.choose(pending.payload, pending.hash)
             pending = None
         if self.rule_on_top(seq, prev_hash):
             if pending is None or pending.ballot != ballot:
                 here = here or chain(prev_hash, seq, payload)
-                held.pending = AcceptedEntry(ballot, payload, here)
+                state.pending = AcceptedEntry(ballot, payload, here)
                 out.append((PERSIST, (ENTRY, seq, ballot, prev_hash, payload, False)))
             out.append((REPLY, sender, (ACK, ballot, seq)))
             return
         if raised:
             out.append((PERSIST, (PROMISED, ballot)))
-        if seq > held.chosen + 1:
+        if seq > state.chosen + 1:
             self.learner.request_entries(sender, seq - 1)
         elif self.learner.forked(sender, seq - 1, prev_hash):
             return
-        elif seq == held.chosen and chain(prev_hash, seq, payload) == held.head:
+        elif seq == state.chosen and chain(prev_hash, seq, payload) == state.head:
             out.append((REPLY, sender, (ACK, ballot, seq)))
         else:
             self.learner.fill(sender, seq - 1)
 
     def on_confirm(self, sender: int, ballot: Ballot, number: int) -> None:
-        """Say whether the ballot is still the highest promised here."""
+        """Reply whether the ballot is still the highest one promised here."""
         if self.rule_confirmed(ballot):
             self.step.out.append((SEND, sender, (CONFIRMED, ballot, number)))
         else:

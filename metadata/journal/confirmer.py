@@ -1,8 +1,8 @@
-"""Rounds of CONFIRM in which a proposer asks whether its ballot is still the highest, sans-IO.
+"""CONFIRM rounds, in which the leader checks that its ballot is still the highest. No I/O.
 
-They let an owner answer a read without writing an entry, as ReadIndex does in Raft (Ongaro,
-"Consensus: Bridging Theory and Practice", 2014, section 6.4).  One round is under way at a time,
-and proves something to those who waited when it started; who comes later gets the next one.
+They let the leader answer a read without writing an entry, like ReadIndex in Raft (Ongaro,
+"Consensus: Bridging Theory and Practice", 2014, section 6.4). One round runs at a time. It serves
+only the callers that were waiting when it started; later callers get the next round.
 """
 
 from collections.abc import Callable, Iterable
@@ -15,53 +15,51 @@ from dfs.metadata.journal.retries import RESEND, RoundTime
 
 
 class LeadershipConfirmer:
-    """Who waits for a proof of ownership, and who gave one.
+    """The callers that wait for a proof of leadership, and the members that have confirmed it.
 
-    The proposer starts rounds while it owns the journal, and ends them with its ownership.  It gets
-    `confirmed(ticket)` for each proof.
+    The proposer starts rounds while it leads. It is called with `confirmed(ticket)` for each proof.
     """
 
     def __init__(
         self,
-        held: ReplicaState,
-        turn: PaxosStep,
+        state: ReplicaState,
+        step: PaxosStep,
         quorum: JournalQuorum,
         *,
         confirmed: Callable[[Ticket], None],
     ) -> None:
-        """Nobody waits."""
-        self.state = held
-        self.step = turn
+        self.state = state
+        self.step = step
         self.quorum = quorum
         self.confirmed = confirmed
         self.number = 0
         self.ballot: Ballot = NO_BALLOT
         self.answered: set[int] = set()
-        self.waiting: list[Ticket] = []  # for the round under way
-        self.later: list[Ticket] = []  # came after it started: the next round is theirs
+        self.waiting: list[Ticket] = []  # for the current round
+        self.later: list[Ticket] = []  # for the next round
         self.send_at = 0.0
         self.send_pause = RESEND
         self.round_time = RoundTime()
 
     def rule_too_late(self, ticket: Ticket) -> None:
-        """A round of confirms that started before a waiter came proves nothing to it."""
+        """A round that started before a caller arrived proves nothing to that caller."""
         self.later.append(ticket)
 
     def wait(self, ticket: Ticket) -> None:
-        """Somebody wants a proof that is newer than this call."""
+        """Register a caller that needs a proof newer than this call."""
         if self.waiting:
             self.rule_too_late(ticket)
         else:
             self.later.append(ticket)
 
     def start(self, ballot: Ballot) -> None:
-        """Begin a round, if somebody waits for one and none is under way."""
+        """Begin a round if a caller is waiting and no round is running."""
         if self.waiting or not self.later:
             return
         self.waiting, self.later = self.later, []
         self.ballot = ballot
         self.number += 1
-        # Busy nodes are spared: the majority that answered last time is asked first, and alone.
+        # To spare busy nodes, first ask only the majority that answered last time.
         few = [member for member in self.quorum.asked if member in self.answered]
         spare = self.round_time.slow and self.quorum.rule_majority(few, self.quorum.asked)
         self.answered = {self.state.me}
@@ -71,31 +69,31 @@ class LeadershipConfirmer:
         self._check()
 
     def tick(self) -> None:
-        """Ask those again that did not answer."""
+        """Resend the request to the members that have not answered."""
         if self.waiting and self.step.now >= self.send_at:
             self.send_pause = self.round_time.after(self.send_pause)
             self.send_at = self.step.now + self.send_pause
             self._send(self.quorum.asked)
 
     def on_confirmed(self, sender: int, ballot: Ballot, number: int) -> None:
-        """An acceptor promised nothing higher."""
+        """Count an acceptor that has promised no higher ballot."""
         if ballot == self.ballot and number == self.number and self.waiting:
             self.answered.add(sender)
             self._check()
 
     def interrupt(self) -> None:
-        """The ballot is given up for another one, whose first round is for all who wait."""
+        """Abort the round because the ballot changes. All callers wait for the next round."""
         self.later = self.waiting + self.later
         self.waiting = []
 
     def dismiss(self) -> list[Ticket]:
-        """Ownership is lost: forget who waits, and say who did."""
+        """Remove and return all callers, because leadership is lost."""
         waited = self.waiting + self.later
         self.waiting, self.later = [], []
         return waited
 
     def abandon(self, ticket: Ticket) -> None:
-        """Nobody waits for the ticket any more."""
+        """Remove a caller that has stopped waiting."""
         for waiting in (self.waiting, self.later):
             if ticket in waiting:
                 waiting.remove(ticket)
@@ -103,8 +101,8 @@ class LeadershipConfirmer:
                     self.round_time.end(self.step.now)
 
     def _send(self, members: Iterable[int]) -> None:
-        held = self.state
-        message = (CONFIRM, self.ballot, self.number, held.chosen, held.head)
+        state = self.state
+        message = (CONFIRM, self.ballot, self.number, state.chosen, state.head)
         for member in members:
             if member not in self.answered:
                 self.step.out.append((SEND, member, message))

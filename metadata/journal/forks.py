@@ -1,4 +1,4 @@
-"""The forks that a node knows of (`dfs.cluster.forks`), kept across restarts.
+"""The forks (`dfs.cluster.forks`) that a node knows of, kept across restarts.
 
 On disk: the file `forks`, the `dfs.base.codec` tuple (format, ((volume, first, second), ...)).
 """

@@ -1,24 +1,25 @@
-"""The format of the journals' log, and how a torn tail is told from damage.
+"""The on-disk format of the journal log, and how recovery distinguishes a torn tail from damage.
 
 Format 1, little-endian.  File `<12 digits>.log`:
 
-    header   magic "dfsjrnl\\n" | u16 format | u64 segment number | u32 crc of the above
+    header   magic "dfsjrnl\n" | u16 format | u64 segment number | u32 crc of the above
     record   u32 crc of the rest | u32 length of the body | u8 kind | 16s volume | body
     body     PROMISED  u64 round | u16 node
              ENTRY     u64 seq | u64 round | u16 node | u8 chosen | 32s prev_hash | payload
              BASE      msgpack (seq, hash, version, members, genesis, promised)
-             MARK      "dfsmark\\n" | u64 segment number | u64 own offset | u64 synced
+             MARK      "dfsmark\n" | u64 segment number | u64 own offset | u64 synced
 
 The last segment may end in zeros, room for what comes.
 
-A MARK precedes each batch and follows the last one when the log falls idle: it says that the
-segment was durable up to `synced` when the mark was made.  That is how recovery tells a torn tail
-from damage: an unreadable record at an offset which a later mark calls synced (or anywhere in a
-segment that is not the last) was once durable, so promises may be lost, and the node must not
-answer for its journals any more (`StoreFailed`).  Otherwise nobody was told about what follows the
-bad record, and the segment is cut there.  What no mark covers is written again (`dfs.disk.resync`), as
-the next one will call it synced.  The file `<directory>.made` says that a log was begun: an
-empty directory beside it is a loss, not a beginning.
+The last segment may end in preallocated zeros.
+
+A MARK precedes each batch, and follows the last one when the log becomes idle. It states that the
+segment was durable up to `synced`. An unreadable record was once durable if a later mark covers it,
+or if its segment is not the last. Promises may then be lost, so the node must stop voting
+(`StoreFailed`). Otherwise nothing after the bad record was acknowledged, and the segment is
+truncated there. Data that no mark covers is rewritten, because the next mark will declare it
+synced. The file `<directory>.made` records that a log was created, so an empty directory beside it
+means data loss.
 """
 
 from struct import Struct
@@ -36,7 +37,7 @@ RECORD = Struct("<IIB16s")
 _PROMISED = Struct("<QH")
 _ENTRY = Struct("<QQHB32s")
 _MARK = Struct("<8sQQQ")
-_NOBODY = bytes(16)
+_NO_VOLUME = bytes(16)
 _MARK_AT = RECORD.size  # where MARK_MAGIC stands in a mark
 MARK_SIZE = RECORD.size + _MARK.size
 
@@ -74,7 +75,7 @@ def decode(kind: int, body: bytes) -> Record:
 
 def mark(number: int, offset: int, synced: int) -> bytes:
     """A MARK at `offset` of segment `number`."""
-    return _frame(MARK, _NOBODY, _MARK.pack(MARK_MAGIC, number, offset, synced))[0]
+    return _frame(MARK, _NO_VOLUME, _MARK.pack(MARK_MAGIC, number, offset, synced))[0]
 
 
 def header(number: int) -> bytes:
@@ -111,7 +112,7 @@ def _claimed(data: bytes, number: int, start: int) -> int:
 
 
 def proven(data: bytes, number: int, end: int) -> int:
-    """Up to where the last mark before `end` says that the segment was durable."""
+    """The offset up to which the last mark before `end` declares the segment durable."""
     view = memoryview(data)
     at = data.rfind(MARK_MAGIC, 0, end)
     while at >= 0:

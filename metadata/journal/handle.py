@@ -1,19 +1,21 @@
-"""The handle of one journal: what the rest of a node sees of it, and how effects are carried out.
+"""The interface of one journal to the rest of the node, and the executor of its effects.
 
-`JournalHandle._run_effects` is not re-entered: a subscriber that makes further effects has them queued behind the
-ones under way.  A waiting verb is one parked task; the replica ends it, at its deadline at the
-latest.
+`_run_effects` is not reentrant: effects that a subscriber causes are queued behind the current
+ones. Each waiting call is one parked task, which the replica wakes by its deadline at the latest.
 """
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVarTuple
+from typing import Any, Protocol, TypeVarTuple
 
 import outcome
 import trio
 
 from dfs.cluster.forks import Fork
+from dfs.env import Env
 from dfs.errors import DfsError, NotHome
+from dfs.metadata.journal.forks import KnownForks
+from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.messages import (
     CHOSEN,
     OUTCOME,
@@ -26,21 +28,39 @@ from dfs.metadata.journal.messages import (
     Ticket,
 )
 from dfs.metadata.journal.records import JournalBase, RecoveredState
-
-if TYPE_CHECKING:
-    from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.journal.replica import PaxosReplica
 
 About = TypeVarTuple("About")
-# Of a replica; its arguments are the ticket, the deadline, the time, and what it is about.
+# An operation of `PaxosReplica`, called with (ticket, deadline, now, further arguments).
 Verb = Callable[[Ticket, float, float, *About], list[Effect]]
 
 READ_BYTES = 1 << 20  # payload that `entries` returns by default
 
 
 class Trimmed(DfsError):
-    """The journal no longer holds entries that far back; `details[0]` is where it starts."""
+    """The requested entries are trimmed; `details[0]` is the journal's base."""
 
     code = 31
+
+
+class JournalServices(Protocol):
+    """What a journal needs from its node. `JournalHost` implements and documents it."""
+
+    env: Env
+    number: int
+    log: JournalLog
+    forks: KnownForks
+    active: set["JournalHandle"]
+    replica_class: type[PaxosReplica]
+    now: Callable[[], float]
+
+    def check(self, *, writes: bool = True) -> None: ...  # noqa: D102
+    def ticket(self) -> Ticket: ...  # noqa: D102
+    def fetch(self, volume: bytes, seq: int) -> tuple[bytes, bytes]: ...  # noqa: D102
+    def send(self, to: int, volume: bytes, message: Message) -> None: ...  # noqa: D102
+    def report(self, text: str) -> None: ...  # noqa: D102
+    def request_cleanup(self) -> None: ...  # noqa: D102
+    def watch_timers(self, journal: "JournalHandle") -> None: ...  # noqa: D102
 
 
 class _Waiter:
@@ -54,13 +74,12 @@ class _Waiter:
 
 
 class JournalHandle:
-    """This node's replica of one journal; made by `JournalHost`.
+    """This node's replica of one journal. `JournalHost` creates it.
 
-    Every method that waits has a timeout.  `NoQuorum` names who answered and who did not.
+    Every method that waits has a timeout. `NoQuorum` names the nodes that did and did not answer.
     """
 
-    def __init__(self, host: "JournalHost", volume: bytes, state: RecoveredState) -> None:
-        """Use `JournalHost.get`."""
+    def __init__(self, host: JournalServices, volume: bytes, state: RecoveredState) -> None:
         self.volume = volume
         self._host = host
         self.replica = host.replica_class(
@@ -69,16 +88,16 @@ class JournalHandle:
             fetch=partial(host.fetch, volume),
             jitter=host.env.random.random,
         )
-        self._batch = 0  # of the log, that holds our newest record
+        self._batch = 0  # the log batch that contains this journal's newest record
         self._waiters: dict[Ticket, _Waiter] = {}
         self._subscribers: list[
             tuple[Callable[[int, bytes], None], Callable[[int], None] | None]
         ] = []
         self._busy = False
         self._queue: list[Effect] = []
-        self._over = False  # the volume has ended, and the log holds no entry any more
+        self._deleted = False  # the volume is deleted, and its entries are removed
 
-    # ------------------------------------------------------------------------------- questions
+    # --------------------------------------------------------------------------------------- state
 
     @property
     def chosen(self) -> int:
@@ -108,30 +127,30 @@ class JournalHandle:
 
     @property
     def leader(self) -> int | None:
-        """Node of the highest ballot heard of here: the best guess who owns the journal."""
+        """The node with the highest ballot seen here, which is the best guess at the leader."""
         return self.replica.leader
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node owns the journal as far as it knows; `confirm` proves it."""
-        return self.replica.is_leader and not self._over
+        """Whether this node leads, as far as it knows. `confirm` proves it."""
+        return self.replica.is_leader and not self._deleted
 
     def entries(self, after: int, limit_bytes: int = READ_BYTES) -> list[tuple[int, bytes]]:
-        """Chosen entries after `after` in order, at least one if there is any.
+        """Return chosen entries after `after` in order, at least one if there is any.
 
-        Stops when `limit_bytes` of payload are reached.  Raises `Trimmed` when after < base, and
-        `NotHome` when the volume has ended and its journal is forgotten.
+        Stops at `limit_bytes` of payload. Raises `Trimmed` if `after` is below the base, and
+        `NotHome` if the volume is deleted.
         """
-        if self._over:
+        if self._deleted:
             raise self._gone()
-        held = self.replica.state
-        if after < held.base.seq:
-            base = held.base.seq
+        state = self.replica.state
+        if after < state.base.seq:
+            base = state.base.seq
             raise Trimmed(f"volume {self.volume.hex()}: entries up to {base} are trimmed", base)
         found = []
         size = 0
-        for seq in range(after + 1, held.chosen + 1):
-            payload = held.read(seq)[1]
+        for seq in range(after + 1, state.chosen + 1):
+            payload = state.read(seq)[1]
             found.append((seq, payload))
             size += len(payload)
             if size >= limit_bytes:
@@ -152,59 +171,59 @@ class JournalHandle:
         """Stop calling `fn`."""
         self._subscribers = [s for s in self._subscribers if s[0] != fn]
 
-    # ----------------------------------------------------------------------------------- verbs
+    # ---------------------------------------------------------------------------------- operations
 
     async def acquire(self, timeout: float) -> None:
-        """Own the journal; on return every entry chosen so far is known here.
+        """Become the leader. On return, every entry chosen so far is known here.
 
-        Raises `NoQuorum`, or `NotHome` when this node is no member (details: who is).
+        Raises `NoQuorum`, or `NotHome` with the members as details if this node is not one.
         """
-        await self._do(self.replica.acquire, timeout)
+        await self._call(self.replica.acquire, timeout)
 
     async def propose(self, payload: bytes, timeout: float) -> int:
-        """Append an entry; returns its seq once it is chosen.  First come, first served.
+        """Append an entry, and return its seq once it is chosen. Proposals are served in order.
 
-        Raises `NotHome` (ownership lost) or `NoQuorum`: the entry may or may not be chosen later.
-        Raises `DiskFull` before anything is sent, `InvalidArgument` for a config out of turn.
+        After `NotHome` (leadership lost) or `NoQuorum`, the entry may still be chosen. Raises
+        `DiskFull` before anything is sent, and `InvalidArgument` for an out-of-order config.
         """
-        seq: int = await self._do(self.replica.propose, timeout, payload)
+        seq: int = await self._call(self.replica.propose, timeout, payload)
         return seq
 
     def propose_with_callback(
         self, payload: bytes, timeout: float, then: Callable[[Any], None]
     ) -> None:
-        """`propose` without a task that waits: calls `then` with the seq or the error, once.
+        """Like `propose`, without a task: call `then` once with the seq or the error.
 
-        Nobody is told when this node stops.
-        It may be called before this returns.  It must not raise, and may launch the next entry.
+        `then` may be called before this returns, and is not called if the node stops. It must not
+        raise, and may propose the next entry.
         """
         self._begin(_Waiter(then), self.replica.propose, timeout, payload)
 
     async def confirm(self, timeout: float) -> None:
-        """Prove that nobody else owned the journal when this was called.
+        """Prove that no other node was the leader when this was called.
 
-        On return, everything chosen before the call is known here.  Costs one round trip and no
-        sync; callers that wait at the same time share a round.  Raises `NotHome` or `NoQuorum`.
+        On return, every entry chosen before the call is known here. It costs one round trip and no
+        sync, and concurrent callers share a round. Raises `NotHome` or `NoQuorum`.
         """
-        await self._do(self.replica.confirm, timeout, writes=False)
+        await self._call(self.replica.confirm, timeout, writes=False)
 
     def hand_over(self) -> None:
-        """Tell the members what is known here, if this node is no member any more; repeat it."""
-        if not self._over:
+        """Announce the last entry to the members, if this node has left. Call it repeatedly."""
+        if not self._deleted:
             self._run_effects(self.replica.hand_over(self._host.now()))
 
     def catch_up(self, nodes: tuple[int, ...]) -> None:
-        """Ask these for chosen entries, as the members known here may be gone; repeat it."""
-        if not self._over:
+        """Ask `nodes` for chosen entries, as the known members may be gone. Call it repeatedly."""
+        if not self._deleted:
             self._run_effects(self.replica.catch_up(nodes, self._host.now()))
 
     async def trim(self, below: int) -> None:
-        """Drop the chosen entries with seq < `below` here, when a checkpoint covers them.
+        """Drop the local chosen entries with seq < `below`, which a checkpoint covers.
 
-        Keep everything after the `covered_seq` of the last CHECKPOINT entry, which holds the entry
-        itself: a replica that comes from nothing gets the base and what follows, nothing else.
+        The caller must keep everything after `covered` of the last CHECKPOINT, including that
+        entry. An empty replica receives only the base and the entries after it.
         """
-        if not self._over:
+        if not self._deleted:
             self._run_effects(self.replica.trim(below - 1, self._host.now()))
             self._host.request_cleanup()
 
@@ -216,13 +235,13 @@ class JournalHandle:
         *about: *About,
         writes: bool = True,
     ) -> Ticket:
-        """Have the replica do something, if this node may; the waiter is told, perhaps at once."""
+        """Start an operation of the replica. The waiter receives its outcome, possibly at once."""
         host = self._host
         ticket = host.ticket()
         self._waiters[ticket] = waiter
         try:
             host.check(writes=writes)
-            if self._over:
+            if self._deleted:
                 raise self._gone()
         except DfsError as e:
             self._finish(ticket, e)
@@ -231,10 +250,10 @@ class JournalHandle:
             self._run_effects(verb(ticket, now + timeout, now, *about))
         return ticket
 
-    async def _do(
+    async def _call(
         self, verb: Verb[*About], timeout: float, *about: *About, writes: bool = True
     ) -> Any:
-        """The same for a task, which waits for the outcome."""
+        """Like `_begin`, but wait for the outcome."""
         waiter = _Waiter()
         ticket = self._begin(waiter, verb, timeout, *about, writes=writes)
         if not waiter.done:
@@ -254,11 +273,11 @@ class JournalHandle:
 
     def receive(self, sender: int, message: Message) -> None:
         """Feed a message to the replica."""
-        if not self._over:
+        if not self._deleted:
             self._run_effects(self.replica.handle(sender, message, self._host.now()))
 
     def tick(self, now: float) -> None:
-        """Let the replica look at its timers."""
+        """Run the replica's timers."""
         self._run_effects(self.replica.tick(now))
 
     def genesis_entry(self, payload: bytes) -> None:
@@ -270,7 +289,7 @@ class JournalHandle:
         self._run_effects(self.replica.force_entry(payload, self._host.now(), base))
 
     def _run_effects(self, effects: list[Effect]) -> None:
-        """Carry out effects in order; see the module's docstring for why it does not nest."""
+        """Execute effects in order. PERSIST goes to the log, and REPLY waits for its sync."""
         if self._busy:
             self._queue += effects
             return
@@ -285,7 +304,7 @@ class JournalHandle:
                     elif kind == PERSIST:
                         self._batch = host.log.append(self.volume, effect[1])
                     elif kind == REPLY:
-                        self._reply(effect[1], effect[2])
+                        self._reply_when_durable(effect[1], effect[2])
                     elif kind == CHOSEN:
                         for fn, _ in self._subscribers:
                             fn(effect[1], effect[2])
@@ -305,7 +324,7 @@ class JournalHandle:
             if self not in host.active:
                 host.watch_timers(self)
 
-    def _reply(self, to: int, message: Message) -> None:
+    def _reply_when_durable(self, to: int, message: Message) -> None:
         host = self._host
         if self._batch > host.log.durable:
             host.log.when_durable(self._batch, self._answer, to, message)
@@ -330,14 +349,14 @@ class JournalHandle:
             trio.lowlevel.reschedule(waiter.task, outcome.Value(None))
 
     def stop(self, error: DfsError) -> None:
-        """End every wait of a task: the node takes no part any more."""
+        """Fail all waiting tasks, because the node is stopping."""
         for ticket, waiter in list(self._waiters.items()):
             if waiter.then is None:
                 self._finish(ticket, type(error)(str(error)))
 
     def end(self) -> None:
-        """The volume has ended: take no part in its journal any more, whoever still holds this."""
-        self._over = True
+        """Stop taking part in the journal, because the volume is deleted."""
+        self._deleted = True
         self._subscribers.clear()
         for ticket in list(self._waiters):
             self._finish(ticket, self._gone())
@@ -346,16 +365,16 @@ class JournalHandle:
         return NotHome(f"volume {self.volume.hex()} was deleted, and its journal was removed")
 
     def status(self) -> dict[str, Any]:
-        """What `jrnl.status` answers."""
-        held = self.replica.state
+        """The reply to `jrnl.status`."""
+        state = self.replica.state
         return {
-            "chosen": held.chosen,
-            "hash": held.head,
-            "base": held.base.seq,
-            "accepted": held.chosen + (held.pending is not None),
-            "promised": held.promised,
+            "chosen": state.chosen,
+            "hash": state.head,
+            "base": state.base.seq,
+            "accepted": state.chosen + (state.pending is not None),
+            "promised": state.promised,
             "owner": self.leader,
             "owned": self.is_leader,
             "version": self.config_version,
-            "members": held.members,
+            "members": state.members,
         }

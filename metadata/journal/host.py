@@ -1,13 +1,10 @@
-"""All journals of a node: `JournalHost` drives their replicas, `JournalHandle` is the handle of one.
+"""Drives all journals of a node: their shared log, their messages and their timers.
 
-This is the only part of the journal that waits, sends and writes.  Per node there are one log, one
-task that writes and syncs it, one that makes room ahead of it, one that tidies it, and one timer
-task; a message costs no task:
-the `jrnl` handler is a plain function that feeds the replica and carries out its effects.  Votes
-leave, grouped, when the log's writer has synced what they speak of.
+A node has one log and four tasks, which write and sync the log, preallocate it, clean it up and run
+the timers. A message needs no task: the `jrnl` handler feeds the replica and executes its effects.
+Votes are sent in groups, once the log has synced the records that they depend on.
 
-Concurrency: everything runs on the loop and nothing here awaits between reading a replica's state
-and carrying out the effects.
+Everything runs on one loop, with no await between reading a replica's state and its effects.
 """
 
 from collections.abc import Awaitable, Callable, Collection
@@ -37,19 +34,18 @@ from dfs.metadata.journal.records import RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.retries import RetryBudget
 
-TICK = 0.02  # seconds between looks at the timers of busy journals
-IDLE_LOOK = 1.0  # seconds between looks at timers that are far away
+TICK = 0.02  # seconds between timer checks of busy journals
+IDLE_LOOK = 1.0  # seconds between checks of distant timers
 MAX_ERRORS = 100
 
 __all__ = ["JournalHandle", "JournalHost", "Trimmed"]
 
 
 class JournalHost:
-    """All journals of node `number`; `run` recovers and drives them.
+    """All journals of node `number`. `run` recovers and drives them.
 
-    Without a journal the node votes as a blank replica, when a message arrives for a volume that
-    the map places here; it then fills itself from whoever sent the message.  Not so for a volume in
-    `ended`: of that nothing else is known here, and nothing will ever be.
+    If a message arrives for an unknown volume that the map places here, the node votes as a blank
+    replica and catches up from the sender. Volumes in `deleted` are never recreated.
     """
 
     replica_class: type[PaxosReplica] = PaxosReplica
@@ -63,21 +59,18 @@ class JournalHost:
         *,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> None:
-        """Nothing is opened before `run`."""
         self.env = env
         self.number = number
         self.log: JournalLog
         self.now = env.clock.monotonic
-        self.active: set[JournalHandle] = set()  # they have timers that may be due soon
+        self.active: set[JournalHandle] = set()  # journals whose timers may be due soon
         self._timers_parked: trio.Event | None = None
-        self._resting = False  # the timers' task waits, and nobody has to be told of any time
+        self._resting = False  # the timer task is parked, and the log has nothing to mark
         self.errors: dict[str, int] = {}
         self.forks = KnownForks(env.disk, get_map)
         self.failed: StoreFailed | None = None
-        self.deleted: Collection[
-            bytes
-        ] = ()  # volumes whose journal is forgotten, as they have ended
-        self.on_end: Callable[[bytes], None] = lambda _volume: None  # another is about to be
+        self.deleted: Collection[bytes] = ()  # deleted volumes whose journals are removed
+        self._forget_listeners: list[Callable[[bytes], None]] = []
         self._get_map = get_map
         self._map: ClusterMap | None = None
         self._addresses: dict[int, str] = {}
@@ -88,7 +81,7 @@ class JournalHost:
         self._running = False
         self._tickets = 0
         self._retries = RetryBudget()
-        self._tidy = trio.Event()
+        self._cleanup_wanted = trio.Event()
         self._broken = trio.Event()
 
     # ------------------------------------------------------------------------------------- use
@@ -99,30 +92,35 @@ class JournalHost:
         return None if journal is None or journal.replica.state.blank else journal
 
     def volumes(self) -> list[bytes]:
-        """Volumes that have a journal here; the journal of the cluster map is of none."""
+        """The volumes that have a journal here. The map journal is not included."""
         return sorted(
             v for v, j in self._journals.items() if not j.replica.state.blank and v != MAP_JOURNAL
         )
 
     def begin(self, volume: bytes, entry: bytes) -> JournalHandle:
-        """Start a journal with a genesis that is a decree: every member makes the same one."""
+        """Start a journal without a vote. Every member must create the same genesis."""
         journal = self._journals.get(volume) or self._blank(volume)
         if journal.replica.state.blank:
             journal.genesis_entry(entry)
         return journal
 
-    def forget(self, volume: bytes) -> None:
-        """Keep nothing of a volume's journal but that it has ended, which is for ever.
+    def before_forget(self, listener: Callable[[bytes], None]) -> None:
+        """Call `listener(volume)` just before `forget` removes a journal."""
+        self._forget_listeners.append(listener)
 
-        For a volume whose journal says so at some node, and that has no name any more.  It counts
-        at once; `sync` makes it durable.  Raises what forbids this node to write.
+    def forget(self, volume: bytes) -> None:
+        """Remove a journal, and record permanently that its volume is deleted.
+
+        The volume must have no name, and some replica must have chosen its deletion. This takes
+        effect at once, and `sync` makes it durable. Raises the errors of `check`.
         """
         self.check()
         if volume in (SYSTEM_VOLUME, MAP_JOURNAL):
             raise InvalidArgument(f"the cluster's own journal {volume!r} cannot be deleted")
         if volume in self.deleted:
             return
-        self.on_end(volume)
+        for listener in self._forget_listeners:
+            listener(volume)
         journal = self._journals.pop(volume, None)
         if journal is not None:
             self.active.discard(journal)
@@ -137,46 +135,45 @@ class JournalHost:
         await self.log.sync()
 
     async def create(self, volume: bytes, entry: bytes, *, timeout: float) -> None:
-        """Place the genesis entry at the volume's homes; returns when a majority holds it.
+        """Send the genesis entry to the volume's replicas, and return when a majority has it.
 
-        Idempotent as long as the entry is the same, byte for byte.  Only for a volume that the
-        registry calls `creating`.  Raises `AlreadyExists` when a home holds another genesis,
-        `VolumeDeleted` when it has ended, `NoQuorum` naming who answered.
+        This is idempotent for an identical entry. The registry must list the volume as `creating`.
+        Raises `AlreadyExists` if a replica has another genesis, `VolumeDeleted` or `NoQuorum`.
         """
-        homes = self._get_map().volume_replicas(volume)
+        replicas = self._get_map().volume_replicas(volume)
         answers: dict[int, Any] = {}
         news = trio.Event()
 
-        def answered(home: int, answer: Any) -> None:
-            answers[home] = answer
+        def answered(node: int, answer: Any) -> None:
+            answers[node] = answer
             news.set()
 
-        for home in homes:
+        for node in replicas:
             self.env.rpc.request(
-                self.address(home),
+                self.address(node),
                 "jrnl.genesis",
                 (volume, entry),
                 timeout=timeout,
-                on_reply=partial(answered, home),
+                on_reply=partial(answered, node),
                 priority=Priority.NORMAL,
                 epoch=self._get_map().epoch,
             )
         held: list[int] = []
-        while len(answers) < len(homes) and len(held) <= len(homes) // 2:
+        while len(answers) < len(replicas) and len(held) <= len(replicas) // 2:
             await news.wait()
             news = trio.Event()
             for answer in answers.values():
                 if isinstance(answer, AlreadyExists | VolumeDeleted):
                     raise answer
             held = [h for h, a in answers.items() if not isinstance(a, DfsError)]
-        if len(held) <= len(homes) // 2:
+        if len(held) <= len(replicas) // 2:
             why = "; ".join(
                 f"node {h}: {answers[h]}"
-                for h in homes
+                for h in replicas
                 if isinstance(answers.get(h, NoQuorum()), DfsError)
             )
             raise NoQuorum(
-                f"volume {volume.hex()}: its journal is at nodes {held} of {list(homes)}: {why}"
+                f"volume {volume.hex()}: its journal is at nodes {held} of {list(replicas)}: {why}"
             )
 
     def handlers(self) -> dict[str, Handler]:
@@ -205,7 +202,10 @@ class JournalHost:
         if self._states is None:
             self.forks.load()
             self.log, self._states = await JournalLog.open(
-                self.env.disk, "journals", segment_bytes=self._segment_bytes
+                self.env.disk,
+                "journals",
+                segment_bytes=self._segment_bytes,
+                later=self.env.rpc.later,
             )
         return self._states
 
@@ -213,7 +213,6 @@ class JournalHost:
         """`open`, then serve until cancelled; raises `StoreFailed` also when the disk fails."""
         states = await self.open()
         self._states = None
-        self.log.later = self.env.rpc.later
         for text in self.log.cut:
             self.report(text)
         self._journals = {v: self.journal_class(self, v, s) for v, s in states.items()}
@@ -225,7 +224,7 @@ class JournalHost:
                 nursery.start_soon(self._drive, self.log.run)
                 nursery.start_soon(self._drive, self.log.preallocate)
                 nursery.start_soon(self._timers)
-                nursery.start_soon(self._tidy_up)
+                nursery.start_soon(self._clean_up)
                 task_status.started()
                 await self._broken.wait()
                 nursery.cancel_scope.cancel()
@@ -269,7 +268,7 @@ class JournalHost:
             if self.active:
                 await trio.sleep(TICK)
                 continue
-            # Who only votes has no timers, and is not looked at for each vote.
+            # A replica that only votes has no timers, so its votes do not wake this task.
             pause = IDLE_LOOK if self._later else float("inf")
             if not marked:
                 pause = min(pause, self.log.idle_at(now) - now)
@@ -281,7 +280,7 @@ class JournalHost:
             self._resting = False
 
     def watch_timers(self, journal: JournalHandle) -> None:
-        """Something happened in a journal that is not `active`: is there a time to look at?"""
+        """Wake the timer task if an event has given an inactive journal, or the log, a timer."""
         if journal.replica.due() is not None:
             self.active.add(journal)
         elif not self._resting:
@@ -289,10 +288,10 @@ class JournalHost:
         if self._timers_parked is not None:
             self._timers_parked.set()
 
-    async def _tidy_up(self) -> None:
+    async def _clean_up(self) -> None:
         while True:
-            await self._tidy.wait()
-            self._tidy = trio.Event()
+            await self._cleanup_wanted.wait()
+            self._cleanup_wanted = trio.Event()
             try:
                 await self.log.collect()
             except StoreFailed as e:
@@ -301,14 +300,14 @@ class JournalHost:
     # ----------------------------------------------------------------------------- for journals
 
     def check(self, *, writes: bool = True) -> None:
-        """Raise what forbids this node to take part now: a failed or, to write, a full disk."""
+        """Raise `StoreFailed` unless the log works, and `DiskFull` for `writes` on a full disk."""
         if self.failed is not None or not self._running:
             raise StoreFailed(str(self.failed or "the journals of this node are not running"))
         if writes and self.log.full is not None:
             raise DiskFull(str(self.log.full))
 
     def ticket(self) -> Ticket:
-        """A number for a wait."""
+        """Return a new identifier for a waiting call."""
         self._tickets += 1
         return self._tickets
 
@@ -327,7 +326,7 @@ class JournalHost:
             self.env.rpc.cast(address, "jrnl", (volume, self.number, message))
 
     def address(self, node: int) -> str:
-        """Where a metadata node listens; "" when the map does not know it."""
+        """The address of a metadata node, or "" if the map lacks it."""
         current = self._get_map()
         if current is not self._map:
             self._map = current
@@ -335,13 +334,13 @@ class JournalHost:
         return self._addresses.get(node, "")
 
     def report(self, text: str) -> None:
-        """Keep an error for people; `errors` counts them by text."""
+        """Record an error for the operator; `errors` counts them by text."""
         if text in self.errors or len(self.errors) < MAX_ERRORS:
             self.errors[text] = self.errors.get(text, 0) + 1
 
     def request_cleanup(self) -> None:
-        """Look for segments that can go."""
-        self._tidy.set()
+        """Wake the task that removes obsolete segments."""
+        self._cleanup_wanted.set()
 
     # -------------------------------------------------------------------------------- handlers
 
@@ -352,7 +351,7 @@ class JournalHost:
         journal = self._journals.get(volume)
         if journal is None:
             if volume in self.deleted:
-                if address := self.address(sender):  # who sends that missed the end
+                if address := self.address(sender):  # the sender has missed the deletion
                     self.env.rpc.cast(address, "jrnl.forget", ((volume,),))
                 return (), b""
             if not self._running or not self._expects(volume):
@@ -365,9 +364,9 @@ class JournalHost:
         return (), b""
 
     def rule_excluded(self, sender: int) -> bool:
-        """Whether the sender is no metadata node of the map here, so that it has no say.
+        """Whether to ignore the sender because the local map does not list it.
 
-        A removed node may hold another history.  A new node repeats its message.
+        A removed node may have another history. A new node will resend its message.
         """
         return not self.address(sender)
 
@@ -399,7 +398,7 @@ class JournalHost:
     ) -> Reply:
         volume, entry = args
         self.check()
-        self._check_end(volume)
+        self._check_not_deleted(volume)
         journal = self._journals.get(volume) or self._blank(volume)
         if journal.replica.state.blank:
             journal.genesis_entry(entry)
@@ -413,7 +412,7 @@ class JournalHost:
     ) -> Reply:
         (volume,) = args
         self.check(writes=False)
-        self._check_end(volume)
+        self._check_not_deleted(volume)
         journal = self._journals.get(volume)
         if journal is None:
             raise NotFound(f"volume {volume.hex()} has no journal at node {self.number}")
@@ -421,7 +420,7 @@ class JournalHost:
         await self.log.sync()  # "holds an entry" means durably
         return (status,), b""
 
-    def _check_end(self, volume: bytes) -> None:
+    def _check_not_deleted(self, volume: bytes) -> None:
         if volume in self.deleted:
             raise VolumeDeleted(f"volume {volume.hex()} was deleted")
 

@@ -1,4 +1,4 @@
-"""Where the records of the journals stand in the segments of a node's log, and which are needed."""
+"""The index of the journal log: where each record is stored, and which records are still needed."""
 
 from array import array
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ from dfs.metadata.journal.records import ENTRY, NO_BALLOT, PROMISED, Ballot, Rec
 
 
 class JournalSegment:
-    """A segment file and what in it is still needed."""
+    """A segment file, and the number of bytes in it that are still needed."""
 
     __slots__ = ("cramped", "end", "file", "live", "name", "number", "size")
 
@@ -19,17 +19,16 @@ class JournalSegment:
         self.file = file
         self.end = end
         self.size = end  # of the file as far as it is known to be durable: zeros follow the end
-        self.cramped = False  # no room could be made: a batch has to bring its own
+        self.cramped = False  # preallocation failed, so the next batch extends the file
         self.live = 0  # bytes of entries above the base of their journal
 
 
 class JournalIndex:
-    """Where one journal's records are: entries from seq `first` on, last promise, last base."""
+    """The locations of one journal's entries from seq `first` on, last promise and last base."""
 
     __slots__ = ("base", "base_at", "ends", "first", "promise_at", "promised", "segments", "starts")
 
     def __init__(self) -> None:
-        """Nothing is known."""
         self.first = 1
         self.segments = array("Q")  # number of the segment, 0 = not known yet
         self.starts = array("Q")
@@ -49,9 +48,9 @@ class JournalIndex:
         *,
         loose: bool = False,
     ) -> None:
-        """Note a record that stands at start..end; `loose`: entries may come out of order.
+        """Index a record at start..end of `segment`, and release the records that it replaces.
 
-        `segments` by number; those whose records it replaces need fewer bytes then.
+        `segments` maps numbers to segments. `loose` allows entries to come out of order.
         """
         kind = record[0]
         if kind == ENTRY:
@@ -88,7 +87,7 @@ class JournalIndex:
         return {self.base_at, self.promise_at, *self.segments} - {0}
 
     def release(self, segments: Mapping[int, JournalSegment]) -> None:
-        """Nothing of this journal is needed any more."""
+        """Mark all records of this journal as obsolete."""
         for at in range(len(self.segments)):
             self._release(at, segments)
 

@@ -1,21 +1,14 @@
-"""The log of all journals of a node: append-only segments, one sync for everybody, recovery.
+"""The append-only log that all journals of a node share, with group commit and recovery.
 
-Records of all journals go, in the order they were made, to the end of the active segment; one
-writer task appends what has gathered, syncs it, and then releases everything that waited for it.
-On a quick medium that is done at the end of the turn of messages that brought the records, and the
-task sleeps on.
-An index per journal finds an entry in its segment.  Of a volume that has ended one record is kept,
-`ENDED`, for ever.
+`append` buffers a record. The writer task (`run`) writes the buffer to the active segment, syncs
+it, and then calls everything that waited for the batch. On a fast disk, `_write_nowait` does this
+instead, right after the current messages are handled. An index per journal locates its entries. A
+deleted volume keeps one record, `ENDED`, forever. `format.py` describes the format.
 
-`dfs.metadata.journal.format` holds the format and says what recovery makes of a bad record.  This file
-is long because recovery, writing and collection share the segments and the index.
-
-The active segment ends in zeros, written ahead, so that a sync does not have to make a new file
-size durable too, which takes the file system a second flush.  `make_room` does that: a task of its
-own, on a thread, a step each time a step of the room was used, so that no record waits for it.
-Nothing is written beyond the room while a step is under way: what does not fit waits for it.  When
-none is, because that task does not run, found the disk full, or a batch is larger than the room, a
-batch brings its own zeros; it is the one to meet a full disk.
+The active segment ends in preallocated zeros, so a sync need not also persist a new file size,
+which would cost a second flush. The `preallocate` task writes them on a thread, in small steps.
+During a step, a batch that would exceed the preallocated space waits. At other times such a batch
+extends the file itself, and so detects a full disk.
 """
 
 from collections.abc import Callable
@@ -46,18 +39,26 @@ from dfs.metadata.journal.records import ENDED, ENTRY, PROMISED, Record, Recover
 
 SEGMENT_BYTES = 64 << 20
 AHEAD = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
-STEPS = 4  # in which they are written: small ones, since a sync meanwhile has to wait for one
+STEPS = 4  # the zeros are written in small steps, because a concurrent sync waits for one
 OFFSET_BITS = 32  # of a position, below the number of the segment
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk
 IDLE_MARK = 0.2  # seconds of idleness before the last sync is marked
 CARRY_SHARE = 4  # a sealed segment with less than 1/4 live bytes is emptied
 
+Later = Callable[[Callable[[], None]], bool]  # see `dfs.env.Rpc.later`
+
 
 class JournalLog:
-    """The open log; made by `open`, driven by `run`."""
+    """The open log. `open` creates it, and `run` drives it."""
 
-    def __init__(self, disk: Disk, prefix: str, *, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Use `open`."""
+    def __init__(
+        self,
+        disk: Disk,
+        prefix: str,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        later: Later | None = None,
+    ) -> None:
         self._disk = disk
         self._prefix = prefix
         self._limit = segment_bytes
@@ -65,39 +66,44 @@ class JournalLog:
         self._ahead = len(self._step) * STEPS
         self._segments: dict[int, JournalSegment] = {}  # oldest first; the last one is active
         self._index: dict[bytes, JournalIndex] = {}
-        self.deleted: dict[bytes, int] = {}  # volume -> segment of the record that says so
+        self.deleted: dict[bytes, int] = {}  # volume -> segment of its ENDED record
         self._active: JournalSegment
         self._sync = GroupSync(disk, lambda: self._active.file)
-        self._buffer: list[tuple[bytes, Record, list[bytes]]] = []  # the last: as it is written
-        self._gathered = 0  # bytes of them
-        self._extending = False  # a step of room is being made: nothing is written beyond the room
-        self._extender: trio.lowlevel.Task | None = None  # parked: there is room
-        self._made_room = trio.Event()  # when the step under way has ended
-        self._hurry = False  # records wait for that: no other step begins before they are written
+        self._buffer: list[tuple[bytes, Record, list[bytes]]] = []  # (volume, record, encoded)
+        self._gathered = 0  # bytes in the buffer
+        self._extending = False  # a preallocation step is running
+        self._extender: trio.lowlevel.Task | None = None  # the parked `preallocate` task
+        self._made_room = trio.Event()  # set when the running step ends
+        self._hurry = False  # a batch waits for the step, and goes before the next step
         self._waiting: dict[int, list[tuple[Callable[..., Any], tuple[Any, ...]]]] = {}
         self._parked: trio.lowlevel.Task | None = None
         self._failure: StoreFailed | None = None  # for the task to raise
-        self.later: Callable[[Callable[[], None]], bool] | None = None  # see `dfs.env.Rpc.later`
+        self.later = later
         self._synced = 0  # offset in the active segment
         self._marked = 0
         self._idle_since = 0.0
-        self.batch = 1  # the batch that gathers now
+        self.batch = 1  # number of the batch in the buffer
         self.durable = 0  # the last batch that is durable
         self.position = 0  # where the durable records end; it never decreases, restarts included
         self.full: DiskFull | None = None
-        self.cut: list[str] = []  # torn tails found by recovery, for people
+        self.cut: list[str] = []  # messages about the torn tails that recovery found
 
     # -------------------------------------------------------------------------------- recovery
 
     @classmethod
     async def open(
-        cls, disk: Disk, prefix: str = "journals", *, segment_bytes: int = SEGMENT_BYTES
+        cls,
+        disk: Disk,
+        prefix: str = "journals",
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        later: Later | None = None,
     ) -> tuple["JournalLog", dict[bytes, RecoveredState]]:
         """Recover the log under a directory: the log and the state of every journal in it.
 
         Raises `StoreFailed`, naming file and offset, when records that were durable are missing.
         """
-        log = cls(disk, prefix, segment_bytes=segment_bytes)
+        log = cls(disk, prefix, segment_bytes=segment_bytes, later=later)
         return log, await disk.run(log._recover)
 
     def _fail(self, where: str, error: object) -> StoreFailed:
@@ -124,7 +130,7 @@ class JournalLog:
             last = number == numbers[-1]
             file = disk.open(path)
             size = file.size()
-            if last and size == HEADER.size:  # nothing relied on its name yet: is that durable?
+            if last and size == HEADER.size:  # unused, so its name may not be durable
                 file.close()
                 disk.write_atomic(path, header(number))
                 file = disk.open(path)
@@ -180,7 +186,7 @@ class JournalLog:
 
     def _create(self, number: int) -> None:
         name = f"{self._prefix}/{number:012d}.log"
-        self._disk.write_atomic(name, header(number))  # whole before anything is behind it
+        self._disk.write_atomic(name, header(number))  # complete before any record follows
         file = self._disk.open(name)
         segment = JournalSegment(number, name, file, HEADER.size)
         try:
@@ -188,7 +194,7 @@ class JournalLog:
             file.fdatasync()
             segment.size += self._ahead
         except DiskFull:
-            segment.cramped = True  # whether there is room for records, they will see
+            segment.cramped = True  # the next batch finds out whether the disk is full
         self._active = self._segments[number] = segment
         self._synced = self._marked = HEADER.size
 
@@ -219,7 +225,7 @@ class JournalLog:
     # ---------------------------------------------------------------------------------- writing
 
     def append(self, volume: bytes, record: Record) -> int:
-        """Add a record to the batch that gathers; the number of that batch."""
+        """Buffer a record, schedule the write, and return the number of its batch."""
         made = encode(volume, record)
         self._buffer.append((volume, record, made))
         self._gathered += sum(map(len, made))
@@ -234,7 +240,7 @@ class JournalLog:
             trio.lowlevel.reschedule(parked)
 
     def when_durable(self, batch: int, fn: Callable[..., Any], *args: Any) -> None:
-        """Call `fn(*args)` from the loop once the batch, which is not durable yet, is."""
+        """Call `fn(*args)` when the batch becomes durable. It must not be durable yet."""
         self._waiting.setdefault(batch, []).append((fn, args))
 
     async def sync(self) -> None:
@@ -257,16 +263,12 @@ class JournalLog:
         return f"{self._prefix}.made", self._active.name
 
     def _fits(self) -> bool:
-        """Whether what has gathered may be written now.
-
-        It may not while room is being made beyond which it would reach: those zeros would go over
-        it.
-        """
+        """Whether the buffer may be written now, without a running step overwriting it."""
         segment = self._active
         return not self._extending or segment.end + MARK_SIZE + self._gathered <= segment.size
 
     async def preallocate(self) -> None:
-        """Keep zeros ahead of the records until cancelled; raises `StoreFailed` as `run` does."""
+        """Keep zeros ahead of the records until cancelled; raises `StoreFailed` like `run`."""
         while True:
             segment = self._active
             if not self._lacks_room(segment):
@@ -286,7 +288,7 @@ class JournalLog:
                 made.set()
 
     def _lacks_room(self, segment: JournalSegment) -> bool:
-        """Whether a step is to be made; not in a segment that is about to be sealed."""
+        """Whether a preallocation step is due. None is made in a segment about to be sealed."""
         return (
             segment.size + len(self._step) <= segment.end + self._ahead
             and segment.end < self._limit
@@ -294,11 +296,11 @@ class JournalLog:
         )
 
     def _extend(self, segment: JournalSegment, size: int) -> None:
-        """On a thread: write a step of zeros at `size`, and make the new size durable.
+        """On a thread, write a step of zeros at `size` and make the new size durable.
 
-        By a descriptor of its own: the kernel tells each of an error of writing back once, and who
-        syncs records must not miss it.  As some media forget what failed however often it is asked
-        for, what fails here fails everybody from then on.
+        It uses its own descriptor, because the kernel reports a write-back error once per
+        descriptor and the writer must not miss it. Some media lose failed writes despite retries,
+        so a failure here stops the whole log.
         """
         try:
             file = self._disk.open(segment.name)
@@ -318,7 +320,8 @@ class JournalLog:
     async def run(self) -> None:
         """Write and sync until cancelled; raises `StoreFailed` when the disk failed."""
         while True:
-            # Who woke us has sent what was to be sent along; before another batch all have a turn.
+            # After a wake-up the related messages are already sent. Otherwise yield before the
+            # sync.
             woken = False
             while not self._buffer and self._failure is None:
                 woken = True
@@ -350,7 +353,7 @@ class JournalLog:
             self._notify_durable(batch, end)
 
     def _notify_durable(self, batch: int, end: int) -> None:
-        """A batch is durable, and with it the active segment up to `end`."""
+        """Record that a batch, which ends at offset `end`, is durable, and call its waiters."""
         self._synced = end
         self.position = self._active.number << OFFSET_BITS | end
         self.durable = batch
@@ -358,9 +361,9 @@ class JournalLog:
             fn(*args)
 
     def _write_nowait(self) -> None:
-        """Write and sync what has gathered if the task waits for it and the medium is quick.
+        """Write and sync the buffer inline if the writer task is idle and the disk is fast.
 
-        What is not as simple as that is left to the task.
+        All other cases are left to the task.
         """
         if self._parked is None or not self._buffer:
             return
@@ -439,7 +442,7 @@ class JournalLog:
     def idle(self, now: float) -> bool:
         """Mark the last sync once the log is idle; whether there is nothing more to mark."""
         if self._parked is None:
-            return False  # there will be
+            return False  # the running batch will need a mark
         if self._marked >= self._synced:
             return True
         if now < self._idle_since + IDLE_MARK:
@@ -458,14 +461,14 @@ class JournalLog:
         return True
 
     def idle_at(self, now: float) -> float:
-        """When to ask `idle` again that has just said no."""
+        """The time at which to call `idle` again after it returned False."""
         since = now if self._parked is None else self._idle_since
         return max(since + IDLE_MARK, now + IDLE_MARK / 10)
 
-    # -------------------------------------------------------------------------- ended volumes
+    # ----------------------------------------------------------------------------- deleted volumes
 
     def end(self, volume: bytes) -> None:
-        """Keep nothing of a journal but that its volume has ended."""
+        """Discard a journal's records, and record that its volume is deleted."""
         if volume not in self.deleted:
             self._abandon(volume)
             self.deleted[volume] = 0
@@ -479,10 +482,10 @@ class JournalLog:
         segment.live += size
 
     def _abandon(self, volume: bytes) -> None:
-        """Copy a journal's records no more: they go with their segments.
+        """Stop copying a journal's records, so that they disappear with their segments.
 
-        An older version does not know what `ENDED` means, and has to find all of them or none.  So
-        they are put together first, in one batch, if they are in several segments.
+        Older releases do not understand `ENDED`, and must find all records or none. Records in
+        several segments are therefore first copied together in one batch.
         """
         index = self._index.pop(volume, None)
         if index is None:
@@ -497,7 +500,7 @@ class JournalLog:
     # ------------------------------------------------------------------------------- collection
 
     async def collect(self) -> int:
-        """Remove old segments that hold little of use, after copying that; returns how many."""
+        """Remove mostly obsolete old segments after copying live records; return the count."""
         removed = 0
         if len(self._segments) > 1:
             await self.sync()  # a base counts when it is written
@@ -518,9 +521,9 @@ class JournalLog:
         return removed
 
     def _wasteful(self) -> bool:
-        """Whether most of the log is of no use, behind an oldest segment that is.
+        """Whether most of the log is obsolete, although the oldest segment is not.
 
-        What `ENDED` records fill is needed for ever.
+        This can last, because `ENDED` records are needed forever.
         """
         segments = self._segments.values()
         live = sum(s.live for s in segments)

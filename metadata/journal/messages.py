@@ -1,4 +1,4 @@
-"""What replicas of a journal tell each other, and what a replica has its node do, sans-IO.
+"""The messages between journal replicas, and the effects that a replica asks its node to execute.
 
 Messages (tuples, first field is the kind):
 
@@ -28,20 +28,19 @@ SEND, REPLY, PERSIST, CHOSEN, RESET, OUTCOME, ALARM = range(7)
 
 Message = tuple[Any, ...]
 Effect = tuple[Any, ...]
-Ticket = int  # a verb that somebody waits for
+Ticket = int  # identifies an operation whose caller waits
 
 
 class PaxosStep:
-    """The event that a replica reacts to: its time, and the effects so far; all roles share it."""
+    """The time of the current event and its effects so far, shared by all roles of a replica."""
 
     __slots__ = ("now", "out")
 
     def __init__(self) -> None:
-        """Nothing happened yet."""
         self.now = 0.0
         self.out: list[Effect] = []
 
     def end(self) -> list[Effect]:
-        """Hand over the effects."""
+        """Return the effects, and start a new list."""
         out, self.out = self.out, []
         return out

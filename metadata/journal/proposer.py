@@ -1,10 +1,10 @@
-"""The proposer of a journal replica, sans-IO: it gets a ballot, and entries chosen at that ballot.
+"""The Paxos proposer of a journal replica, which wins a ballot and gets entries chosen. No I/O.
 
-`role` says where it is: IDLE; PREPARING, it asks for promises; OWNING, a majority promised, and it
-proposes one entry after the other.  Its own acceptor is asked like the others, by a call.  What
-other proposers do reaches it through `outbid` and `learned`, which `PaxosReplica` calls.
+Its `role` is IDLE, PREPARING (it collects promises) or LEADING (a majority has promised, and it
+proposes one entry at a time). It calls the local acceptor directly. `PaxosReplica` reports the
+actions of other proposers through `outbid` and `learned`.
 
-Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
+Each `rule_*` method decides one protocol rule, so that a mutant can override it.
 """
 
 from collections import deque
@@ -33,13 +33,13 @@ from dfs.volume.entries import CONFIG
 
 IDLE, PREPARING, LEADING = range(3)
 
-HEDGE = 0.02  # seconds that the few have to accept before all are asked: see `ThriftySelector`
+HEDGE = 0.02  # seconds until all members are asked; see `ThriftySelector`
 BACKOFF = 0.05  # seconds before preparing again after a higher ballot was met; doubles, with jitter
 BACKOFF_MAX = 1.0
 
 
 class Proposer:
-    """The ballot of this replica, what it proposes, and who waits for it.
+    """The ballot of this replica, its proposals, and the callers that wait for them.
 
     `jitter()` returns a random float in [0, 1).
     """
@@ -48,33 +48,34 @@ class Proposer:
 
     def __init__(
         self,
-        held: ReplicaState,
-        turn: PaxosStep,
+        state: ReplicaState,
+        step: PaxosStep,
         learner: Learner,
         acceptor: Acceptor,
         quorum: JournalQuorum,
         *,
         jitter: Callable[[], float],
     ) -> None:
-        """Idle: a ballot of before a restart is never used again."""
-        self.state = held
-        self.step = turn
+        """Start idle. A ballot from before a restart is never reused."""
+        self.state = state
+        self.step = step
         self.learner = learner
         self.acceptor = acceptor
         self.quorum = quorum
         self.confirmer = self.confirmer_class(
-            held, turn, quorum, confirmed=lambda ticket: self._outcome(ticket, None)
+            state, step, quorum, confirmed=lambda ticket: self._outcome(ticket, None)
         )
-        self.thrifty = ThriftySelector(held.me, turn, learner, quorum)
+        self.thrifty = ThriftySelector(state.me, step, learner, quorum)
         self.jitter = jitter
         self.role = IDLE
         self.is_leader = False
         self.ballot: Ballot = NO_BALLOT
         self.refused: Ballot = NO_BALLOT  # the highest ballot for which an acceptor refused ours
         self.promises: dict[int, tuple[int, tuple[Ballot, bytes] | None]] = {}
-        self.current: tuple[int, bytes, bytes, Ticket | None] | None = None  # seq payload hash who
+        # (seq, payload, hash, ticket) of the entry in flight
+        self.current: tuple[int, bytes, bytes, Ticket | None] | None = None
         self.message: Message = ()  # the ACCEPT of the current entry
-        self.acks: list[int] = []  # who accepted it, in the order of their answers
+        self.acks: list[int] = []  # members that accepted it, in the order of their replies
         self.queue: deque[tuple[Ticket, bytes]] = deque()
         self.acquiring: list[Ticket] = []
         self.deadlines: dict[Ticket, float] = {}
@@ -91,11 +92,11 @@ class Proposer:
     # ----------------------------------------------------------------------------------- rules
 
     def rule_higher_ballot(self) -> None:
-        """A proposer that promised a higher ballot is a proposer no more."""
+        """A proposer steps down when its replica promises a higher ballot."""
         self._step_down("a higher ballot was promised")
 
     def rule_learned(self) -> None:
-        """A proposer that learns from elsewhere what was chosen is a proposer no more."""
+        """A proposer steps down when it learns a chosen entry from another replica."""
         self._step_down("an entry of another proposer was chosen")
 
     def rule_promised_elsewhere(self) -> bool:
@@ -108,22 +109,22 @@ class Proposer:
         self._start()
 
     def rule_moved(self) -> None:
-        """A replica that is no member tells the members what it knows before it says so."""
+        """A replica that has left the members announces its last entry before it steps down."""
         self.learner.uninformed = set(self.state.members)
         self.learner.inform(self.state.members)
 
     def rule_disturbed(self) -> bool:
-        """While an owner prepares at new members, another's entry ends what its queue relied on."""
+        """While a leader prepares at new members, a foreign entry invalidates its queue."""
         return self.is_leader
 
     def rule_recover(self, found: list[tuple[Ballot, bytes]]) -> bytes | None:
         """The entry accepted at the highest ballot may be chosen: it must be proposed again."""
         return max(found)[1] if found else None
 
-    # ------------------------------------------------------------------- verbs, see `PaxosReplica`
+    # -------------------------------------------------------------- operations; see `PaxosReplica`
 
     def acquire(self, ticket: Ticket, deadline: float) -> None:
-        """Own the journal."""
+        """Become the leader."""
         if self.is_leader and self.role == LEADING:
             self._outcome(ticket, None)
         else:
@@ -143,7 +144,7 @@ class Proposer:
                 self._next()
 
     def confirm(self, ticket: Ticket, deadline: float) -> None:
-        """Prove that the journal is still owned."""
+        """Prove that this replica still leads."""
         if not self.is_leader:
             self._outcome(ticket, self._not_home("it is not the leader of the journal"))
         else:
@@ -153,7 +154,7 @@ class Proposer:
                 self.confirmer.start(self.ballot)
 
     def abandon(self, ticket: Ticket) -> None:
-        """Nobody waits for the ticket any more."""
+        """Remove a caller that has stopped waiting."""
         self.deadlines.pop(ticket, None)
         if ticket in self.acquiring:
             self.acquiring.remove(ticket)
@@ -162,7 +163,7 @@ class Proposer:
         if self.current and self.current[3] == ticket:
             self.current = (*self.current[:3], None)
 
-    # ------------------------------------------------------------------- what others are doing
+    # ----------------------------------------------------------------------------- other proposers
 
     def outbid(self, ballot: Ballot) -> None:
         """This replica is about to promise a ballot higher than all before."""
@@ -177,11 +178,11 @@ class Proposer:
 
     def learned(self) -> None:
         """This replica learned from another one what is chosen."""
-        held, current = self.state, self.current
-        if current and held.chosen >= current[0]:
-            mine = held.head if held.chosen == current[0] else None
-            if mine is None and current[0] >= held.base.seq:
-                mine = held.read(current[0] + 1)[0]
+        state, current = self.state, self.current
+        if current and state.chosen >= current[0]:
+            mine = state.head if state.chosen == current[0] else None
+            if mine is None and current[0] >= state.base.seq:
+                mine = state.read(current[0] + 1)[0]
             if mine == current[2] and current[3] is not None:
                 self._outcome(current[3], current[0])
                 self.current = (*current[:3], None)
@@ -191,7 +192,7 @@ class Proposer:
             if self.rule_disturbed():
                 self.rule_learned()
             else:
-                self._try_to_own()
+                self._try_to_lead()
 
     def caught_up(self, to: int) -> None:
         """Replica `to` has got what it lacked: it can accept the entry in flight."""
@@ -230,9 +231,9 @@ class Proposer:
             self.promises[sender] = (chosen, pending)
             if chosen > self.state.chosen:
                 self.learner.request_entries(sender, chosen)  # its FILL may be lost, or too small
-            self._try_to_own()
+            self._try_to_lead()
 
-    def _try_to_own(self) -> None:
+    def _try_to_lead(self) -> None:
         if self.rule_promised_elsewhere():
             self._start()
             return
@@ -244,15 +245,15 @@ class Proposer:
         found = [p[1] for p in ready.values() if p[0] == chosen and p[1] is not None]
         payload = self.rule_recover(found)
         if payload is not None and self.rule_disturbed():
-            self._disown("another proposer's entry came first")
+            self._resign("another proposer's entry came first")
         self.role = LEADING
         self.backoff = BACKOFF
         if payload is None:
-            self._own()
+            self._lead()
         else:
             self._accept(payload, None)
 
-    def _own(self) -> None:
+    def _lead(self) -> None:
         self.is_leader = True
         self.thrifty.probe()
         for ticket in self.acquiring:
@@ -263,17 +264,17 @@ class Proposer:
         self._next()
 
     def _step_down(self, reason: str) -> None:
-        """Stop proposing; what waits for entries is told, what wants ownership tries again."""
+        """Stop proposing. Proposals fail, and callers of `acquire` try again after a backoff."""
         self.role = IDLE
         if self.current is not None and self.current[3] is not None:
             self._outcome(self.current[3], self._not_home(reason))
         self.current = None
-        self._disown(reason)
+        self._resign(reason)
         self.send_at = self.step.now + self.backoff * (0.5 + self.jitter())
         self.backoff = min(self.backoff * 2, BACKOFF_MAX)
 
-    def _disown(self, reason: str) -> None:
-        """End everything that waits because this replica owned the journal."""
+    def _resign(self, reason: str) -> None:
+        """Fail all queued proposals and confirmations, because leadership is lost."""
         self.is_leader = False
         for ticket, _ in self.queue:
             self._outcome(ticket, self._not_home(reason))
@@ -298,8 +299,8 @@ class Proposer:
                 self._accept(payload, ticket)
 
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
-        held, out = self.state, self.step.out
-        me, head, seq = held.me, held.head, held.chosen + 1
+        state, out = self.state, self.step.out
+        me, head, seq = state.me, state.head, state.chosen + 1
         here = chain(head, seq, payload)
         self.current = (seq, payload, here, ticket)
         self.acks = []
@@ -329,14 +330,14 @@ class Proposer:
             self._outcome(ticket, seq)
         self.learner.schedule_announce(self.quorum.asked)
         pause = 0.0
-        if self.round_time.slow:  # busy members are told of more entries at a time
+        if self.round_time.slow:  # notify busy members of more entries at a time
             pause = self.round_time.pause(RESEND)
             self.learner.announce_at = self.step.now + pause
         self.thrifty.chosen(len(payload), self.acks, pause)
         if self.quorum.rule_deciders() != self.quorum.asked:
             self.rule_members_changed()
         elif not self.is_leader or self.acquiring:
-            self._own()
+            self._lead()
         else:
             self._next()
 
@@ -365,15 +366,15 @@ class Proposer:
             self.abandon(ticket)
             self._outcome(ticket, error)
         if late and not self.acquiring and not self.is_leader:
-            self.role, self.current = IDLE, None  # nobody waits for ownership any more
+            self.role, self.current = IDLE, None  # no caller waits for leadership any more
         if now >= self.send_at:
-            self._again()
+            self._resend()
         self.confirmer.tick()
         if self.role == LEADING:
             self.learner.announce(idle=self.current is None)
             self.thrifty.tick()
 
-    def _again(self) -> None:
+    def _resend(self) -> None:
         now, out = self.step.now, self.step.out
         self.send_pause = self.round_time.after(self.send_pause)
         if self.role == PREPARING:

@@ -1,9 +1,9 @@
-"""Who decides an entry of a journal, and how many of them it takes, sans-IO.
+"""The members that decide a journal entry, and the majority rule. No I/O.
 
-The members are part of the journal, so who decides seq s is fixed once s - 1 is chosen.  A proposer
-counts every answer, to whatever it asked, at the members that its ballot was prepared at.
+Membership is part of the journal, so the deciders of seq s are fixed once s - 1 is chosen. A
+proposer counts all replies against the members at which it prepared its ballot.
 
-Overridable methods named `rule_*` are the points where a rule is decided; the tests break them.
+Each `rule_*` method decides one protocol rule, so that a mutant can override it.
 """
 
 from collections.abc import Collection
@@ -14,9 +14,8 @@ from dfs.metadata.journal.replica_state import ReplicaState
 class JournalQuorum:
     """The members that one proposer asks."""
 
-    def __init__(self, held: ReplicaState) -> None:
-        """No ballot was prepared yet."""
-        self.state = held
+    def __init__(self, state: ReplicaState) -> None:
+        self.state = state
         self.asked: tuple[int, ...] = ()  # members the ballot was prepared at
 
     def rule_majority(self, who: Collection[int], members: tuple[int, ...]) -> bool:

@@ -1,4 +1,4 @@
-"""What one replica of a journal keeps on disk: its records, and how they fold back into state.
+"""The records that a journal replica stores, and how its state is recovered from them.
 
 Three records describe a replica completely (tuples, first field is the kind):
 
@@ -9,11 +9,11 @@ Three records describe a replica completely (tuples, first field is the kind):
     (BASE, seq, hash, version, members, genesis, promised)
         everything up to `seq` is chosen and dropped; the config in force after it is repeated
 
-One more says that there is none any more, because its volume has ended for good: `ENDED`.
+A fourth record, `ENDED`, says that the volume is deleted.
 
-An ENTRY that is not marked chosen also promises its ballot.  Per seq the last record counts.
-`replay` does not depend on the order of records of different seqs, so live records of an old file
-may be copied to the end of a new one.
+An ENTRY that is not marked as chosen also promises its ballot. For each seq the last record counts.
+`replay` does not depend on the order of different seqs, so the live records of an old segment may
+be copied to the end of the log.
 """
 
 from collections.abc import Iterable
@@ -33,7 +33,7 @@ NO_HASH = bytes(32)
 
 
 class JournalBase(NamedTuple):
-    """Where a log starts: `seq` (0 = at the beginning), its chain hash, the config after it."""
+    """The start of a trimmed journal: `seq` (0 if untrimmed), its chain hash, and the config."""
 
     seq: int
     hash: bytes
@@ -44,8 +44,8 @@ class JournalBase(NamedTuple):
 
 BLANK = JournalBase(0, NO_HASH, 0, (), b"")
 
-# The journal is forgotten: its volume has ended.  This is the base of a blank replica, which is
-# never written otherwise; programs that do not know its meaning take it for just that.
+# The record of a deleted volume. It is the base of a blank replica, which is never written
+# otherwise, so older releases read it as a blank replica.
 ENDED: Record = (BASE, 0, b"", 0, (), b"", NO_BALLOT)
 
 
@@ -87,12 +87,11 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
 
 
 class RecoveredState:
-    """Durable state of a replica as it is handed to a `PaxosReplica`; `log` holds what is above base."""
+    """The durable state from which a `PaxosReplica` starts; `log` holds the entries above base."""
 
     __slots__ = ("base", "chosen", "configs", "head", "log", "pending", "promised")
 
     def __init__(self) -> None:
-        """A blank state: no promise, no entry."""
         self.promised: Ballot = NO_BALLOT
         self.base: JournalBase = BLANK
         self.chosen = 0  # last seq known to be chosen
@@ -122,9 +121,9 @@ def apply_config(
 
 
 def replay(records: Iterable[Record]) -> RecoveredState:
-    """Fold records, in the order they were written, into a state; raises `Corrupt` on a gap.
+    """Rebuild the state from records in the order of writing.
 
-    A gap or a break of the hash chain means that durable records are missing.
+    Raises `Corrupt` for a gap or a broken hash chain, which mean that durable records are missing.
     """
     state = RecoveredState()
     found: dict[int, Record] = {}

@@ -1,16 +1,15 @@
-"""One replica of one journal: leaderless Multi-Paxos with depth 1 and a hash chain, sans-IO.
+"""One replica of one journal: Multi-Paxos with one entry in flight and a hash chain. No I/O.
 
-README.md holds the protocol, its rules and the failure cases.  In short: seq s is decided by a
-majority of the last config below s; an acceptor takes s only on top of s - 1; a ballot is
-`(round, node)`; the owner of a ballot keeps it (one round trip per entry) until it promises a
-higher one or learns from elsewhere what was chosen at its seq.
+README.md has the protocol and its failure cases. In short, a majority of the last config below seq
+s decides s, and an acceptor takes s only on top of s - 1. A ballot is `(round, node)`. The leader
+keeps its ballot, and needs one round trip per entry, until it promises a higher ballot or learns
+from another replica what was chosen at its seq.
 
-`PaxosReplica` joins the roles of the protocol, each an object with a file of its own.  Calls go one way,
-from left to right, and all roles read and change what is held:
+`PaxosReplica` connects the roles. They share one `ReplicaState`, and calls go only to the right:
 
-    proposer -> acceptor -> learner -> held
+    proposer -> acceptor -> learner -> state
 
-What a message means for a role further left than the one it is for is said here, in `_on_*`.
+The `_on_*` methods here pass on what a message means for a role further left.
 """
 
 from collections.abc import Callable, Collection
@@ -44,10 +43,10 @@ from dfs.volume.entries import CONFIG
 
 
 class PaxosReplica:
-    """Takes events and returns effects; both are listed in `dfs.metadata.journal.messages`.
+    """Turns events into effects; `messages.py` lists both.
 
-    `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
-    `jitter()` returns a random float in [0, 1).  `tail_bytes` bounds the payload kept in memory.
+    `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory.
+    `jitter()` returns a random float in [0, 1). `tail_bytes` bounds the payload kept in memory.
     """
 
     quorum_class: type[JournalQuorum] = JournalQuorum
@@ -63,13 +62,14 @@ class PaxosReplica:
         jitter: Callable[[], float],
         tail_bytes: int = TAIL_BYTES,
     ) -> None:
-        """Go on from durable state; volatile state starts empty."""
-        self._step = turn = PaxosStep()
-        self.state = held = ReplicaState(me, state, turn, fetch=fetch, tail_bytes=tail_bytes)
-        self.learner = learner = Learner(held, turn)
-        self.acceptor = acceptor = self.acceptor_class(held, turn, learner)
+        self._step = step = PaxosStep()
+        self.state = replica_state = ReplicaState(
+            me, state, step, fetch=fetch, tail_bytes=tail_bytes
+        )
+        self.learner = learner = Learner(replica_state, step)
+        self.acceptor = acceptor = self.acceptor_class(replica_state, step, learner)
         self.proposer = proposer = self.proposer_class(
-            held, turn, learner, acceptor, self.quorum_class(held), jitter=jitter
+            replica_state, step, learner, acceptor, self.quorum_class(replica_state), jitter=jitter
         )
         self._handlers: dict[int, Callable[..., None]] = {
             PREPARE: self._on_prepare,
@@ -87,7 +87,7 @@ class PaxosReplica:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica owns the journal as far as it knows."""
+        """Whether this replica leads, as far as it knows."""
         return self.proposer.is_leader
 
     @property
@@ -100,10 +100,10 @@ class PaxosReplica:
 
     def handle(self, sender: int, message: Message, now: float) -> list[Effect]:
         """React to a message of a replica, itself included."""
-        turn = self._step
-        turn.now = now
+        step = self._step
+        step.now = now
         self._handlers[message[0]](sender, *message[1:])
-        return turn.end()
+        return step.end()
 
     def due(self) -> float | None:
         """When `tick` has something to do; None: an idle replica needs no timer."""
@@ -155,7 +155,7 @@ class PaxosReplica:
         if self.learner.on_need(sender, have):
             self.proposer.caught_up(sender)
 
-    # ----------------------------------------------------------------------------------- verbs
+    # ---------------------------------------------------------------------------------- operations
 
     def genesis(self, payload: bytes, now: float) -> list[Effect]:
         """Start a blank replica; the caller knows that the volume is being created."""
@@ -175,43 +175,39 @@ class PaxosReplica:
         take part again.
         """
         self._step.now = now
-        held = self.state
+        replica_state = self.state
         if base is not None:
-            held.install(base)
-        held.choose(payload, chain(held.head, held.chosen + 1, payload))
+            replica_state.install(base)
+        replica_state.choose(payload, chain(replica_state.head, replica_state.chosen + 1, payload))
         return self._step.end()
 
     def acquire(self, ticket: Ticket, deadline: float, now: float) -> list[Effect]:
-        """Own the journal: the outcome is None, or `NotHome`, or `NoQuorum` at the deadline."""
+        """Become the leader. The outcome is None, `NotHome`, or `NoQuorum` at the deadline."""
         self._step.now = now
         self.proposer.acquire(ticket, deadline)
         return self._step.end()
 
     def propose(self, ticket: Ticket, deadline: float, now: float, payload: bytes) -> list[Effect]:
-        """Append an entry; proposals wait in line.  The outcome is its seq.
+        """Append an entry. Proposals are served in order, and the outcome is the entry's seq.
 
-        `NotHome`: ownership is lost; an entry that was sent may still be chosen by the next owner.
-        `NoQuorum`: the deadline passed first; same doubt.
+        After `NotHome` (leadership lost) or `NoQuorum` (deadline), the entry may still be chosen.
         """
         self._step.now = now
         self.proposer.propose(ticket, deadline, payload)
         return self._step.end()
 
     def confirm(self, ticket: Ticket, deadline: float, now: float) -> list[Effect]:
-        """Prove that the journal is still owned, after this call: the outcome is None."""
+        """Prove that this replica still leads after this call. The outcome is None."""
         self._step.now = now
         self.proposer.confirm(ticket, deadline)
         return self._step.end()
 
     def abandon(self, ticket: Ticket) -> None:
-        """Nobody waits for the ticket any more; an entry that was sent goes on regardless."""
+        """Remove a caller that has stopped waiting. An entry that was sent stays in flight."""
         self.proposer.abandon(ticket)
 
     def hand_over(self, now: float) -> list[Effect]:
-        """A replica that is no member any more: tell the members that have not heard of it.
-
-        To be repeated; nothing is sent once all of them confirmed to know as much.
-        """
+        """On a former member, announce the last entry to members that have not acknowledged it."""
         self._step.now = now
         self.learner.hand_over()
         return self._step.end()

@@ -1,7 +1,7 @@
-"""What one replica holds: a chosen prefix, at most one entry accepted on top of it, a promise.
+"""The state of one replica: the chosen prefix, at most one accepted entry on top, and a promise.
 
-This is the durable state, in memory: `ReplicaState` makes the records of its changes, except that whoever
-promises or accepts (`dfs.metadata.journal.acceptor`) writes that down himself.  It decides nothing.
+This is the in-memory copy of the durable state, and it makes no decisions. It emits the records for
+its own changes. The acceptor emits those for promises and accepted entries.
 """
 
 from collections import deque
@@ -22,9 +22,9 @@ TAIL_BYTES = 256 << 10  # payload kept in memory per journal
 
 
 class ReplicaState:
-    """The entries and the promise of replica `me`; the roles of the protocol share it.
+    """The entries and the promise of replica `me`, shared by the Paxos roles.
 
-    `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory;
+    `fetch(seq)` returns `(prev_hash, payload)` of a chosen entry that is no longer in memory.
     `tail_bytes` bounds the payload kept in memory.
     """
 
@@ -32,14 +32,13 @@ class ReplicaState:
         self,
         me: int,
         state: RecoveredState,
-        turn: PaxosStep,
+        step: PaxosStep,
         *,
         fetch: Callable[[int], tuple[bytes, bytes]],
         tail_bytes: int = TAIL_BYTES,
     ) -> None:
-        """Go on from durable state."""
         self.me = me
-        self.step = turn
+        self.step = step
         self.promised = state.promised
         self.base: JournalBase = state.base
         self.chosen = state.chosen  # last seq known to be chosen
@@ -55,7 +54,7 @@ class ReplicaState:
 
     @property
     def members(self) -> tuple[int, ...]:
-        """Who decides the entry after the last chosen one; empty in a blank replica."""
+        """The nodes that decide the next entry; empty in a blank replica."""
         return self.configs[-1][2] if self.configs else ()
 
     @property
@@ -75,12 +74,12 @@ class ReplicaState:
         return self.base.seq <= seq < self.chosen and chain_hash != self.read(seq + 1)[0]
 
     def choose(self, payload: bytes, here: bytes) -> None:
-        """The entry after the last chosen one is chosen; `here` is its chain hash."""
+        """Record the next entry as chosen; `here` is its chain hash."""
         seq = self.chosen + 1
         prev_hash = self.head
         out = self.step.out
         config = apply_config(self.configs, seq, payload)
-        # That an entry is chosen need not be remembered: the next one shows it.  A config is an
+        # The next entry shows that this one is chosen, so that need not be stored. A config is an
         # exception, because its old members may be gone by then: see "wiping" in README.md.
         if config or self.pending is None or self.pending.hash != here:
             out.append((PERSIST, (ENTRY, seq, NO_BALLOT, prev_hash, payload, True)))
@@ -92,7 +91,7 @@ class ReplicaState:
         out.append((CHOSEN, seq, payload))
 
     def install(self, base: JournalBase) -> None:
-        """Take a snapshot of the journal instead of the entries up to `base.seq`."""
+        """Replace the entries up to `base.seq` by a snapshot."""
         self.base = base
         self.chosen, self.head, self.pending = base.seq, base.hash, None
         self.configs = [(base.seq, base.version, base.members)]

@@ -1,11 +1,11 @@
-"""When a journal's leader sends an unanswered request again, sans-IO.
+"""Decides when a journal's leader resends an unanswered request. It does no I/O.
 
-Messages are rarely lost, because connections are reliable; far more often they wait in the queue of
-a busy node.  A copy would wait behind them and add to the load.  So the first pause follows the
-time that recent rounds took, and each further pause is twice as long.
+Connections are reliable, so a request is rarely lost. Far more often it waits in the queue of a
+busy node, where a copy only adds load. The first pause therefore follows the duration of recent
+rounds, and each further pause doubles.
 
-That is not enough for a node that leads many journals when the load rises suddenly: each journal
-sends its copies before it has learned anything.  So all of them share a `RetryBudget`.
+When the load rises suddenly, every journal would resend before it has measured the change. All
+journals of a node therefore share a `RetryBudget`.
 """
 
 from dfs.metadata.journal.messages import (
@@ -26,7 +26,7 @@ RESEND = 0.1  # seconds before the first copy is sent, at least
 RESEND_MAX = 1.0  # seconds up to which the pause doubles
 SLOW_MAX = 5.0  # seconds of a pause when rounds are slow, at most
 BURST = 10.0  # copies that may go to one node at once
-RATE = 1.0  # copies a second that may go to a silent node
+RATE = 1.0  # copies per second that may go to an unresponsive node
 SHARE = 0.1  # further copies for each message that comes from the node
 
 # A member that lacks earlier entries answers an ACCEPT with NEED, and then needs the ACCEPT again.
@@ -50,7 +50,6 @@ class RoundTime:
     __slots__ = ("_before", "_began", "_last")
 
     def __init__(self) -> None:
-        """No round was slow so far."""
         self._began = self._last = self._before = 0.0
 
     @property
@@ -83,7 +82,6 @@ class RetryBudget:
     """
 
     def __init__(self) -> None:
-        """Nothing was sent."""
         # volume -> (node, kind) -> the fields that identify the request, such as ballot and seq
         self._unanswered: dict[bytes, dict[tuple[int, int], Message]] = {}
         self._tokens: dict[int, float] = {}
@@ -109,5 +107,5 @@ class RetryBudget:
             sent.pop((sender, _REQUEST_OF.get(message[0], 0)), None)
 
     def forget(self, volume: bytes) -> None:
-        """The volume has ended."""
+        """Discard the state of a deleted volume."""
         self._unanswered.pop(volume, None)

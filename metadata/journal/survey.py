@@ -1,4 +1,4 @@
-"""A read-only look at a node's journal log, for the report that precedes a forced recovery."""
+"""Reads a node's journal log without changing it, for the report before a forced recovery."""
 
 from pathlib import Path
 from typing import NamedTuple

@@ -1,9 +1,8 @@
-"""Which members an owner asks first for an entry, and what it owes the others, sans-IO.
+"""Selects the members to which the leader sends an entry first. It does no I/O.
 
-A majority is all that an entry needs, and the rest of the work is saved (Moraru et al., "There Is
-More Consensus in Egalitarian Parliaments", SOSP 2013, call it thrifty).  So the members that were
-quickest, just enough of them, are asked alone.  The others are asked when these do not answer soon,
-and told what was chosen many entries at a time.
+An entry needs only a majority, so the leader asks just enough of the fastest members ("thrifty" in
+Moraru et al., "There Is More Consensus in Egalitarian Parliaments", SOSP 2013). It asks the others
+if these are slow. Otherwise the others learn many chosen entries at a time.
 """
 
 from dfs.metadata.journal.learner import Learner
@@ -11,28 +10,27 @@ from dfs.metadata.journal.messages import PaxosStep
 from dfs.metadata.journal.quorum import JournalQuorum
 from dfs.metadata.journal.records import config_of
 
-PROBES = 4  # entries that are sent to all members, to see who is quick, before few are asked
-FEED = 0.05  # seconds after which those that were not asked hear what was chosen, under load
-FEED_BYTES = 64 << 10  # of entries after which they hear it at once; much less than `TAIL_BYTES`
+PROBES = 4  # entries that go to all members, to find the fastest ones
+FEED = 0.05  # seconds after which skipped members are notified, under load
+FEED_BYTES = 64 << 10  # bytes after which they are notified at once; far below `TAIL_BYTES`
 
 
 class ThriftySelector:
-    """The quickest members, as seen by the proposer of replica `me`."""
+    """The fastest members, as seen by the proposer of replica `me`."""
 
-    def __init__(self, me: int, turn: PaxosStep, learner: Learner, quorum: JournalQuorum) -> None:
-        """Nobody was seen to be quick."""
+    def __init__(self, me: int, step: PaxosStep, learner: Learner, quorum: JournalQuorum) -> None:
         self.me = me
-        self.step = turn
+        self.step = step
         self.learner = learner
         self.quorum = quorum
         self.quickest: tuple[int, ...] = ()  # a majority with us
         self.probes = 0  # entries that go to all members before the quickest alone are asked
         self.left_out: tuple[int, ...] = ()  # members that were not asked lately
         self.feed_at = 0.0
-        self.unfed = 0  # bytes they have not heard of
+        self.unfed = 0  # bytes that were chosen since they were last notified
 
     def rule_few(self, payload: bytes, voters: tuple[int, ...]) -> bool:
-        """Few are asked if they can decide it; a config is everybody's business."""
+        """Ask only the fastest members if they form a majority. A config goes to all members."""
         few, me = self.quickest, self.me
         return (
             self.probes <= 0
@@ -42,7 +40,7 @@ class ThriftySelector:
         )
 
     def choose(self, payload: bytes, *, owned: bool) -> tuple[int, ...]:
-        """Whom to send an entry first; only who owns the journal may leave somebody out."""
+        """The members that get an entry first. Only an established leader may skip members."""
         me, voters = self.me, self.quorum.rule_voters(payload)
         if owned and self.rule_few(payload, voters):
             few = self.quickest
@@ -53,17 +51,17 @@ class ThriftySelector:
         return tuple(m for m in voters if m != me)
 
     def probe(self) -> None:
-        """Ask all for the next entries: the proposer is new."""
+        """Send the next entries to all members, because the leader is new."""
         self.probes = max(self.probes, PROBES)
 
     def ask_all(self) -> None:
-        """The few did not answer in time: all are asked, for this entry and the next ones."""
+        """Send this entry and the next ones to all members, because the selected ones are slow."""
         self.probes, self.left_out = PROBES, ()
 
     def chosen(self, size: int, acks: list[int], pause: float = 0.0) -> None:
-        """An entry was chosen by these, in the order of their answers.
+        """Record that an entry was chosen by `acks`, given in the order of their replies.
 
-        The others hear of it within `FEED` seconds, or `pause` if that is longer.
+        The skipped members are notified within `FEED` seconds, or `pause` if that is longer.
         """
         me = self.me
         self.quickest = tuple([m for m in acks if m != me][: len(self.quorum.asked) // 2])
@@ -75,7 +73,7 @@ class ThriftySelector:
                 self._feed()
 
     def tick(self) -> None:
-        """Under load, tell those left out from time to time."""
+        """Notify the skipped members when that is due."""
         if self.unfed and self.step.now >= self.feed_at:
             self._feed()
 

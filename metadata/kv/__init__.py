@@ -1,1 +1,1 @@
-"""Registers: versioned values on a quorum of nodes."""
+"""The key-value store: versioned values, called registers, on a quorum of replicas."""

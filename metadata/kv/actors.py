@@ -1,22 +1,19 @@
-"""Who a node is when it writes registers, and what time it is then: the two halves of a dot.
+"""The actor and the timestamp that make up the *dot* of a KV write.
 
-An actor may mint only while the node knows every dot that the actor ever minted.  Whoever forgets
-one mints a later one that covers it, and a merge drops an acknowledged value.  So the actor of a
-partition is
+A node may write as an actor only while it knows all of that actor's dots. Otherwise a new dot would
+cover a forgotten one, and a merge would drop an acknowledged value. A partition's actor is
 
     BLAKE3(node id | actor epoch u64 | since u32)[:8]
 
-`since` is the map epoch from which on the node has been one of the homes that coordinate (members
-of the read set) without a gap: a node that lost the partition, dropped its rows and came back is
-another actor.  The *actor epoch* grows when the node finds that it lost something: damage in the
-store, or a dot of its own that it does not know.
+`since` is the map epoch since which the node has been in the partition's read set without a gap, so
+a node that lost the partition and regained it is a new actor. The *actor epoch* grows when the node
+detects a loss: damage in the store, or a dot of its own that it does not know.
 
-Times are hybrid logical clocks in microseconds (Kulkarni et al. 2014): never below the clock, above
-every time this node used before, and above what the register shows, as far as that is no more than
-`MAX_AHEAD` in the future.  A clock that is set back, or skewed by hours, therefore costs the order
-of concurrent writes and nothing else.  A merge never refuses a time: data from a node with a broken
-clock stays mergeable.  A *ceiling* is durable before any time below it is used, so that a restart
-with a clock that was set back continues above.
+Timestamps are hybrid logical clocks in microseconds (Kulkarni et al. 2014). A timestamp is at least
+the wall clock, above all that this node used before, and above those in the register, unless they
+are more than `MAX_AHEAD` in the future. Clock errors therefore affect only the order of concurrent
+writes. A merge accepts any timestamp. A *ceiling* is stored before any time below it is used, so a
+restart with an earlier clock continues above it.
 
 Rows of the store: `nactors` -> (version, actor epoch, map epoch, packed since of every partition),
 `nhlc` -> u64 ceiling.
@@ -41,9 +38,9 @@ RESERVE = 10_000_000  # us by which the ceiling is raised at once
 
 
 class Actors:
-    """The actors of one node; changes it returns as operations must be durable before they count.
+    """The actors of one node. A change counts only once the operations of `take_ops` are durable.
 
-    A crash before that is harmless: nothing that was minted with them was sent.
+    A crash before that is harmless, because nothing that depends on the change was sent.
     """
 
     def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
@@ -77,12 +74,10 @@ class Actors:
         self._save()
         self._ops.append((CEILING_ROW, pack(">Q", self.ceiling)))
 
-    # ------------------------------------------------------------------------------------- actors
-
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Note since when the node is a home, by a newer map.
+        """Update `since` from a newer map.
 
-        When maps were skipped, a partition that changed meanwhile counts as lost and regained.
+        If maps were skipped, a partition that changed meanwhile counts as lost and regained.
         """
         epoch, seen, number = cluster_map.epoch, self._map_epoch, self._number
         if epoch <= seen:
@@ -108,7 +103,7 @@ class Actors:
         return cluster_map.epoch > seen + 1 and cluster_map.last_change(METADATA, partition) > seen
 
     def renew(self) -> None:
-        """Mint as somebody else from now on: this node may have forgotten dots of its own."""
+        """Switch to new actors, because this node may have forgotten its own dots."""
         self.epoch += 1
         self._known.clear()
         self._save()
@@ -118,7 +113,7 @@ class Actors:
         self._ops.append((ACTORS_ROW, codec.pack(state)))
 
     def actor(self, partition: int) -> bytes | None:
-        """As whom to mint in the partition; None: this node must not."""
+        """The actor for writes in the partition, or None if this node must not write there."""
         found = self._known.get(partition)
         if found is None:
             since = self._since[partition]
@@ -140,8 +135,6 @@ class Actors:
                 self.forgotten += 1
                 self.renew()
                 return
-
-    # -------------------------------------------------------------------------------------- times
 
     def tick(self, now_us: int, actor: bytes, seen: Vector) -> int:
         """A new time for a write of `actor` that has seen `seen`.

@@ -1,21 +1,18 @@
 """The coordinator of gets and puts: a state machine without I/O, clocks or tasks.
 
-Every method that takes `now` (monotonic seconds) returns the effects to carry out:
+Every method that takes `now` (monotonic seconds) returns effects to execute:
 
-    (SEND, node, epoch, request, ticket)   one request of `dfs.metadata.kv.replica` for a node's
-    replica,
-                                           the own node included; its answer goes to `on_reply`
-    (DONE, token, result or DfsError)      the caller's answer; comes once for each token
-    (OFFER, map bytes)                     somebody has this map: give it to the map keeper, and if
-                                           it is newer, call `on_map` with it
+    (SEND, node, epoch, request, ticket)   send a request to a node's `KvReplica`, which may be the
+                                           local one, and pass the reply to `on_reply`
+    (DONE, token, result or DfsError)      answer the caller; emitted once per token
+    (OFFER, map bytes)                     give the map to the keeper; call `on_map` if it is new
 
-The driver calls `tick` when `next_tick` is reached, keeps `wall_us` at the wall clock (in
-microseconds; a few seconds old is fine), tells with `observe` how long nodes take to answer, and
-gives up on a request after `ATTEMPT` seconds by answering it with an error.  A request for the own
-node (MINT among them) goes to its `KvReplica`; its answer comes when it is durable.
+The driver calls `tick` at `next_tick`, keeps `wall_us` within a few seconds of the wall clock, and
+reports latencies with `observe`. It answers a request with an error after `ATTEMPT` seconds. The
+local replica replies to a write, including MINT, when it is durable.
 
-A resent put (`QuorumOptions.request`) is the same write: while it is under way its answer goes to both,
-afterwards it is repeated from memory, and after a failure the identical register is sent again.
+A resent put (`QuorumOptions.request`) is the same write. It joins the running operation, or gets
+the remembered answer, or after a failure sends the identical register again.
 """
 
 from collections import deque
@@ -35,7 +32,7 @@ Effect = tuple[Any, ...]
 
 ATTEMPT = 2.0  # seconds after which the driver gives up on one request
 TICK = 0.01  # seconds: how exact times are
-HEDGE = (0.01, 0.5)  # seconds: bounds of the patience with a node
+HEDGE = (0.01, 0.5)  # bounds of the hedge delay, in seconds
 _LOOK = 0.5  # seconds until an operation that waits for the own replica is looked at
 _ORDER_AGE = 0.5  # seconds that an order of nodes is kept
 MEMORY_AGE = 600.0  # seconds a put is remembered
@@ -44,7 +41,7 @@ MEMORY_BYTES = 32 << 20  # registers of failed puts
 
 
 class _Memory:
-    """What is remembered of a put with a request id: its operation, then its result or register."""
+    """The record of a put with a request ID: its operation, and later its result or register."""
 
     __slots__ = ("expires", "operation", "register", "reply", "row")
 
@@ -57,7 +54,7 @@ class _Memory:
 
 
 class KvCoordinator:
-    """Coordinates on node `number`; `is_up` is its view of who is alive."""
+    """Coordinates the gets and puts of node `number`; `is_up` is gossip's view of liveness."""
 
     operation_class = KvOperation
 
@@ -68,7 +65,6 @@ class KvCoordinator:
         *,
         is_up: Callable[[int], bool] = lambda number: True,
     ) -> None:
-        """Start with nothing under way."""
         self.number = number
         self.map = cluster_map
         self.is_up = is_up
@@ -91,9 +87,9 @@ class KvCoordinator:
     def start_get(
         self, now: float, token: Any, row: bytes, options: QuorumOptions, deadline: float
     ) -> list[Effect]:
-        """Read a register: DONE has (values, context, info).
+        """Read a register; DONE has (values, context, info).
 
-        Raises `NotHome` (details: who is) when this node must not coordinate, `InvalidArgument`.
+        Raises `InvalidArgument`, or `NotHome` with the replicas if this node is not one of them.
         """
         partition = partition_of_row(row)
         plan = self._plan_for(partition, options)
@@ -222,7 +218,7 @@ class KvCoordinator:
         self._out.append((OFFER, data))
 
     def finish(self, operation: KvOperation, result: Any) -> None:
-        """Emit DONE for everybody who waits for the operation."""
+        """Emit DONE for every caller that waits for the operation."""
         for token in operation.tokens:
             self._out.append((DONE, token, result))
         operation.tokens = []
@@ -271,7 +267,7 @@ class KvCoordinator:
         return min(max(2 * usual, low), high)
 
     def changed_since(self, operation: KvOperation) -> bool:
-        """Whether the homes of the operation's partition changed after it was planned."""
+        """Whether the replicas of the operation's partition changed after it was planned."""
         return self.map.last_change(METADATA, operation.partition) > operation.plan.epoch
 
     def wake(self, operation: KvOperation, when: float) -> None:

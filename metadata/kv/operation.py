@@ -1,20 +1,21 @@
-"""One get or put on its way, as its coordinator sees it: read, mint, write, in this order.
+"""The coordinator's state machine for one get or put: read, mint, write, in this order.
 
-A get reads R copies, merges them, and writes the merge back to W when the answers differ, so that
-no later read can miss what this one returned (Attiya, Bar-Noy and Dolev, 1995).  A put without a
-context reads first; then the coordinator's own replica mints a dot and makes its copy durable; only
-then is the very same register sent to all other homes, as often as it takes.
+A get reads R copies and merges them. If they differ, it writes the merge back to W replicas, so
+that no later read misses what it returned (Attiya, Bar-Noy and Dolev, 1995). A put without a
+context reads first. The coordinator's own replica then mints a dot and makes it durable. Only then
+is that same register sent to the other replicas, with retries.
 
-Sloppy quorum: for a home that fails or keeps the writer waiting, the next node of the preference
-list keeps a copy as a hint.  Where there is none left, the coordinator keeps the hint itself, which
-speeds up the home's return but counts for nothing.
+The quorum is sloppy: if a replica fails or is slow, the next node of the preference list stores a
+hint for it. If no such node is left, the coordinator stores the hint, which does not count for W.
 
-An operation outlives its answer: the copies that were under way then still arrive, or are hinted.
+An operation continues after its answer, until its remaining copies are stored or hinted.
 """
 
+from collections.abc import Callable, Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from dfs.cluster.map import ClusterMap, Row
 from dfs.errors import (
     Busy,
     DeadlineExceeded,
@@ -26,10 +27,7 @@ from dfs.errors import (
 )
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan, Requirement, satisfied
-from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT
-
-if TYPE_CHECKING:
-    from dfs.metadata.kv.coordinator import KvCoordinator
+from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT, Request
 
 READING, MINTING, WRITING, OVER = range(4)
 TRIES = 3  # requests to one node for one step before it counts as failed
@@ -48,8 +46,32 @@ Ticket = tuple[
 ]  # operation, generation, node, kind, hint's target
 
 
+class OperationOwner(Protocol):
+    """What an operation needs from its `KvCoordinator`, which documents the members."""
+
+    number: int
+    map: ClusterMap
+    is_up: Callable[[int], bool]
+    wall_us: int
+    repairs: int
+    hedges: int
+    replans: int
+    failures: int
+
+    def send(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None: ...  # noqa: D102
+    def offer(self, data: bytes) -> None: ...  # noqa: D102
+    def finish(self, operation: "KvOperation", result: Any) -> None: ...  # noqa: D102
+    def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan: ...  # noqa: D102
+    def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102
+    def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102
+    def changed_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102
+    def wake(self, operation: "KvOperation", when: float) -> None: ...  # noqa: D102
+    def minted(self, now: float, operation: "KvOperation") -> None: ...  # noqa: D102
+    def unminted(self, operation: "KvOperation") -> None: ...  # noqa: D102
+
+
 class KvOperation:
-    """A get (`mints` is False) or a put; driven by its `KvCoordinator` only."""
+    """A get (`mints` is False) or a put. Only its `KvCoordinator` drives it."""
 
     __slots__ = (
         "acked", "answers", "asked", "context", "core", "deadline", "done", "failures",
@@ -59,10 +81,9 @@ class KvOperation:
     )  # fmt: skip
 
     def __init__(
-        self, core: "KvCoordinator", token: Any, row: bytes, partition: int, plan: QuorumPlan,
+        self, core: OperationOwner, token: Any, row: bytes, partition: int, plan: QuorumPlan,
         options: QuorumOptions, deadline: float,
     ) -> None:  # fmt: skip
-        """Know what is wanted; nothing is sent yet."""
         self.core = core
         self.tokens = [token]
         self.row = row
@@ -79,19 +100,19 @@ class KvOperation:
         self.generation = 0
         self.waiting = 0  # requests of this generation without an answer
         self.phase = READING
-        self.slow_at = inf  # when to stop being patient
+        self.slow_at = inf  # when to hedge or send hints
         self.answers: dict[int, bytes] = {}
         self.acked: dict[int, None] = {}
         self.asked: dict[int, int] = {}  # node -> requests of this step
         self.failures: dict[int, DfsError] = {}
         self.retry_at: dict[int, float] = {}
-        self.hints: dict[int, list[int]] = {}  # home -> fallbacks asked to keep its copy
-        self.hinted: dict[int, int] = {}  # home -> fallback that keeps it
+        self.hints: dict[int, list[int]] = {}  # replica -> fallbacks that were sent its hint
+        self.hinted: dict[int, int] = {}  # replica -> fallback that stores its hint
 
     # --------------------------------------------------------------------------------- reading
 
     def read(self, now: float) -> None:
-        """Ask as many homes as the quotas need; the quickest first."""
+        """Ask as many replicas as the requirements need, the fastest first."""
         core, plan = self.core, self.plan
         self.phase = READING
         for members, total, _ in plan.reads:
@@ -112,7 +133,7 @@ class KvOperation:
             self._ask_more(now)
 
     def _others(self) -> int:
-        """Answers of nodes that are no homes."""
+        """The number of answers from nodes that are not replicas."""
         readers = self.plan.readers
         return sum(node not in readers for node in self.answers)
 
@@ -148,7 +169,7 @@ class KvOperation:
                         self._get(node)
                         missing -= 1
         if not self.waiting and not self.retry_at:
-            self._give_up()
+            self._fail_without_quorum()
 
     def _merge(self, now: float) -> None:
         answers = self.answers
@@ -219,7 +240,7 @@ class KvOperation:
     # --------------------------------------------------------------------------------- writing
 
     def write(self, now: float) -> None:
-        """Send the register to every home of every write set that is not known to have it."""
+        """Send the register to each replica of each write set that is not known to have it."""
         core, plan = self.core, self.plan
         self.phase = WRITING
         self.asked = {}
@@ -244,7 +265,7 @@ class KvOperation:
             self._answer(self.reply)
         if not self.waiting and (self.done or not self.retry_at):
             if not self.done:
-                self._give_up()
+                self._fail_without_quorum()
             self.phase = OVER
 
     def _on_copy(self, node: int) -> None:
@@ -253,7 +274,7 @@ class KvOperation:
         self._check_written()
 
     def _hint(self, target: int) -> None:
-        """Give the copy of a home to the next fallback, or to the own node."""
+        """Send a replica's copy as a hint to the next fallback, or to this node."""
         core = self.core
         if target in self.hinted or target in self.acked:
             return
@@ -324,13 +345,13 @@ class KvOperation:
             self._check_written()
 
     def tick(self, now: float) -> None:
-        """Look at the time."""
+        """Handle the deadline, hedges and retries."""
         if self.phase == OVER:
             return
         if now >= self.deadline:
             minting = self.phase == MINTING and self.waiting
             if not self.done:
-                self._give_up()
+                self._fail_without_quorum()
             if minting:  # it happens yet: the operation lives until it knows its register
                 self.phase = MINTING
                 return
@@ -418,11 +439,11 @@ class KvOperation:
         self._answer(error)
         self.phase = OVER
 
-    def _give_up(self) -> None:
-        self._fail(self._verdict())
+    def _fail_without_quorum(self) -> None:
+        self._fail(self._quorum_error())
 
-    def _verdict(self) -> DfsError:
-        """The error that says who answered and who did not."""
+    def _quorum_error(self) -> DfsError:
+        """The error that names the nodes that did and did not answer."""
         core, plan = self.core, self.plan
         name = core.map.name_of
         if self.phase == READING:
@@ -431,22 +452,22 @@ class KvOperation:
         else:
             quotas, nodes, have = plan.writes, plan.writers, list(self.acked)
             what = "a write" if self.mints else "repairing what was read"
-        told: dict[int, str] = {}
+        statuses: dict[int, str] = {}
         for node in dict.fromkeys((*nodes, *have, *self.asked)):
             if node in have:
-                told[node] = "ok"
+                statuses[node] = "ok"
             else:
-                told[node] = _describe(self.failures.get(node), node in self.asked)
+                statuses[node] = _describe(self.failures.get(node), node in self.asked)
                 if node in self.hinted:
-                    told[node] += f" ({name(self.hinted[node])} keeps its copy)"
-        text = "; ".join(f"{name(node)} {word}" for node, word in told.items())
+                    statuses[node] += f" ({name(self.hinted[node])} keeps its copy)"
+        text = "; ".join(f"{name(node)} {word}" for node, word in statuses.items())
         wanted = " and ".join(_needs(quota) for quota in quotas)
         message = f"{wanted} needed for {what}: {text}"
         failed = [e for node, e in self.failures.items() if node not in have]
         if failed and all(isinstance(e, DiskFull) for e in failed):
-            return DiskFull(message, wanted, told)
+            return DiskFull(message, wanted, statuses)
         core.failures += 1
-        return NoQuorum(message, wanted, told)
+        return NoQuorum(message, wanted, statuses)
 
 
 def _needs(quota: Requirement) -> str:

@@ -1,11 +1,11 @@
-"""Requests of the coordinator on their way to other nodes' replicas, a batch per peer and moment.
+"""Batches the coordinator's requests to other nodes.
 
-What is queued during one pass of the loop leaves in one `reg.batch` per peer, reads apart from
-writes: the answer to a batch with a write waits for the peer's disk.
+The requests of one pass of the event loop leave in one `reg.batch` per peer. Reads and writes go in
+separate batches, because the reply to a write waits for the peer's disk.
 
-Copies under way are charged (`dfs.rpc.budget.WriteBudget`) until they are answered or given up.  Those
-for a peer that has its share wait here; each answer lets the next ones go.  When the peer has been
-full for five seconds they are refused with `Busy`, and the coordinator leaves hints instead.
+Unanswered writes are charged to the `InFlight` budget. Writes to a peer that has used up its share
+wait here for its replies. If the peer stays full for five seconds, they fail with `Busy`, and the
+coordinator stores hints instead.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ _Held = tuple[int, list[Request], list[Ticket]]  # map epoch
 
 
 class Outbox:
-    """Sends for node `number`; calls `on_reply(now, ticket, reply or DfsError)` for each request.
+    """Sends for node `number`, and calls `on_reply(now, ticket, reply or DfsError)` per request.
 
     `now` is monotonic, and the same for all replies of a batch.
     """
@@ -48,9 +48,9 @@ class Outbox:
         observe: Callable[[int, float], None],
         inflight: WriteBudget | None = None,
     ) -> None:
-        """`observe(node, seconds)` is told how long each batch took."""
+        """`observe(node, seconds)` receives the latency of each batch."""
         self.inflight = inflight or WriteBudget()
-        self._held: dict[int, list[_Held]] = {}  # peer at its limit -> what waits for room
+        self._held: dict[int, list[_Held]] = {}  # peer at its limit -> waiting requests
         self.inflight.on_ended(self._release)
         self._rpc = rpc
         self._clock = clock
@@ -114,7 +114,7 @@ class Outbox:
             start = end
 
     def _refuse_if_slow(self, node: int) -> None:
-        """Give up what waits for a peer that has been full for long; its answers wake us else."""
+        """Fail the requests that wait for a peer that has been full for too long."""
         now = self._clock.monotonic()
         if not self.inflight.slow(node, now):
             return
@@ -126,7 +126,7 @@ class Outbox:
                 self._on_reply(now, ticket, error)
 
     def _release(self, node: int) -> None:
-        """A copy for the peer ended: let go what waits, as far as there is room."""
+        """Send the waiting requests for which a reply has freed budget."""
         if self._held and (held := self._held.pop(node, None)) is not None:
             for epoch, requests, tickets in held:
                 self._send(node, epoch, requests, tickets)

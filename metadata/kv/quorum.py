@@ -1,8 +1,8 @@
-"""How many copies an operation on a register needs, and of whom: options, levels, quotas.
+"""Consistency levels and options of KV operations, and the quorums that follow from them.
 
-A *quota* is (members, total, homes): of the copies for these members at least `total` are needed,
-`homes` of them by the members themselves, the rest by fallbacks that keep a hint for one.  An
-operation has one quota for each set of homes, or for each zone of each set.
+A *requirement* is (members, total, homes). At least `total` copies are needed for these members.
+`homes` of them must be on the members themselves, and the rest may be hints on fallbacks. An
+operation has one requirement per replica set, or per zone of each set.
 """
 
 from collections.abc import Mapping
@@ -20,15 +20,14 @@ Requirement = tuple[Row, int, int]  # members, copies in all, copies on members
 
 
 class QuorumOptions:
-    """What the caller of an operation wants; None = as the level or the cluster says.
+    """The caller's options for an operation. None selects the level's or the cluster's default.
 
-    `key` is equal for options that lead to equal plans.
+    Options with an equal `key` lead to equal plans.
     """
 
     __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "w")
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        """Take the options of a request; raises `InvalidArgument`."""
         unknown = [name for name in given if name not in _KNOWN]
         if unknown:
             raise InvalidArgument(
@@ -74,7 +73,7 @@ def defaults_with(request: bytes) -> QuorumOptions:
 
 
 class QuorumPlan:
-    """Who takes part in operations on one partition, by one map, with the same options."""
+    """The nodes and requirements for operations on one partition, given a map and options."""
 
     __slots__ = ("epoch", "fallbacks", "joint", "readers", "reads", "writers", "writes")
 
@@ -96,7 +95,7 @@ class QuorumPlan:
         zones = {node.number: node.zone for node in cluster_map.nodes}
 
         def quotas(row: Row, total: int, homes: int) -> list[Requirement]:
-            if not _by_numbers(options):  # a row has fewer than N homes after a forced recovery
+            if not _by_numbers(options):  # a set has fewer than N replicas after a forced recovery
                 total, homes = min(total, len(row)), min(homes, len(row))
             return _quotas(row, options.level, total, homes, zones, zones.get(me))
 
@@ -195,7 +194,7 @@ def _quotas(
     for number in row:
         groups.setdefault(zones[number], []).append(number)
     if level == "local-quorum":
-        if own not in groups:  # a set without homes near by: any majority of it
+        if own not in groups:  # no replica in this zone: any majority of the set
             return [(row, majority(len(row)), majority(len(row)))]
         groups = {own: groups[own]}
     counts = [(tuple(members), majority(len(members))) for members in groups.values()]

@@ -1,15 +1,13 @@
-"""Partitions a node is a home of again: what it held before must go first.
+"""Clears a partition's old rows when the node becomes one of its replicas again.
 
-While a node was no home of a partition its old registers went stale: they may have been deleted
-since, and the tombstones purged.  Nothing that was acknowledged is only here (a transition ends
-when quorums of the new homes have everything), so whoever was *seen* to be no home drops its old
-rows before it takes a new one.  Then nothing old can come back, whatever was written to the key
-since, and however many homes return at once.
+While the node was not a replica, its entries may have been deleted elsewhere and the tombstones
+purged. No acknowledged write exists only here, because a transition ends when quorums of the new
+replicas have everything. A node that *saw* a map without itself therefore drops its old rows before
+it accepts new ones. Deleted data then cannot return, however many replicas come back.
 
-Durable is the row `nheld`: format:u8, bit map of the partitions whose rows here are from the time
-since this node is a home.  It changes in the same batch as the rows it speaks of, so a crash at any
-moment leaves either old rows that are still to be dropped, or none.  Whoever slept through the time
-in which it was no home is not told apart by this: see `dfs.metadata.sync.rejoin`.
+The row `nheld` is format:u8 and a bitmap of the partitions whose rows are current. It changes in
+the same batch as those rows, so a crash leaves either old rows still marked for clearing, or none.
+A node that was down for the whole period cannot detect it this way; see `sync/rejoin.py`.
 """
 
 from collections.abc import Iterable
@@ -26,7 +24,7 @@ AT_ONCE = 64  # partitions that are cleared in one batch besides those it touche
 
 
 class RegainedPartitions:
-    """Which partitions are held as a home, and which are to be cleared first."""
+    """The partitions whose rows are current, and those that must be cleared first."""
 
     def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
         """Read the row; without one (a new node, an older store) all that is here counts."""
@@ -45,7 +43,7 @@ class RegainedPartitions:
         self.follow(cluster_map)
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Judge by a newer map, before any request is."""
+        """Apply a newer map. Call it before any request is checked against that map."""
         now = set(cluster_map.written_to(METADATA, self._number))
         if self._held - now:
             self._held &= now
@@ -65,7 +63,7 @@ class RegainedPartitions:
         return chosen
 
     def cleared(self, partitions: Iterable[int]) -> None:
-        """They are, in the batch that is being made."""
+        """Record that the current batch clears these partitions."""
         for p in partitions:
             self.pending.pop(p, None)
             self._held.add(p)

@@ -1,22 +1,20 @@
-"""The replica of the registers: turns a batch of requests into one store batch and their answers.
+"""A node's KV replica, which turns a batch of requests into one store batch and their replies.
 
-Everything here is synchronous and does no I/O of its own: reads go to a `OrderedRows`, writes are
-returned as operations.  Whoever drives it (`dfs.metadata.kv.service`, the simulator) does, one
-batch at a time:
+It is synchronous and does no I/O: it reads from `OrderedRows` and returns writes as operations. Its
+driver, `KvWriter` or the simulator, runs one batch at a time:
 
     ops, replies = registers.apply(now_us, work)
     await store.batch(ops)               # durable
     registers.stored()                   # or `abandon(ops)` when the store refused
     deliver the replies
 
-The rows of registers, and with them their digests, are changed through this and nothing else, so
-that old values are known exactly.  Between `apply` and `stored` the rows of the batch are
-*unstored*: what the store says of them may be old, or new and not yet durable, and an answer that
-a power loss can take back would let a later read go backwards.  `read` says so, and the reader gets
-in line behind the batch.
+All changes of KV rows and their digests go through this class, so the old values are known exactly.
+Between `apply` and `stored`, the batch's rows are *unstored*. The store may then show a value that
+a power failure could undo, which would let a later read go backwards. `read` returns None for such
+a row, and the reader queues behind the batch.
 
-The fence is here too, at the moment a request is applied: one that carries an older epoch than the
-last change of its partition's homes is refused, however long it waited before.
+The epoch fence is checked when a request is applied, however long it has waited. A request older
+than the last change of its partition's replicas is refused.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -60,31 +58,27 @@ Reply = Any
 
 
 class DigestUpdater(Protocol):
-    """What keeps the digests of the rows; `dfs.metadata.digests.PartitionDigests`."""
+    """The part of `PartitionDigests` that the replica needs."""
 
     def ops(self, changes: Sequence[Change]) -> list[Op]:
         """Operations that take the changes into account, for the same batch."""
-        ...
 
     def reload(self, ops: Iterable[Op]) -> None:
         """These operations may not have happened."""
-        ...
 
 
 class HintSink(Protocol):
-    """What keeps registers for other nodes."""
+    """Stores registers as hints for other nodes."""
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         """Operations that keep it; raises `Busy` or `DiskFull` over the limits."""
-        ...
 
     def find(self, row: bytes) -> Sequence[bytes]:
         """Registers that are kept for others under this row; quick when there are none."""
-        ...
 
 
 class NoHints:
-    """Refuses to keep anything."""
+    """A `HintSink` that refuses all hints."""
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
         """See `HintSink.add`."""
@@ -126,7 +120,7 @@ def _has_row(request: Request) -> bool:
 
 
 class KvReplica:
-    """A node's copies of registers."""
+    """A node's copies of KV entries."""
 
     regained_class: type[RegainedPartitions] = RegainedPartitions
 
@@ -162,11 +156,11 @@ class KvReplica:
 
     @property
     def map(self) -> ClusterMap:
-        """The map that requests are judged by."""
+        """The map against which requests are checked."""
         return self._map
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Judge by a newer map from the next request on."""
+        """Check all further requests against a newer map."""
         if cluster_map.epoch > self._map.epoch:
             self._map = cluster_map
             self.actors.follow(cluster_map)
@@ -205,7 +199,7 @@ class KvReplica:
         return self._table.scan(prefix, after, limit)
 
     def _check_shown(self, partition: int) -> None:
-        """Raise `Busy` while the partition was not compared with its other homes."""
+        """Raise `Busy` until the partition has been compared with its other replicas."""
         if self._is_waiting(partition) or partition in self.regained.pending:
             name = self._map.name_of(self._number)
             raise Busy(
@@ -262,7 +256,7 @@ class KvReplica:
     def _clear(
         self, work: Sequence[tuple[int, Request]], before: dict[bytes, bytes | None]
     ) -> None:
-        """Drop what is left from an earlier time as a home, before anything new is taken."""
+        """Drop the rows from an earlier period as a replica, before any new row is accepted."""
         touched = [unpack_from(">H", r[1], 1)[0] for _, r in work if _has_row(r)]
         for partition in self.regained.take(touched):
             try:
@@ -289,7 +283,7 @@ class KvReplica:
         self._clearing = []
 
     def abandon(self, ops: Sequence[Op]) -> None:
-        """The store refused the batch, or nobody knows; what was minted in it is never used."""
+        """Undo a batch that failed or whose outcome is unknown. Its dots are never used."""
         self._unstored.clear()
         self._digests.reload(ops)
         self.actors.unsaved()
@@ -406,7 +400,7 @@ class KvReplica:
         return data, versions.encode_context(register[0]), len(register[1])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
-        """One new value beside a ghost would make the row look too young to be one."""
+        """Refuse a merge into a possibly deleted old row, which would then look recent."""
         return self._is_waiting(partition) and 0 < versions.newest_hlc(own) < now_us - KEEP
 
     def _replace(
@@ -456,5 +450,5 @@ class KvReplica:
             )
 
     def rule_stale(self, epoch: int, changed: int) -> bool:
-        """A caller that does not know the last change of the homes counts the wrong ones."""
+        """A caller that has missed the last change of replicas would count the wrong nodes."""
         return epoch < changed

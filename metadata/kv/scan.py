@@ -1,13 +1,12 @@
-"""Scans over the whole cluster: pages of keys with a prefix, each partition read from R homes.
+"""Cluster-wide scans: pages of keys with a prefix, with each partition read from R replicas.
 
-The order is that of the rows: by partition, which is a hash, then by key; so a page can be asked of
-every node at once and the pages of a node follow each other in its store.  A cursor is the last row
-that was dealt with.  One request per node covers a window of partitions, which doubles until the
-page is full.
+Keys come in row order: by partition, which is a hash, and then by key. All nodes can thus be asked
+at once, and each reads its store sequentially. A cursor is the last processed row. One request per
+node covers a window of partitions, and the window doubles until the page is full.
 
-Keys whose copies differ, and those of partitions in transition, are read again one by one, with the
-repair and the guarantees of a get.  Otherwise a scan is no snapshot: a key that is there all the
-time is found once, one that comes or goes meanwhile may be found or not.
+Keys whose copies differ, or whose partition is moving, are read again with an ordinary get. A scan
+is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
+meanwhile may be missed.
 """
 
 from collections.abc import Awaitable, Callable
@@ -31,14 +30,14 @@ MAX_LIMIT = 1000  # keys in a page
 PAGE_BYTES = 4 << 20  # of registers in one node's answer
 ATTEMPT = 5.0  # seconds for one node's answer
 RETRIES = 5  # of a window, when nodes fail or the map changes
-_YIELD = 64  # partitions listed before other tasks have their turn
+_YIELD = 64  # partitions that are listed without yielding to other tasks
 
 Items = tuple[tuple[bytes, tuple[bytes, ...], bytes], ...]
 Rows = dict[bytes, bytes]
 
 
 class Scanner:
-    """Makes pages on a coordinator, be it a home of anything or not."""
+    """Builds scan pages on a coordinator, which need not be a replica of any partition."""
 
     def __init__(
         self,
@@ -49,7 +48,7 @@ class Scanner:
         offer: Callable[[bytes], None],
         read: Callable[[bytes, QuorumOptions, float], Awaitable[Any]],
     ) -> None:
-        """`read` is a get of a row that this node may coordinate; other rows go to their homes."""
+        """`read` gets a row of which this node is a replica; other rows are read by RPC."""
         self._rpc = rpc
         self._number = number
         self._core = core

@@ -1,10 +1,9 @@
-"""Registers as a service of a metadata node: `kv.*` for clients, `reg.*` between nodes.
+"""The KV service of a metadata node: `kv.*` for clients and `reg.*` between nodes.
 
-The protocol is in `dfs.metadata.kv.coordinator` and `dfs.metadata.kv.replica`; this moves their
-effects.  No operation has a task: handlers return `Deferred`s, replies come as callbacks, and three
-tasks do the rest: one writes (`dfs.metadata.kv.writer`), one sends
-(`dfs.metadata.kv.outbox`), one looks at the time.  A coordinator that is a home reads its own
-copy inline.
+`coordinator.py` and `replica.py` contain the protocol, and this module executes their effects. No
+operation has a task of its own: handlers return a `Deferred`, and replies arrive as callbacks.
+Three tasks do the writing (`writer.py`), the sending (`outbox.py`) and the timers. A coordinator
+reads its own copy inline.
 """
 
 import logging
@@ -58,7 +57,7 @@ Answer = Reply | Deferred | Awaitable[Reply]
 
 
 class KvService:
-    """The registers of one node.  `run` it, and serve `handlers`."""
+    """The KV store of one node. Start `run`, then serve `handlers`."""
 
     def __init__(
         self,
@@ -222,7 +221,7 @@ class KvService:
         rest: list[Any],
         error: NotHome,
     ) -> Awaitable[Reply]:
-        """Hand the operation to a home, once: who was forwarded to and is none has another map."""
+        """Forward the operation to a replica, once. A second `NotHome` means the maps differ."""
         if rest:
             raise error
         return self._forward_on(ctx, method, args, error.details)
@@ -331,7 +330,7 @@ class KvService:
             self._wake_ticker()
 
     def _offer(self, data: bytes) -> None:
-        """Somebody has another map."""
+        """Pass a map from a peer's reply to the keeper."""
         if self._keeper is None:
             return
         try:
@@ -374,7 +373,7 @@ class KvService:
 
 
 def _answer_by(now: float, deadline: float) -> float:
-    """When to give up, so that the caller still hears who was missing."""
+    """The deadline of an operation, early enough for its error to reach the caller."""
     left = deadline - now
     return now + min(left - min(MARGIN[0], left * MARGIN[1]), LONGEST)
 

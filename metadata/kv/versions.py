@@ -1,13 +1,12 @@
-"""Registers: values with a dotted version vector, and everything that may be done to them.
+"""Registers: KV values with a dotted version vector, their merge and their encoding.
 
-A dot (actor, hlc) names one write for ever.  A version vector says which writes were seen: every
-write of the actor up to that hlc is here, or was superseded by something that is.  A register is
-`(vv, siblings)`: plain tuples in canonical order, so that equal registers are equal tuples and
-equal bytes.  (Almeida et al., "Scalable and accurate causality tracking for eventually consistent
-stores", DAIS 2014; hybrid logical clocks: Kulkarni et al. 2014.)
+A dot (actor, hlc) identifies one write forever. A version vector covers the writes that were seen:
+each write of the actor up to that hlc is present or superseded. A register is `(vv, siblings)`, as
+plain tuples in canonical order, so equal registers have equal bytes. See Almeida et al., "Scalable
+and accurate causality tracking for eventually consistent stores", DAIS 2014, and Kulkarni et al.
+2014 for hybrid logical clocks.
 
-Encoded: one format byte, then the `dfs.base.codec` encoding of (vv, siblings); a context is the same
-with the vv alone.
+The encoding is a format byte and the codec tuple (vv, siblings). A context encodes only the vv.
 """
 
 from typing import Any

@@ -1,15 +1,13 @@
-"""The one writer of a node's registers: takes what waits, applies it, makes it durable, answers.
+"""The single writer of a node's KV entries, with group commit.
 
-Requests come from peers (a `reg.batch` at a time), from this node's coordinator and from background
-protocols.  One task works them off in passes: all that is waiting becomes one store batch and one
-sync, so under load a sync is shared by whatever arrived during the one before.  Where the disk is
-quick that is little, and what a pass costs by itself (the sync, its frames and the wake-ups of
-every process they go to, half a millisecond of processor time in all) is shared by few.  So after
-a pass of several requests, unless as many wait already, the next begins `GATHER` later; a lone
-writer never waits.  (PostgreSQL's `commit_delay` and `commit_siblings`.)
+Requests come from peers, the local coordinator and background protocols. One task turns all waiting
+requests into one store batch and one sync, called a *pass*. On a fast disk, few requests share the
+fixed cost of a pass, which is about half a millisecond of CPU time. After a pass with several
+requests, the next one therefore waits for `GATHER`, unless as many are already queued. A lone
+writer never waits. PostgreSQL's `commit_delay` and `commit_siblings` work in the same way.
 
-A pass is *admitted* under the map that it was judged by (`MapKeeper.fenced`), which is what a
-rebalancer waits for before it reads what it pushes: nothing that an older map allowed comes later.
+A pass is *admitted* under the map that it was checked against (`MapKeeper.fenced`). A rebalance
+waits for the passes of older maps before it reads the rows to push.
 """
 
 import logging
@@ -36,16 +34,15 @@ OnReplies = Callable[[list[Reply]], None]
 
 
 def _nothing(_replies: list[Reply]) -> None:
-    """For requests nobody waits for."""
+    """The callback for requests whose replies are not needed."""
 
 
 class KvWriter:
-    """Serves `registers` out of `store`; nothing is written before `run`."""
+    """Applies requests to `registers` and stores the result. Nothing is written before `run`."""
 
     def __init__(
         self, registers: KvReplica, store: Store, clock: Clock, keeper: MapKeeper | None = None
     ) -> None:
-        """`keeper` is told which passes run by which map."""
         self.registers = registers
         self._store = store
         self._clock = clock

@@ -1,1 +1,1 @@
-"""Homes: where the changes of a volume get their order."""
+"""The volume leader, which orders a volume's commits and manages its sessions, lease and locks."""

@@ -1,49 +1,47 @@
-"""Batches of requests: what the home's state machine hands out to be proposed or answered."""
+"""The batches of requests that `LeaderCore` forms, and the answers that go with them."""
 
+from dataclasses import dataclass
 from typing import Any
 
 from dfs.metadata.leader.requests import Commit, Request
 from dfs.volume.effects import Effect
 
 CommitResults = tuple[bool, ...]
-Answer = (
-    Any  # Commit: (seq, verdicts); Open: sid; DelegationChange: epoch; else (); or the DfsError
-)
+Answer = Any  # Commit: (seq, results); Open: sid; LeaseChange: epoch; otherwise (); or a DfsError
 Answers = list[tuple[Request, Answer]]
 
 
+@dataclass(slots=True, eq=False)
 class FormedBatch:
-    """Result of forming a batch."""
+    """The result of `LeaderCore.form_batch`.
 
-    __slots__ = ("answers", "confirm", "payload")
+    `payload` is the journal entry to propose, if any. `answers` are already final. The requests in
+    `confirm` go to `LeaderCore.answer_confirmed` after a new confirmation of leadership.
+    """
 
-    def __init__(self, payload: bytes | None, answers: Answers, confirm: list[Request]) -> None:
-        """`payload`: the entry to propose, if there is one; `answers`: final already; `confirm`:
-        to be passed to `settle` after a Confirm begun now.
-        """
-        self.payload = payload
-        self.answers = answers
-        self.confirm = confirm
+    payload: bytes | None
+    answers: Answers
+    confirm: list[Request]
 
 
 class InFlightBatch:
-    """A batch that was handed out to be proposed."""
+    """A batch that has been proposed and is not yet chosen."""
 
     __slots__ = ("answers", "control", "parts", "payload")
 
     def __init__(
         self, payload: bytes, answers: Answers, parts: tuple[tuple[Any, ...], ...] | None
     ) -> None:
-        """`parts`: body of a DATA entry, else None; `answers` hold once it is chosen."""
+        """`parts` is the body of a DATA entry, or None. `answers` are valid once it is chosen."""
         self.payload = payload
         self.answers = answers
         self.parts = parts
         self.control = answers[0][0] if parts is None else None
 
 
-def accepted_effects(request: Commit, verdicts: CommitResults) -> tuple[Effect, ...]:
+def accepted_effects(request: Commit, results: CommitResults) -> tuple[Effect, ...]:
     """Effects of the accepted transactions, in order."""
     txns = request.txns
     if len(txns) == 1:
-        return txns[0][2] if verdicts[0] else ()
-    return tuple(effect for txn, ok in zip(txns, verdicts, strict=True) if ok for effect in txn[2])
+        return txns[0][2] if results[0] else ()
+    return tuple(effect for txn, ok in zip(txns, results, strict=True) if ok for effect in txn[2])

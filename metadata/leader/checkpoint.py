@@ -1,15 +1,12 @@
-"""Checkpoints: folding journal entries into the volume's tree.
+"""Builds the tree of a checkpoint by applying journal entries to the previous tree.
 
-A fold reads the nodes it needs as blobs, computes the tree that holds the entries' effects, and
-stores the new nodes on W homes each *before* it returns, so that a root that reaches the journal
-can be read.  It is a pure function of its arguments (equal content, equal tree): two folds of the
-same entries, at two homes or twice at one, store the same blobs and return the same root.
+A build fetches the tree nodes that it needs as blobs. It stores each new node on W replicas
+*before* it returns, so every root in the journal is readable. The result depends only on the
+arguments: two builds from the same entries store the same blobs and return the same root.
 
-Folding may hold the GIL for seconds, so production runs it in another process (`process_builder`),
-unless there is next to nothing to fold; the simulator and tests run it in place (`inline_builder`).
-It goes through the keys in slices (`dfs.volume.slices`): it holds a part of the effects and the
-nodes of one slice, however many nodes of a large tree the entries touch, and the entries lie
-outside the process (`dfs.metadata.leader.spool`).
+A build can hold the GIL for seconds, so daemons run all but tiny ones in a worker process
+(`process_builder`). The simulator and the tests use `inline_builder`. To bound its memory, a build
+processes the keys in slices (`dfs.volume.slices`) and reads the entries from a `spool`.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -33,10 +30,10 @@ from dfs.volume.node import GetNode, Missing, TreeNode
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.slices import slices, split_final
 
-CACHE_BYTES = 16 << 20  # of nodes; a slice touches some 10 MiB, and needs them at the same time
-ROUNDS = 16  # of fetching nodes for one slice, after which it gets twice the room
-PUT_BYTES = 512 << 10  # of nodes that are stored at a time: commits queue behind their sync
-SMALL = 16 << 10  # bytes of entries: folded within milliseconds, where a process takes a second
+CACHE_BYTES = 16 << 20  # bytes of tree nodes; one slice needs about 10 MiB at a time
+ROUNDS = 16  # fetches for one slice after which the cache size doubles
+PUT_BYTES = 512 << 10  # bytes of tree nodes per write; commits queue behind its sync
+SMALL = 16 << 10  # bytes of entries: applied in milliseconds, while a process takes a second
 TIMEOUT = 60.0  # seconds for each exchange of blobs
 SAMPLE = 256  # nodes of a level that an estimate looks at
 WORKER = "dfs.metadata.leader.checkpoint:build_in_worker"
@@ -59,31 +56,33 @@ class _Effects:
 async def build_tree(
     blobs: BlobClient, root: bytes, salt: bytes, entries: Iterable[bytes]
 ) -> tuple[bytes, int]:
-    """(new root, estimated bytes of the tree) after the effects of DATA entries, oldest first.
+    """Apply DATA entries, oldest first; return (new root, estimated bytes of the tree).
 
-    The entries are gone through several times.  Raises `NoQuorum` or `NotFound` when nodes cannot
-    be read or stored, `Corrupt` for an entry or a node that is none.
+    `entries` is iterated several times. Raises `NoQuorum` or `NotFound` if tree nodes cannot be
+    read or stored, and `Corrupt` for a malformed entry or node.
     """
     cache = NodeCache(CACHE_BYTES, pack=False)
-    made: dict[bytes, bytes] = {}  # final ones, not stored yet
-    held: dict[bytes, bytes] = {}  # those that the next slice may replace
+    made: dict[bytes, bytes] = {}  # final nodes that are not stored yet
+    unfinished: dict[bytes, bytes] = {}  # nodes that the next slice may replace
     for part, beyond in slices(_Effects(entries)):
         for attempt in count(1):
             try:
                 root, nodes = fold_effects(cache.get, root, salt, part)
                 break
             except Missing as e:
-                # What is not stored yet is on no home, whatever the cache has dropped.
+                # No replica has the unstored nodes, and the cache may have evicted them.
                 here = {
-                    name: found for name in e.hashes if (found := held.get(name) or made.get(name))
+                    name: found
+                    for name in e.hashes
+                    if (found := unfinished.get(name) or made.get(name))
                 }
                 absent = [name for name in e.hashes if name not in here]
                 cache.add(here | await blobs.get_many(absent, timeout=TIMEOUT))
-            if attempt % ROUNDS == 0:  # what came last drove out what came first
+            if attempt % ROUNDS == 0:  # the slice's nodes evict each other
                 cache.budget *= 2
         cache.add(nodes)
-        held.update(nodes)
-        final, held = split_final(held, root, beyond)
+        unfinished.update(nodes)
+        final, unfinished = split_final(unfinished, root, beyond)
         made.update(final)
         if not beyond or sum(map(len, made.values())) >= PUT_BYTES:
             await _store(blobs, made.values())
@@ -105,12 +104,12 @@ async def _store(blobs: BlobClient, nodes: Iterable[bytes]) -> None:
 
 
 def estimate(get_node: GetNode, root: bytes) -> int:
-    """Rough bytes of a tree from the part of it that is at hand: fan-out and size per level."""
+    """Estimate a tree's size in bytes from the fan-out and size of its cached nodes."""
     total = 0.0
     count = 1.0  # of nodes on the level
     names = [root] if root else []
     while names:
-        nodes = _held(get_node, names)
+        nodes = _sample(get_node, names)
         if not nodes:
             break
         size = sum(map(_size, nodes)) / len(nodes)
@@ -122,7 +121,7 @@ def estimate(get_node: GetNode, root: bytes) -> int:
     return int(total)
 
 
-def _held(get_node: GetNode, names: Sequence[bytes]) -> list[TreeNode]:
+def _sample(get_node: GetNode, names: Sequence[bytes]) -> list[TreeNode]:
     nodes: list[TreeNode] = []
     for name in names:
         try:
@@ -139,34 +138,34 @@ def _size(node: TreeNode) -> int:
 
 
 def inline_builder(blobs: BlobClient) -> TreeBuilder:
-    """Fold in this process, over `blobs`."""
+    """Return a builder that runs in this process."""
 
-    async def folder(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
+    async def build(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
         return await build_tree(blobs, root, salt, entries)
 
-    return folder
+    return build
 
 
 def process_builder(
     processes: Processes, get_map: Callable[[], ClusterMap], blobs: BlobClient
 ) -> TreeBuilder:
-    """Fold in a worker process, which connects to the cluster itself; in place what is `SMALL`."""
+    """Return a builder that uses a worker process for more than `SMALL` bytes of entries."""
     in_place = inline_builder(blobs)
 
-    async def folder(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
+    async def build(root: bytes, salt: bytes, entries: Sequence[bytes]) -> tuple[bytes, int]:
         if sum(map(len, entries)) <= SMALL:
             return await in_place(root, salt, entries)
         async with spool(entries) as path:
             new_root, tree_bytes = await processes.run(WORKER, get_map().encode(), root, salt, path)
         return new_root, tree_bytes
 
-    return folder
+    return build
 
 
 async def build_in_worker(
     map_bytes: bytes, root: bytes, salt: bytes, path: str
 ) -> tuple[bytes, int]:
-    """`fold` of spooled entries, for a process that has nothing but its arguments."""
+    """Run `build_tree` on spooled entries, over the worker's own connections to the cluster."""
     cluster = ClusterMap.decode(map_bytes)
     clock, random = SystemClock(), SystemRandom()
     endpoint = RpcEndpoint(
@@ -176,7 +175,7 @@ async def build_in_worker(
         random=random,
         welcome=lambda peer: revocation_reason(keeper.current, peer),
     )
-    # homes may move meanwhile
+    # Replicas may move during the build.
     keeper = MapKeeper(cluster, rpc=endpoint, clock=clock, random=random)
     async with trio.open_nursery() as nursery:
         await nursery.start(endpoint.run)

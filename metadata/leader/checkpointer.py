@@ -1,7 +1,7 @@
-"""When a volume's journal is folded into its tree, and how commits wait for that.
+"""Schedules a volume's checkpoints, and throttles commits while they fall behind.
 
-The owner of the ballot folds the oldest entries since the last checkpoint and records the new tree
-in the journal.  How a fold is done is the matter of `dfs.metadata.leader.checkpoint`.
+The leader applies the oldest entries after the last checkpoint to the tree (`checkpoint.py`) and
+records the new root in the journal.
 """
 
 import logging
@@ -22,67 +22,64 @@ from dfs.volume import entries
 log = logging.getLogger(__name__)
 
 CHECKPOINT_BYTES = 16 << 20  # of journal, or a hundredth of the tree if that is more
-CHECKPOINT_AGE = 300.0  # seconds, if there is anything to fold
-REST_AFTER = 5.0  # seconds without any session: who opens the volume next wants a short journal
-REST_BYTES = 256 << 10  # of journal that are worth that
-MAX_CHECKPOINT_BYTES = (
-    32 << 20
-)  # of entries in one fold, at most: it takes some eight times that in memory
-WINDOW_NAMES = 500_000  # keys and groups in the conflict window: fold to shorten it
-SLOWED = 1.0  # seconds that a commit waits for checkpoints, at most
-LOOKS = (0.001, 0.05)  # seconds between looks whether it still has to: shortest and longest
+CHECKPOINT_AGE = 300.0  # seconds, if any entry is not covered
+REST_AFTER = 5.0  # seconds without a session, so that the next client finds a short journal
+REST_BYTES = 256 << 10  # bytes of journal that justify a checkpoint of an idle volume
+MAX_CHECKPOINT_BYTES = 32 << 20  # bytes of entries; a build needs about 8 times as much memory
+WINDOW_NAMES = 500_000  # keys and groups in the conflict window that trigger a checkpoint
+MAX_DELAY = 1.0  # seconds that a commit waits for checkpoints, at most
+POLL = (0.001, 0.05)  # shortest and longest polling interval of a throttled commit, in seconds
 
 
 class Checkpointer:
-    """Of one volume at one home; idle while another home owns the ballot."""
+    """The checkpoint schedule of one volume replica. It is idle unless the replica leads."""
 
     def __init__(
-        self, home: VolumeReplica, clock: Clock, nursery: trio.Nursery, folder: TreeBuilder
+        self, replica: VolumeReplica, clock: Clock, nursery: trio.Nursery, builder: TreeBuilder
     ) -> None:
-        """Nothing happens before `tick`."""
-        self._home = home
+        self._replica = replica
         self._clock = clock
         self._nursery = nursery
-        self._folder = folder
-        self._pace = CommitThrottle()
-        self._folding = False
-        self._in_use_at = 0.0  # when a look found a session last
+        self._builder = builder
+        self._throttle = CommitThrottle()
+        self._building = False
+        self._in_use_at = 0.0  # when a tick last found an open session
 
     def tick(self, now: float) -> None:
         """Begin a checkpoint if one is due."""
-        term = self._home.term
-        if term is None or not self._home.journal.is_leader:
+        term = self._replica.term
+        if term is None or not self._replica.journal.is_leader:
             return
         if term.core.deletion is None and term.core.sessions:
             self._in_use_at = now
-        if not self._folding and self._due(term.core, now):
-            self._folding = True
+        if not self._building and self._due(term.core, now):
+            self._building = True
             self._nursery.start_soon(self._checkpoint, term)
 
     def _due(self, core: LeaderCore, now: float) -> bool:
-        home, tail = self._home, self._home.tail
-        if not tail.uncovered or now < self._pace.retry_at:
+        replica, tail = self._replica, self._replica.tail
+        if not tail.uncovered or now < self._throttle.retry_at:
             return False
         return (
             core.marked > core.covered
-            or now - home.checkpoint_at >= CHECKPOINT_AGE
+            or now - replica.checkpoint_at >= CHECKPOINT_AGE
             or tail.uncovered_bytes >= checkpoint_bytes(core)
             or core.window_names > WINDOW_NAMES
             or (
-                now - max(self._in_use_at, home.control_entry_at) >= REST_AFTER
+                now - max(self._in_use_at, replica.control_entry_at) >= REST_AFTER
                 and tail.uncovered_bytes >= REST_BYTES
             )
         )
 
-    async def _to_fold(self, core: LeaderCore) -> tuple[int, int, list[bytes]]:
-        """The oldest entries after the last checkpoint: (seq of the last, bytes, DATA entries).
+    async def _next_entries(self, core: LeaderCore) -> tuple[int, int, list[bytes]]:
+        """Read the entries for the next checkpoint: (last seq, total bytes, DATA entries).
 
-        They end at a MARK, if there is one among them: that state is kept.
+        They end at the first MARK, because the state at a MARK must get a tree of its own.
         """
         upto, size, data = core.covered, 0, []
         most = checkpoint_bytes(core)
         while upto < core.seq and size < most:
-            for seq, entry in self._home.journal.entries(upto, READ_BYTES):
+            for seq, entry in self._replica.journal.entries(upto, READ_BYTES):
                 upto = seq
                 size += len(entry)
                 kind = kind_of(entry)
@@ -94,54 +91,58 @@ class Checkpointer:
         return upto, size, data
 
     async def _checkpoint(self, term: LeaderTerm) -> None:
-        """Fold the oldest entries into the tree and record it; harmless if another home does."""
-        core, pace, name = term.core, self._pace, self._home.volume.hex()
+        """Build a tree and record it. A concurrent checkpoint by another leader is harmless."""
+        core, throttle, name = term.core, self._throttle, self._replica.volume.hex()
         began, number = self._clock.monotonic(), core.gc_cycle
         try:
             covered = core.covered
-            upto, size, data = await self._to_fold(core)
+            upto, size, data = await self._next_entries(core)
             if core.covered != covered:
-                return  # it was rolled back: the entries do not belong to the tree any more
+                return  # a rollback replaced the tree to which these entries belong
             root, tree_bytes = core.root, core.tree_bytes
             if data:
-                root, tree_bytes = await self._folder(root, core.params.get("salt", b""), data)
+                root, tree_bytes = await self._builder(root, core.params.get("salt", b""), data)
             if not term.ended:
                 await term.execute(Checkpoint(upto, root, tree_bytes, number))
             took = self._clock.monotonic() - began
-            pace.checkpoint_done(size, took)
-            left = self._home.tail.uncovered_bytes
+            throttle.checkpoint_done(size, took)
+            left = self._replica.tail.uncovered_bytes
             log.info(
                 "volume %s: %d bytes checkpointed in %.2f s, %d remaining", name, size, took, left
             )
         except DfsError as e:
-            pause = pace.checkpoint_failed(self._clock.monotonic())
+            pause = throttle.checkpoint_failed(self._clock.monotonic())
             log.warning("volume %s: no checkpoint, next try in %.0f s: %s", name, pause, e)
         finally:
-            self._folding = False
+            self._building = False
         self.tick(self._clock.monotonic())  # the next may be due already
 
-    # ------------------------------------------------------------------------ the pace of commits
-
     def unthrottled(self, core: LeaderCore) -> bool:
-        """Whether no commit has to wait."""
-        return self._pace.unthrottled(self._home.tail.uncovered_bytes, checkpoint_bytes(core))
+        """Whether commits may proceed without a delay."""
+        return self._throttle.unthrottled(
+            self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
+        )
 
     async def throttle(self, size: int) -> None:
-        """Let checkpoints catch up, for a while, before a commit of `size` bytes.
+        """Delay a commit of `size` bytes for a bounded time, so that checkpoints can catch up.
 
-        Whatever is in no checkpoint yet is kept in memory, here and by every session.  A fold runs
-        at a low priority: on a busy machine commits could outrun it for ever.
+        The leader and every session keep the uncovered entries in memory. Builds run at a low
+        priority, so on a busy machine commits could outrun them indefinitely.
         """
-        began, pace = self._clock.monotonic(), self._pace
-        while (term := self._home.term) is not None:
-            loose, fold = self._home.tail.uncovered_bytes, checkpoint_bytes(term.core)
+        began, throttle = self._clock.monotonic(), self._throttle
+        while (term := self._replica.term) is not None:
+            uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(term.core)
             waited = self._clock.monotonic() - began
-            wanted = SLOWED if pace.stalled(loose, fold) else pace.delay(size, loose, fold)
-            if waited >= min(wanted, SLOWED):
+            wanted = (
+                MAX_DELAY
+                if throttle.stalled(uncovered, limit)
+                else throttle.delay(size, uncovered, limit)
+            )
+            if waited >= min(wanted, MAX_DELAY):
                 return
-            await trio.sleep(min(max(LOOKS[0], wanted - waited), LOOKS[1]))
+            await trio.sleep(min(max(POLL[0], wanted - waited), POLL[1]))
 
 
 def checkpoint_bytes(core: LeaderCore) -> int:
-    """Bytes of entries that are worth a fold, and that go into one."""
+    """The number of journal bytes that triggers a checkpoint, and that one checkpoint covers."""
     return min(max(CHECKPOINT_BYTES, core.tree_bytes // 100), MAX_CHECKPOINT_BYTES)

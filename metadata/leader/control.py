@@ -1,16 +1,16 @@
-"""Control requests: what opening, closing, deleting, delegating and checkpoints do to a volume.
+"""Plans the journal entry and the answer for every request that is not a commit.
 
-Each has an entry to itself, or none if there is nothing to change.  All is decided when its turn
-comes, by what is chosen then, so every home would decide alike.
-
-Nothing here waits, reads a clock or does I/O, and nothing changes the core that is looked at.
+Each control request gets an entry of its own, or none if it changes nothing. The plan depends only
+on chosen entries, so every leader makes the same one. These functions do no I/O, read no clock and
+do not modify the core.
 """
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dfs.base.ids import SessionId
 from dfs.errors import Busy, InvalidArgument, Outdated
 from dfs.metadata.leader.batches import Answer
+from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.deletion import client_sessions, deleted, session_ended
 from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import (
@@ -34,22 +34,19 @@ from dfs.metadata.leader.sessions import DELETED, EXCLUSIVE
 from dfs.metadata.leader.write_lease import lease_busy, lease_entry
 from dfs.volume import entries
 
-if TYPE_CHECKING:
-    from dfs.metadata.leader.core import LeaderCore
-
 MAX_SESSIONS = 4096
 
 
 class ControlPlan(NamedTuple):
-    """The answer to a request: final already, or once an entry of that kind and body is chosen."""
+    """The answer to a request, and the entry that must be chosen first, if any."""
 
     answer: Answer
     kind: int = 0
     body: tuple[Any, ...] | None = None  # None: no entry
 
 
-def plan(core: "LeaderCore", request: Request) -> ControlPlan | None:
-    """What to do about a request whose turn has come; None: see `settled`, after a Confirm."""
+def plan(core: CoreView, request: Request) -> ControlPlan | None:
+    """Plan a request. None means: confirm leadership, then call `confirmed_answer`."""
     if isinstance(request, Open):
         return _plan_open(core, request)
     if isinstance(request, Delete):
@@ -73,18 +70,18 @@ def plan(core: "LeaderCore", request: Request) -> ControlPlan | None:
     if isinstance(request, Checkpoint):
         if request.covered <= core.covered:
             return ControlPlan(())
-        if request.round < core.gc_cycle - 1:  # nobody names its nodes yet: some may be collected
+        if request.round < core.gc_cycle - 1:  # GC may have deleted its unreferenced nodes
             return ControlPlan(
                 Outdated(
-                    f"the checkpoint began in GC cycle {request.round}, but cycle {core.gc_cycle} has"
-                    " started"
+                    f"the checkpoint began in GC cycle {request.round}, but cycle"
+                    f" {core.gc_cycle} has started"
                 )
             )
         control = core.control_state(request.tree_bytes)
         return ControlPlan((), entries.CHECKPOINT, (request.covered, request.root, control))
     if isinstance(request, Flush):
         return ControlPlan(core.seq + 1, entries.FLUSH, entries.FLUSH_BODY)
-    if isinstance(request, Replay):  # it has had one if there was need: see `IntentGenerations`
+    if isinstance(request, Replay):  # `IntentGenerations` has held it back if a replay was needed
         return ControlPlan(())
     if isinstance(request, Rollback):
         return _plan_rollback(core, request)
@@ -101,14 +98,12 @@ def plan(core: "LeaderCore", request: Request) -> ControlPlan | None:
     raise TypeError(f"unknown request {type(request).__name__}")
 
 
-def _plan_open(core: "LeaderCore", request: Open) -> ControlPlan | None:
-    if core.deletion is not None:  # that is final: nobody has to confirm it
+def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
+    if core.deletion is not None:  # a deletion is final and needs no confirmation
         return ControlPlan(deleted(core.params, core.deletion))
     sid = core.nonces.get(request.nonce)
     if sid is None and (rivals := core.conflicting_sessions(request)):
-        return ControlPlan(
-            Excluded(rivals)
-        )  # before the delegation: who is refused does not recall it
+        return ControlPlan(Excluded(rivals))  # checked first, so a rejected open recalls no lease
     if _held_by_others(core, request, sid):
         return ControlPlan(lease_busy(core.holder))
     if sid is not None:
@@ -119,21 +114,22 @@ def _plan_open(core: "LeaderCore", request: Open) -> ControlPlan | None:
     return ControlPlan(request.sid, entries.SESSION, body)
 
 
-def _held_by_others(core: "LeaderCore", request: Open, sid: SessionId | None) -> bool:
+def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> bool:
     return core.holder not in (0, sid) and not replaces(request, core.holder, core.sessions)
 
 
-def _succession(core: "LeaderCore", request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
+def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
     old = core.nonces.get(request.nonce)
-    if old is None or core.deletion is not None:  # that ends all sessions, and is none itself
+    if old is None or core.deletion is not None:  # a deletion closes all sessions
         return None
     return hand_over(request, old, core.sessions, core.epoch, core.holder)
 
 
-def _plan_rollback(core: "LeaderCore", request: Rollback) -> ControlPlan | None:
-    """A checkpoint of all there is, with the old tree: whoever read before that is in conflict.
+def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
+    """Plan a checkpoint that covers all entries but names the old tree.
 
-    The volume's *timeline* changes, by which clients find out that what they kept back is void.
+    All earlier reads then conflict. The volume's *timeline* changes, which makes clients discard
+    their uncommitted data.
     """
     session = core.sessions.get(request.sid)
     if session is None or core.is_current_root(request.root):
@@ -141,14 +137,14 @@ def _plan_rollback(core: "LeaderCore", request: Rollback) -> ControlPlan | None:
     others = tuple(s for s in core.sessions.values() if s is not session)
     if others:
         return ControlPlan(Excluded(others))
-    if session.mode != EXCLUSIVE or core.holder:  # its commits would not be judged
+    if session.mode != EXCLUSIVE or core.holder:  # a lease holder's commits are not validated
         return ControlPlan(InvalidArgument(_NOT_ALONE))
     control = core.control_state(core.tree_bytes, timeline=core.seq + 1)
     return ControlPlan((), entries.CHECKPOINT, (core.seq, request.root, control))
 
 
-def confirmed_answer(core: "LeaderCore", request: Request) -> Answer:
-    """The outcome of a request without a plan, once confirmed; None: it has to be planned anew."""
+def confirmed_answer(core: CoreView, request: Request) -> Answer:
+    """Answer a request that had no plan, after confirming. None means: plan it again."""
     if isinstance(request, Open):
         sid = core.nonces.get(request.nonce)
         return lease_busy(core.holder) if _held_by_others(core, request, sid) else sid
@@ -169,8 +165,8 @@ def confirmed_answer(core: "LeaderCore", request: Request) -> Answer:
     raise TypeError(f"{type(request).__name__} needs no confirmation")
 
 
-def _closing(core: "LeaderCore", request: Close) -> tuple[SessionId, ...]:
-    """What of a request is open; the end of a volume is for ever."""
+def _closing(core: CoreView, request: Close) -> tuple[SessionId, ...]:
+    """The request's sessions that are open. The marker of a deletion is never closed."""
     end = core.deletion and core.deletion.sid
     return tuple(sid for sid in request.sids if sid in core.sessions and sid != end)
 

@@ -1,35 +1,30 @@
-"""Home of a volume: the state machine that judges transactions and forms journal entries.
+"""The leader's state machine, which validates transactions and forms journal entries.
 
-The home knows no POSIX.  A transaction names what it read (keys and whole groups), the sequence
-number it read at and its effects.  It is accepted unless an entry after that number wrote something
-it read: optimistic concurrency control with backward validation (Kung and Robinson, 1981), which
-makes every history serializable in journal order.
+The leader knows nothing of POSIX. A transaction lists the keys and groups that it read, the
+sequence number at which it read them, and its effects. It is accepted unless a later entry wrote
+something that it read. This is optimistic concurrency control with backward validation (Kung and
+Robinson, 1981), so every history is serializable in journal order.
 
-Everything a verdict depends on is a function of the *chosen* journal: the conflict window reaches
-back exactly to the last checkpoint's `covered` sequence number, and the last outcome of each
-session is part of the entry that caused it.  So a verdict that was answered once is the verdict
-that any other home would give, before and after any take-over: answers are final and a request may
-be sent again, to anybody, until it is answered.
+A commit result depends only on *chosen* entries. The conflict window reaches back exactly to the
+last checkpoint's `covered`, and each entry records the outcome of its requests. Every leader
+therefore gives the same answer, and a client may resend a request to any replica.
 
-Three rules follow, and each has a mutant that breaks it (`dfs.testing.leader.scenario_home`):
+Three rules follow. Each has a mutant in the simulator that breaks it.
 
-- An outcome that a chosen entry does not prove yet is not answered.  A transaction that clashes
-  with the batch in flight, or with an earlier request of the batch being formed, waits and is
-  judged again once that batch is chosen: if the batch is lost, there was no conflict.
-- Whether a request was seen before is decided when the batch is formed, not when it arrives: its
-  first copy may sit in the queue or in flight.
-- What is said about *now* (a read is still valid, a session is unknown) needs a `Confirm` of the
-  ballot begun after the request arrived; the core hands such requests back in `FormedBatch.confirm`.
+- An outcome is returned only when a chosen entry proves it. A transaction that conflicts with an
+  unchosen batch waits and is validated again, because that batch may be lost.
+- Resent requests are detected when the batch is formed, not on arrival, because the first copy may
+  still be queued or in flight.
+- A statement about the current state (a read is still valid, a session is unknown) needs a
+  confirmation of leadership that began after the request arrived (`FormedBatch.confirm`).
 
-While a session holds the volume's *delegation* (`dfs.metadata.leader.write_lease`), its commits that name
-the epoch are accepted as they are: nobody else can have written since it last looked.  Other
-sessions are told nothing and commit nothing until it is back; `form_batch` and `settle` see to that,
-since the holder may change while a request waits.  What it has synced may be with witnesses only:
-requests that need it in the journal wait in `intents` until the term has replayed it.
+Commits under the write lease (`write_lease.py`) are not validated, because no other session can
+have written. Other sessions must wait for the lease. `form_batch` and `answer_confirmed` check
+this, since the holder can change while a request waits. The holder's synced changes may exist only
+on witnesses, so a request that needs them waits in `intents` for a replay.
 
-There is one batch in flight at most.  `absorb` must see every chosen entry, in order, before the
-next batch is formed; nothing here waits or does I/O.  The module is longer than most
-because all that forms and judges batches is in it.
+At most one batch is in flight. `apply_entry` must see every chosen entry, in order, before the next
+batch is formed. Nothing here waits or does I/O; `term.py` does that.
 """
 
 from collections import deque
@@ -70,40 +65,40 @@ from dfs.volume.validation import sets_limits
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
 MAX_CHUNK_AGE = 12 * 3600 * 10**9  # ns; half of the time that unreferenced chunks are kept
 _KINDS = frozenset(range(entries.DELEGATION + 1))
-UNBOUNDED = 1 << 62  # the window forgets by checkpoint only, see the module's docstring
-WRITERS = 100  # sessions whose names are kept for people
+UNBOUNDED = 1 << 62  # only checkpoints shorten the conflict window
+WRITERS = 100  # session names that are kept for display
 
 
 class LeaderCore:
-    """One volume at the home that owns its ballot; see the module's docstring.
+    """The state of one volume at its leader.
 
-    Feed it the journal from a genesis or from anywhere at or before the `covered` number of a
-    checkpoint entry; it is `complete` once it knows the control state.
+    Feed it the journal from the genesis, or from at or before the `covered` of a checkpoint entry.
+    It is `complete` once it knows the control state.
     """
 
     def __init__(self, seq: int = 0) -> None:
-        """Know nothing; the first entry to absorb is `seq + 1`."""
+        """The first entry to apply is `seq + 1`."""
         self.seq = seq
         self.stamp = 0
         self.complete = seq == 0
         self.covered = 0
         self.root = b""
         self.params: dict[str, Any] = {}
-        self.gc_cycle = 0  # of the collector, by the last MARK
-        self.marked = 0  # the entry of that MARK, if it is not long ago
-        self._written = 0  # the last DATA entry, as that
-        self.writers: dict[SessionId, str] = {}  # names of who wrote since the last round began
-        self.previous_writers: dict[SessionId, str] = {}  # in the round before
+        self.gc_cycle = 0  # as of the last MARK
+        self.marked = 0  # seq of that MARK, if this core has seen it
+        self._written = 0  # seq of the last DATA entry, likewise
+        self.writers: dict[SessionId, str] = {}  # sessions that wrote in this GC cycle, by name
+        self.previous_writers: dict[SessionId, str] = {}  # the same for the previous cycle
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
-        self.epoch = 0  # of the delegation
-        self.holder = 0  # session that holds it, 0 for nobody
-        self.deletion: SessionRecord | None = None  # stands for the volume's deletion
-        self.batches_proposed = 0  # batches that were handed out to be proposed
-        self.batches_chosen = 0  # number of the last of them that was chosen
-        self.nonces: dict[bytes, SessionId] = {}  # by which a resent open is recognised
-        # Called with (old, heir) in the step in which a session takes another's place: what a home
-        # remembers of the old one, and is in no entry, is the heir's from then on.
+        self.epoch = 0  # of the write lease
+        self.holder = 0  # the session that holds the write lease, or 0
+        self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
+        self.batches_proposed = 0
+        self.batches_chosen = 0  # number of the last proposed batch that was chosen
+        self.nonces: dict[bytes, SessionId] = {}  # identifies resent opens
+        # Listeners, called with (old, successor) in the step in which a session is succeeded, so
+        # that the leader's in-memory state moves atomically.
         self.on_succeeded: list[Callable[[SessionId, SessionId], None]] = []
         self.intents = IntentGenerations()
         self._window = ConflictWindow(seq, UNBOUNDED)
@@ -114,9 +109,9 @@ class LeaderCore:
     # -------------------------------------------------------------------------- chosen entries
 
     def apply_entry(self, seq: int, entry: bytes) -> Answers:
-        """Take the next chosen entry; the outcomes it proves.
+        """Apply the next chosen entry, and return the answers that it proves.
 
-        Raises `Corrupt` for an entry that is not ours to understand: the core is then of no use.
+        Raises `Corrupt` for an entry that this version cannot read. The core is unusable then.
         """
         if seq != self.seq + 1:
             raise Corrupt(f"journal entry {seq} follows {self.seq}")
@@ -165,7 +160,7 @@ class LeaderCore:
                 " a newer version wrote it, upgrade this node"
             )
         elif not self.complete:
-            return  # the checkpoint to come repeats what control entries did before it
+            return  # the next checkpoint repeats the result of earlier control entries
         elif kind == entries.CLOSE:
             self._close_sessions(body[0], *body[2:])
             if self.holder in body[0]:
@@ -179,16 +174,16 @@ class LeaderCore:
 
     def _apply_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
         seq, sessions, record = self.seq, self.sessions, self._window.record
-        wrote = self.writers
+        writers = self.writers
         self._written = seq
-        for sid, no, verdicts, effects in parts:
+        for sid, no, results, effects in parts:
             session = sessions.get(sid)
             if session is not None:
                 session.no = no
                 session.seq = seq
-                session.results = verdicts
-                if len(wrote) < WRITERS:
-                    wrote[sid] = session.name
+                session.results = results
+                if len(writers) < WRITERS:
+                    writers[sid] = session.name
             record(seq, effects)
 
     def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
@@ -206,11 +201,11 @@ class LeaderCore:
             self.tree_bytes = state.tree_bytes
             if (timeline := state.params.get(entries.TIMELINE)) == self.seq:  # a rollback
                 self.params = {**self.params, entries.TIMELINE: timeline}
-                covered = timeline  # whatever was read before it is in conflict
+                covered = timeline  # all earlier reads conflict
             self._window.forget(covered)
 
     def _apply_mark(self, seq: int, number: int) -> None:
-        self._window.mark(seq)  # also if control state is to come: verdicts depend on it
+        self._window.mark(seq)  # even before `complete`, because commit results depend on it
         if self.complete:
             if number > self.gc_cycle:
                 self.writers, self.previous_writers = {}, self.writers
@@ -218,20 +213,20 @@ class LeaderCore:
             self.marked = seq
 
     def _set_gc_cycle(self, number: int, params: dict[str, Any] | None = None) -> None:
-        """A round begins; it is kept among the parameters, which each checkpoint repeats."""
+        """Record the GC cycle, also in the parameters, which every checkpoint repeats."""
         self.gc_cycle = number
         known = params or self.params
         self.params = {**known, "round": number} if number else known
 
     def is_current_root(self, root: bytes) -> bool:
-        """Whether the volume is what the tree `root` holds, and that is its newest."""
+        """Whether `root` is the newest tree and no data was committed after it."""
         return self.root == root and self._written <= self.covered
 
     def needs_mark(self, request: Mark) -> bool:
-        """Whether a MARK would say anything: something is in no tree yet, or a round has writers.
+        """Whether the request needs a MARK: data is in no tree yet, or a GC cycle has writers.
 
-        Where nobody can write, no commit has to be judged by the round.  Who wrote before has to be
-        told from who writes after it, also if somebody had a tree made of it since.
+        Without writers, no commit has to be checked against the cycle. Sessions that wrote before
+        the cycle must be distinguished from later ones, even if a checkpoint covers their data.
         """
         if self._written > self.covered:
             return True
@@ -245,34 +240,33 @@ class LeaderCore:
         if session.mode == DELETED:
             self.deletion = session
 
-    def _close_sessions(self, sids: Iterable[SessionId], heir: SessionId = 0) -> None:
+    def _close_sessions(self, sids: Iterable[SessionId], successor_id: SessionId = 0) -> None:
         for sid in sids:
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
                 self.deletion = (
                     None if session is self.deletion else self.deletion
-                )  # by an older home only
-                if (successor := self.sessions.get(heir)) is not None:
+                )  # only older releases close the marker
+                if (successor := self.sessions.get(successor_id)) is not None:
                     successor.succeed(session)
-                    for told in self.on_succeeded:
-                        told(sid, heir)
+                    for listener in self.on_succeeded:
+                        listener(sid, successor_id)
 
-    # -------------------------------------------------------------------------- the delegation
+    # ----------------------------------------------------------------------------- the write lease
 
     @property
     def claimant(self) -> SessionId:
-        """Who has the delegation, or may have it by an entry that is not chosen yet; 0: nobody."""
+        """The session that holds the write lease or has a pending grant, or 0."""
         if self.holder:
             return self.holder
         return next((r.sid for r in self._pending_control() if isinstance(r, GrantLease)), 0)
 
     def is_being_fenced(self, sid: SessionId) -> bool:
-        """Whether an entry that is not chosen yet ends `sid`, or takes the delegation from it.
+        """Whether a pending request closes session `sid` or revokes its write lease.
 
-        Until that is decided it must not be told about now, or that it has the delegation: its
-        answer would arrive after others were told that they may go on, or were given the
-        delegation.  A holder that returns it knows what it does.
+        The session must get no reply about the current state until that is decided. The reply could
+        arrive after other sessions were allowed to continue. A voluntary return is harmless.
         """
         return bool(sid) and any(
             (isinstance(r, RevokeLease) and sid == self.holder and r.epoch == self.epoch)
@@ -283,7 +277,7 @@ class LeaderCore:
 
     @property
     def control_pending(self) -> bool:
-        """Whether a control request waits or is in flight."""
+        """Whether a control request is queued or in flight."""
         return bool(self._pending_control())
 
     def _pending_control(self) -> list[Request]:
@@ -293,7 +287,7 @@ class LeaderCore:
         return [flight.control, *self.intents.waiting, *self._control]
 
     def replayed(self) -> None:
-        """The journal has all that witnesses hold: what waited for that is first in line again."""
+        """Requeue, at the front, the requests that waited for the replay of intents."""
         self._control.extendleft(reversed(self.intents.end(done=True)))
 
     # ------------------------------------------------------------------------------- the queue
@@ -321,7 +315,7 @@ class LeaderCore:
         return len(self._window)
 
     def take_pending(self) -> list[Request]:
-        """Every request without an outcome, to be told so; a batch in flight stays in flight."""
+        """Remove and return all unanswered requests. A batch in flight stays in flight."""
         left: list[Request] = [*self.intents.waiting, *self._control, *self._data]
         self.intents.waiting.clear()
         self._data.clear()
@@ -332,20 +326,20 @@ class LeaderCore:
         return left
 
     def retract(self) -> list[Request]:
-        """Every request without an outcome; the batch in flight was never proposed."""
+        """Like `take_pending`, for a batch in flight that the journal never proposed."""
         left = self.take_pending()
         self._flight = None
         return left
 
     def abandon(self) -> list[Request]:
-        """Every request without an outcome, when the ballot is lost; the core is over."""
+        """Like `take_pending`, when leadership is lost. The core must not be used afterwards."""
         return self.retract()
 
     def form_batch(self, now: int) -> FormedBatch:
-        """Form the next batch from what waits; `now` is the wall clock in ns.
+        """Form the next batch from the queued requests; `now` is the wall clock in ns.
 
-        Must not be called while a batch is in flight.  Control requests go first: they are rare
-        and each has an entry to itself.
+        No batch may be in flight. Control requests go first: they are rare, and each gets an entry
+        of its own.
         """
         if self._flight is not None or not self.complete:
             raise RuntimeError("a batch is in flight or the core is incomplete")
@@ -364,7 +358,7 @@ class LeaderCore:
         body: tuple[Any, ...],
         answers: Answers,
     ) -> None:
-        # Stamps grow strictly along the journal, whatever the clocks of its proposers do.
+        # Timestamps increase strictly along the journal, whatever the leaders' clocks do.
         self.stamp = max(now, self.stamp + 1)
         formed.payload = entries.encode(kind, self.stamp, *body)
         parts = body[0] if kind == entries.DATA else None
@@ -399,27 +393,27 @@ class LeaderCore:
             if answer is not None:
                 formed.answers.append((request, answer))
                 continue
-            verdicts = self._validate(request, batch)
-            if verdicts is None:
+            results = self._validate(request, batch)
+            if results is None:
                 waiting.append(request)
                 continue
-            effects = accepted_effects(request, verdicts)
+            effects = accepted_effects(request, results)
             if effects:
                 batch.record(1, effects)
-                parts.append((request.sid, request.no, verdicts, effects))
-                answers.append((request, verdicts))
+                parts.append((request.sid, request.no, results, effects))
+                answers.append((request, results))
                 seen.add(request.sid)
                 size += request.size
-            elif True in verdicts:
+            elif True in results:
                 formed.confirm.append(request)
             else:
-                formed.answers.append((request, (self.seq, verdicts)))
+                formed.answers.append((request, (self.seq, results)))
         queue.extendleft(reversed(waiting))
         if parts:
             self._start_batch(formed, entries.DATA, now, (tuple(parts),), answers)
 
     def _known_result(self, session: SessionRecord, request: Commit) -> Answer:
-        """The outcome of a request that the journal holds already; None if it does not."""
+        """The recorded outcome of a resent request, or None if the journal lacks the request."""
         if request.no > session.no:
             return None
         if request.no == session.no:
@@ -435,11 +429,12 @@ class LeaderCore:
         if request.writing and not session.writes and not _sets_limits(request):
             return InvalidArgument(f"session {request.sid} is read-only")
         oldest = request.oldest
-        # Before the first round, servers stamp with the time of day: that is round 0.
+        # Before the first GC cycle, servers use the time of day as GC epoch. That counts as cycle
+        # 0.
         if oldest and (oldest >= CYCLE_BASE or (session.reports_gc_cycle and self.gc_cycle > 1)):
-            if (told := gc_cycle_of(oldest)) < self.gc_cycle - 1:
+            if (cycle := gc_cycle_of(oldest)) < self.gc_cycle - 1:
                 return Outdated(
-                    f"chunks of this commit were stored or touched in GC cycle {told}, but cycle"
+                    f"chunks of this commit were stored or touched in GC cycle {cycle}, but cycle"
                     f" {self.gc_cycle} has started: touch them and send the commit again",
                     self.gc_cycle - 1,
                 )
@@ -451,20 +446,20 @@ class LeaderCore:
         return lease_rejection(request, self.epoch, self.holder)
 
     def _validate(self, request: Commit, batch: ConflictWindow) -> CommitResults | None:
-        """One verdict per transaction; None if one depends on an entry that is not chosen yet.
+        """Return one result per transaction, or None if one depends on an unchosen entry.
 
-        Transactions of one request read the same base, so a later one that read what an earlier
-        one writes is in conflict with it, whatever happens to the batch: they share its fate.
-        What the holder of the delegation read is what it wrote itself.
+        The transactions of a request have the same base and are committed together. One that read
+        what an earlier one writes therefore conflicts, whatever happens to the batch. The lease
+        holder can only have read its own writes.
         """
         if request.epoch:
             return (True,) * len(request.txns)
         base, changed, clashes = request.base, self._changed, batch.changed_since
         own: ConflictWindow | None = None
-        verdicts = []
+        results = []
         for keys, groups, effects in request.txns:
             if changed(base, keys, groups):
-                verdicts.append(False)
+                results.append(False)
                 continue
             if clashes(0, keys, groups):
                 return None
@@ -472,17 +467,17 @@ class LeaderCore:
             if ok and effects and len(request.txns) > 1:
                 own = own or ConflictWindow(0, brief=True)
                 own.record(1, effects)
-            verdicts.append(ok)
-        return tuple(verdicts)
+            results.append(ok)
+        return tuple(results)
 
     def _changed(self, base: int, keys: Iterable[bytes], groups: Iterable[bytes]) -> bool:
-        """Whether a chosen entry after `base` wrote what was read, or nobody can know."""
+        """Whether a chosen entry after `base` wrote what was read, or `base` is too old to tell."""
         return self._window.changed_since(base, keys, groups)
 
     def answer_confirmed(self, request: Request) -> Answer:
-        """The outcome of a request of `FormedBatch.confirm`, or one without effects, once confirmed.
+        """Answer a request of `FormedBatch.confirm`, or a read-only commit, after confirming.
 
-        None: the request has work for the journal after all and was queued again.
+        Returns None if the request needs a journal entry after all and was queued again.
         """
         if type(request) is Commit:
             session = self.sessions.get(request.sid)
@@ -493,11 +488,11 @@ class LeaderCore:
             if known is not None:
                 return known
             changed, base, guarded = self._changed, request.base, request.epoch
-            verdicts = tuple(bool(guarded) or not changed(base, t[0], t[1]) for t in request.txns)
-            if accepted_effects(request, verdicts):
+            results = tuple(bool(guarded) or not changed(base, t[0], t[1]) for t in request.txns)
+            if accepted_effects(request, results):
                 self.submit(request)
                 return None
-            return self.seq, verdicts
+            return self.seq, results
         answer = confirmed_answer(self, request)
         if answer is None:
             self.submit(request)
@@ -518,14 +513,14 @@ class LeaderCore:
             self._start_batch(formed, planned.kind, now, planned.body, [(request, planned.answer)])
 
     def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]:
-        """Sessions beside which one may not be opened."""
+        """The open sessions that block this open, except those that it succeeds."""
         others = (s for s in self.sessions.values() if s.nonce not in request.before)
         return conflicting(request.mode, others)
 
     def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]:
-        """Control state after the last entry, for a checkpoint entry.
+        """Encode the current control state for a checkpoint entry.
 
-        `timeline`: the number of that entry if it rolls the volume back.
+        `timeline` is the seq of that entry if it is a rollback.
         """
         params = {**self.params, entries.TIMELINE: timeline} if timeline else self.params
         state = ControlState(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)

@@ -1,17 +1,12 @@
-"""The end of a volume: who keeps it from being deleted, and what is told afterwards.
+"""Volume deletion: the errors that prevent it, and the errors that follow it.
 
-That a volume was deleted is an entry of its own journal, so it has a place among the sessions that
-open and close: of a deletion and an open at the same moment one comes first, and the other is
-refused.  The entry is a `SESSION` of mode "del" that is never closed.  Checkpoints repeat it like
-any other, every home that takes over knows it, and programs that do not know the mode can read it.
+A deletion is an entry in the volume's own journal, so it is ordered against concurrent opens. The
+entry is a `SESSION` of mode "del" that is never closed. Checkpoints repeat it, every new leader
+knows it, and releases that lack the mode can still read it. Unresponsive sessions do not prevent a
+deletion; they are closed, as in `exclusion.py`.
 
-Sessions that are silent for longer than a delegation would be left to them do not keep a volume:
-they are closed, as for an exclusive session (`dfs.metadata.leader.exclusion`).
-
-Once nobody has such a volume open and its name is gone, its homes forget the journal; `answer` is
-what is told from then on.
-
-Nothing here waits, reads a clock or does I/O.
+When the volume has neither sessions nor a name, its replicas remove the journal and reply with
+`answer_for_deleted`. This module does no I/O and reads no clock.
 """
 
 from collections.abc import Iterable
@@ -21,7 +16,7 @@ from dfs.base.ids import SessionId
 from dfs.errors import Fenced, InUse, VolumeDeleted
 from dfs.metadata.leader.sessions import DELETED, SessionRecord
 
-# Requests of sessions, which are over; and those that want what is so already.
+# For a deleted volume, `_OF_SESSIONS` fail with `Fenced` and `_DONE` succeed.
 _OF_SESSIONS = frozenset(
     [
         "vol.commit",
@@ -37,49 +32,49 @@ _OF_SESSIONS = frozenset(
 )
 _DONE = frozenset(("vol.delete", "vol.close", "vol.withdraw", "vol.flushed"))
 
-NAMED = 5  # users that a refusal names; the rest is counted
+NAMED = 5  # sessions that an error names; the others are only counted
 
 
 def client_sessions(sessions: Iterable[SessionRecord]) -> tuple[SessionRecord, ...]:
-    """The sessions of somebody who uses the volume."""
+    """The sessions of clients, without the marker of a deletion."""
     return tuple(session for session in sessions if session.mode != DELETED)
 
 
 def in_use(volume: str, found: list[tuple[SessionRecord, float | None]]) -> InUse:
-    """Why a volume is not deleted: sessions and how many seconds ago each was heard of."""
-    names = [_who(session, silence) for session, silence in found[:NAMED]]
+    """The error for a volume that is in use; `found` is (session, seconds since last seen)."""
+    names = [_describe(session, idle) for session, idle in found[:NAMED]]
     if len(found) > NAMED:
         names.append(f"{len(found) - NAMED} more")
-    first, silence = found[0]
+    first, idle = found[0]
     return InUse(
         f"volume {volume} is in use by {'; '.join(names)}: unmount or stop these clients first",
         first.sid,
-        silence,
+        idle,
     )
 
 
-def _who(session: SessionRecord, silence: float | None) -> str:
+def _describe(session: SessionRecord, idle: float | None) -> str:
     name = session.name or f"session {session.sid} without a name"
-    return name if silence is None else f"{name}, last seen {silence:.1f} s ago"
+    return name if idle is None else f"{name}, last seen {idle:.1f} s ago"
 
 
 def deleted(params: dict[str, Any], end: SessionRecord) -> VolumeDeleted:
-    """What is told who opens a volume that `end` stands at the end of."""
+    """The error for an open of a deleted volume; `end` is the deletion's marker session."""
     by = f" by {end.name}" if end.name else ""
     return VolumeDeleted(f"volume {params.get('name', '')} was deleted{by}")
 
 
 def session_ended(sid: SessionId, params: dict[str, Any], end: SessionRecord | None) -> Fenced:
-    """What is told a session that is not open; `end`: see `deleted`, None for a volume that is."""
+    """The error for a session that is not open; `end` is the deletion's marker, if any."""
     if end is not None:
         return Fenced(f"session {sid} has ended: {deleted(params, end)}")
     return Fenced(f"session {sid} has ended or never existed: open the volume again")
 
 
 def answer_for_deleted(method: str, volume: bytes, own: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The answer to a request about a volume of which only that it has ended is known.
+    """Answer a request, with arguments `own`, for a volume whose journal was removed.
 
-    `own`: the method's arguments.  Raises `Fenced` or `VolumeDeleted`, as before it was forgotten.
+    Raises `Fenced` or `VolumeDeleted`, as the leader did before the removal.
     """
     if method in _DONE:
         return ()

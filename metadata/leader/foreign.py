@@ -1,12 +1,11 @@
-"""Session ids for volumes that came from another cluster.
+"""Session IDs that are safe for volumes received from another cluster.
 
-A session gives out inode numbers that begin with its id, and ids are unique in a cluster.  But a
-volume that was received (`dfs/client/backup`) keeps the numbers of the cluster that sent it, where
-other sessions had the same ids.  A session that got such an id would make files over others.
+A session's inode numbers begin with its ID, which is unique only within a cluster. A received
+volume (`dfs.client.backup`) keeps the sender's inode numbers, so a local session with the same ID
+would overwrite files. The same holds after a rollback, whose target may have been received.
 
-So an id is used only if the volume's tree has no inode that begins with it.  Nothing else can have
-one: what came from elsewhere came by a session that excluded all others, and was folded into the
-tree before that ended.  A volume that was rolled to another state may have got that from elsewhere.
+An ID is therefore used only if no inode in the tree begins with it. The journal need not be
+searched: a volume is received by an exclusive session, which ends after a checkpoint.
 """
 
 import trio
@@ -25,29 +24,28 @@ TIMEOUT = 5.0  # seconds to fetch nodes
 
 
 class UnusedSessionIds:
-    """Mints session ids whose inode numbers a volume does not have."""
+    """Mints session IDs whose inode numbers are unused in a given volume."""
 
     def __init__(self, sids: SessionIds, blobs: BlobClient) -> None:
-        """Mint from `sids`."""
         self._sids = sids
         self._blobs = blobs
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
 
-    async def mint(self, home: VolumeReplica) -> SessionId:
-        """A new id for a session at this volume; raises what `SessionIds.mint` raises.
+    async def mint(self, replica: VolumeReplica) -> SessionId:
+        """Return a new ID for a session of this volume; raises what `SessionIds.mint` raises.
 
-        Nothing is waited for between the last look at the tree and the return.
+        There is no await between the last check of the tree and the return.
         """
         while True:
             sid = await self._sids.mint()
-            if await self._is_free(home, sid):
+            if await self._is_free(replica, sid):
                 return sid
-            await trio.lowlevel.checkpoint()  # there may be thousands of them
+            await trio.lowlevel.checkpoint()  # thousands of IDs may be in use
 
-    async def _is_free(self, home: VolumeReplica, sid: SessionId) -> bool:
+    async def _is_free(self, replica: VolumeReplica, sid: SessionId) -> bool:
         start, end = (first_ino(one).to_bytes(8, "big") for one in (sid, sid + 1))
         while True:
-            core = home.current_term().core
+            core = replica.current_term().core
             if not (core.params.get(FOREIGN) or core.params.get(TIMELINE)):
                 return True
             try:

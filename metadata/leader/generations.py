@@ -1,11 +1,7 @@
-"""What the owner of a ballot knows of a volume's intent log; see `metadata/intents/README.md`.
-
-Nothing here waits, reads a clock or does I/O.
-"""
-
-from typing import TYPE_CHECKING
+"""The leader's record of a volume's intent log generations; see `metadata/intents/README.md`."""
 
 from dfs.errors import Busy
+from dfs.metadata.leader.core_view import CoreView
 from dfs.metadata.leader.requests import (
     Close,
     Configure,
@@ -16,29 +12,25 @@ from dfs.metadata.leader.requests import (
     Succeed,
 )
 
-if TYPE_CHECKING:
-    from dfs.metadata.leader.core import LeaderCore
-
 
 class IntentGenerations:
-    """Whether witnesses may hold what the journal lacks; `waiting`: for that to be replayed."""
+    """Tracks whether witnesses may hold intents that the journal lacks. It does no I/O."""
 
     __slots__ = ("_begun", "_epoch", "_floor", "replaying", "waiting")
 
     def __init__(self) -> None:
-        """They hold nothing."""
-        self.waiting: list[Request] = []
+        self.waiting: list[Request] = []  # requests that need a replay first
         self.replaying = False
-        self._epoch = -1  # of the delegation of which they may
-        self._begun = 0  # the generation that this owner has begun in it, 0 for none
-        self._floor = 0  # no generation up to this one may be begun
+        self._epoch = -1  # the lease epoch for which witnesses may hold intents
+        self._begun = 0  # the generation that this leader has begun in that epoch, or 0
+        self._floor = 0  # a new generation must be above this one
 
-    def inherit(self, core: "LeaderCore") -> None:
-        """A term begins: whoever owned the ballot before may have given permits."""
+    def inherit(self, core: CoreView) -> None:
+        """Start a term. The previous leader may have issued permits."""
         self._epoch, self._floor = core.epoch, core.seq
 
-    def permit(self, core: "LeaderCore", epoch: int) -> int:
-        """The generation under which the holder of an epoch may log; raises `Busy`."""
+    def permit(self, core: CoreView, epoch: int) -> int:
+        """Return the generation in which the lease holder may log intents; raises `Busy`."""
         if not core.holder or epoch != core.epoch:
             raise Busy(f"the volume has no write lease in epoch {epoch}")
         if self.replaying or core.control_pending:
@@ -51,8 +43,8 @@ class IntentGenerations:
             self._epoch, self._begun = epoch, core.seq
         return self._begun
 
-    def needs_replay(self, core: "LeaderCore", request: Request) -> bool:
-        """Whether a request whose turn has come has to wait for a replay."""
+    def needs_replay(self, core: CoreView, request: Request) -> bool:
+        """Whether the request must wait until the holder's intents are replayed."""
         if not core.holder or self._epoch != core.epoch:
             return False
         if isinstance(request, Close):
@@ -61,13 +53,13 @@ class IntentGenerations:
             return core.holder == core.nonces.get(request.nonce)
         return isinstance(request, RevokeLease | Configure | Mark | Replay)
 
-    def seal(self, core: "LeaderCore") -> int:
-        """A replay begins; the generation up to which witnesses are to be sealed."""
+    def seal(self, core: CoreView) -> int:
+        """Begin a replay, and return the generation up to which witnesses must be sealed."""
         self.replaying, self._begun, self._floor = True, 0, core.seq
         return core.seq
 
     def end(self, *, done: bool) -> list[Request]:
-        """The replay is over; returns what has waited for it."""
+        """End the replay, and return the requests that waited for it."""
         self.replaying = False
         if done:
             self._epoch = -1

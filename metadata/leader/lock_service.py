@@ -1,15 +1,15 @@
-"""Locks of a volume's sessions, as `vol.lock` and `vol.granted` ask for them.
+"""The leader's implementation of `vol.lock` and `vol.granted`.
 
-`LeaderLockTable` decides; here is what has to be waited for.  Before a session is told that it has a lock,
+`LeaderLockTable` makes the decisions, and this module does the waiting. A grant is returned when:
 
-- nobody else answers from a view of his own: the delegation is back;
-- every other session has told what it has (see `LeaderLockTable`);
-- who is in the way and was silent for longer than any answer may be relied on is closed.  From then
-  on its commits are refused, so what it wrote under its lock cannot come after the next owner's;
-- a majority has confirmed that the ballot was ours when it was granted.
+- no other session holds the write lease;
+- all other sessions have reported their locks;
+- blocking sessions that have timed out are closed, so that their late commits are fenced and cannot
+  follow those of the next lock owner;
+- a majority has confirmed that this node was the leader at the time of the grant.
 
-An answer brings what was committed since the session last looked: whoever has a lock sees what its
-last owner wrote.
+The reply carries the entries that the session lacks, so it sees the previous owner's writes. Only
+the closing of a session reaches the disk; the locks themselves stay in memory.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,132 +32,142 @@ CloseSessions = Callable[[LeaderTerm, tuple[SessionRecord, ...], str], Awaitable
 
 
 class LockService:
-    """The locks of one volume at its home; raises what `VolumeService` raises."""
+    """The lock requests of one volume at its leader. It raises the errors of `VolumeService`."""
 
-    def __init__(self, home: VolumeReplica, clock: Clock, close: CloseSessions) -> None:
-        """`close` ends sessions in favour of others."""
-        self._home = home
+    def __init__(self, replica: VolumeReplica, clock: Clock, close: CloseSessions) -> None:
+        """`close` is `VolumeService._close_for`."""
+        self._replica = replica
         self._clock = clock
         self._close = close
-        self._changed = trio.Event()  # somebody told, or gave up, something
+        self._changed = trio.Event()  # set when a session reports or changes its locks
 
     async def lock(
         self, sid: SessionId, no: int, have: int, whole: int, asks: Sequence[LockRequestTuple]
     ) -> tuple[Any, ...]:
-        """Do what a session asks, or learn all that it has; the answer of `vol.lock`."""
+        """Serve `vol.lock`: apply the lock requests `asks` of session `sid`.
+
+        `no` numbers the request, and `have` is the last entry that the session has. If `whole` is a
+        table's number instead of 0, `asks` is a report of all the session's locks. The outcomes in
+        the reply are None if the session must first report to the current table.
+        """
         check(asks, whole=whole > 0)
-        home, term = self._home, self._home.current_term()
-        core, recall, book = term.core, term.recall, term.locks
+        replica, term = self._replica, self._replica.current_term()
+        core, recall, table = term.core, term.recall, term.locks
         recall.touch(sid)
-        give_up = self._clock.monotonic() + RECALL_WAIT
+        deadline = self._clock.monotonic() + RECALL_WAIT
         granting = any(asked[0] in GRANTING for asked in asks)
         while True:
-            await self._admitted(term, sid, give_up)
-            if whole != book.number if whole else not book.has_reported(sid):
-                return None, book.number, core.seq, (), home.number
+            await self._wait_may_answer(term, sid, deadline)
+            if whole != table.number if whole else not table.has_reported(sid):
+                return None, table.number, core.seq, (), replica.number
             mark = core.batches_proposed
-            outcomes = book.known_outcomes(sid, no)
-            if outcomes is None and granting and await self._clear(term, sid, asks, give_up):
+            outcomes = table.known_outcomes(sid, no)
+            if (
+                outcomes is None
+                and granting
+                and await self._resolve_blockers(term, sid, asks, deadline)
+            ):
                 continue
             if outcomes is None:
-                outcomes = (book.report if whole else book.apply)(sid, no, asks)
-                self._stir()
+                outcomes = (table.report if whole else table.apply)(sid, no, asks)
+                self._notify_change()
             break
         if whole:
             recall.locks_reported(sid)
-        await self._confirmed(term, sid, mark)  # or the next owner would never hear of an unlock
+        await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
-            return outcomes, 0, core.seq, (), home.number
-        alone = (
-            core.holder == sid and not recall.recalled and book.has_reported(sid) and book.lend(sid)
+            return outcomes, 0, core.seq, (), replica.number
+        lent = (
+            core.holder == sid
+            and not recall.recalled
+            and table.has_reported(sid)
+            and table.lend(sid)
         )
-        news = home.entries_after(have, core.seq) or ()
-        return outcomes, core.epoch if alone else 0, core.seq, news, home.number
+        missed = replica.entries_after(have, core.seq) or ()
+        return outcomes, core.epoch if lent else 0, core.seq, missed, replica.number
 
     async def granted(
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
     ) -> tuple[Any, ...]:
-        """Wait until one of a session's tickets is decided; the answer of `vol.granted`."""
-        home, term = self._home, self._home.current_term()
-        core, book = term.core, term.locks
+        """Serve `vol.granted`: wait until one of the session's queued requests is decided."""
+        replica, term = self._replica, self._replica.current_term()
+        core, table = term.core, term.locks
         term.recall.touch(sid)
         until = self._clock.monotonic() + wait
         while True:
-            await self._admitted(term, sid, self._clock.monotonic() + RECALL_WAIT)
-            if not book.has_reported(sid):
-                return None, core.seq, (), home.number
-            found = book.decided(sid, tickets)
+            await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
+            if not table.has_reported(sid):
+                return None, core.seq, (), replica.number
+            found = table.decided(sid, tickets)
             left = until - self._clock.monotonic()
             if found:
                 break
             if left <= 0:
-                return (), core.seq, (), home.number
-            rivals = book.blockers(sid)
-            if dead := self._silent(term, rivals):
-                await self._end(term, dead)
+                return (), core.seq, (), replica.number
+            blockers = table.blockers(sid)
+            if dead := self._unresponsive(term, blockers):
+                await self._close_dead(term, dead)
                 continue
-            # An heir has what the session before him had locked, until he tells what is left of it.
+            # A successor keeps its predecessor's locks until it reports its own.
             term.recall.request_lock_reports(
-                other for other in rivals if not book.has_reported(other)
+                other for other in blockers if not table.has_reported(other)
             )
-            await self._wait(left)
-        await self._confirmed(term, sid, core.batches_proposed)
-        return found, core.seq, home.entries_after(have, core.seq) or (), home.number
+            await self._wait_for_change(left)
+        await self._confirm_decision(term, sid, core.batches_proposed)
+        return found, core.seq, replica.entries_after(have, core.seq) or (), replica.number
 
-    # ------------------------------------------------------------------ what has to be so
-
-    async def _admitted(self, term: LeaderTerm, sid: SessionId, give_up: float) -> None:
-        """Until `sid` may be told about now, with the locks of those that are open."""
+    async def _wait_may_answer(self, term: LeaderTerm, sid: SessionId, deadline: float) -> None:
+        """Wait until `sid` may see the current state, and drop the locks of closed sessions."""
         if sid not in term.core.sessions:
             await term.confirm_leadership()
-        await term.wait_may_answer(sid, give_up)
+        await term.wait_may_answer(sid, deadline)
         if sid not in term.core.sessions:
             raise session_ended(sid, term.core.params, term.core.deletion)
         term.locks.retain(term.core.sessions)
 
-    async def _confirmed(self, term: LeaderTerm, sid: SessionId, mark: int) -> None:
-        """Until what was just decided may be told; `mark`: batches launched by then."""
+    async def _confirm_decision(self, term: LeaderTerm, sid: SessionId, mark: int) -> None:
+        """Prove leadership for a decision that was made when `mark` batches were proposed."""
         if term.core.batches_chosen <= mark:
             await term.confirm_leadership()
-        await self._admitted(term, sid, self._clock.monotonic() + RECALL_WAIT)
+        await self._wait_may_answer(term, sid, self._clock.monotonic() + RECALL_WAIT)
         term.recall.touch(sid)
 
-    async def _clear(
-        self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], give_up: float
+    async def _resolve_blockers(
+        self, term: LeaderTerm, sid: SessionId, asks: Sequence[LockRequestTuple], deadline: float
     ) -> bool:
-        """See to it that nothing unknown or dead is in the way; whether that took a wait."""
-        book, sessions = term.locks, term.core.sessions
-        unheard = book.unreported(sid)
-        others = dict.fromkeys(unheard) | book.blockers(sid, asks)
-        if dead := self._silent(term, others):
-            await self._end(term, dead)
+        """Close dead blockers, or wait for missing reports. Return whether to check again."""
+        table, sessions = term.locks, term.core.sessions
+        unreported = table.unreported(sid)
+        others = dict.fromkeys(unreported) | table.blockers(sid, asks)
+        if dead := self._unresponsive(term, others):
+            await self._close_dead(term, dead)
             return True
-        if not unheard:
+        if not unreported:
             return False
-        left = give_up - self._clock.monotonic()
+        left = deadline - self._clock.monotonic()
         if left <= 0:
-            names = ", ".join(sessions[other].name or str(other) for other in unheard)
+            names = ", ".join(sessions[other].name or str(other) for other in unreported)
             raise Busy(f"{names} did not report their locks yet: try again")
-        term.recall.request_lock_reports(unheard)
-        await self._wait(left)
+        term.recall.request_lock_reports(unreported)
+        await self._wait_for_change(left)
         return True
 
-    def _silent(self, term: LeaderTerm, sids: dict[SessionId, None]) -> tuple[SessionRecord, ...]:
-        """Those of some sessions that rely on nothing that they were told."""
-        standing, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
-        return tuple(
-            sessions[sid] for sid in sids if standing.idle_time(sid, now) > SESSION_TIMEOUT
-        )
+    def _unresponsive(
+        self, term: LeaderTerm, sids: dict[SessionId, None]
+    ) -> tuple[SessionRecord, ...]:
+        """Those of `sids` that have timed out, and so no longer rely on any reply."""
+        timers, now, sessions = term.recall.timers, self._clock.monotonic(), term.core.sessions
+        return tuple(sessions[sid] for sid in sids if timers.idle_time(sid, now) > SESSION_TIMEOUT)
 
-    async def _end(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
-        """Close silent sessions: whatever they still send is refused from then on."""
+    async def _close_dead(self, term: LeaderTerm, dead: tuple[SessionRecord, ...]) -> None:
+        """Close unresponsive sessions, which fences their later requests."""
         await self._close(term, dead, "a conflicting lock request")
 
-    def _stir(self) -> None:
+    def _notify_change(self) -> None:
         changed, self._changed = self._changed, trio.Event()
         changed.set()
 
-    async def _wait(self, timeout: float) -> None:
-        """Until something changed, or the time is over."""
+    async def _wait_for_change(self, timeout: float) -> None:
+        """Wait until the table changes, for at most `timeout` seconds."""
         with trio.move_on_after(timeout):
             await self._changed.wait()

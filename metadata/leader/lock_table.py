@@ -1,14 +1,11 @@
-"""What the owner of a volume's ballot knows of its sessions' locks.
+"""The leader's in-memory table of a volume's file locks.
 
-It is nowhere else: a program may send ten requests for one transaction, and none of them is worth a
-disk's sync.  So a home that takes over knows nothing, and asks the sessions.  Until each of them
-has told what it has, or is over, nobody is granted anything.  The same goes for who was lent the
-table, as the holder of the delegation, and answered its own programs since.
+Locks are not durable: a program may send ten lock requests per transaction, and a disk sync for
+each would cost too much. A new leader therefore grants nothing until every session has reported its
+locks or is closed. A lease holder that has borrowed the table must report in the same way.
 
-A session numbers its requests, and sends the next one when it knows what became of the last: a
-request that comes again has the same outcomes, one that comes late does nothing.
-
-Nothing here waits, reads a clock or does I/O.
+A session numbers its lock requests and sends one at a time. A resent request gets the same
+outcomes, and an outdated one changes nothing. This module does no I/O and reads no clock.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -22,76 +19,74 @@ Outcomes = tuple[LockResult, ...]
 
 
 class LeaderLockTable:
-    """The table of all sessions, and who has not told what belongs there."""
+    """The locks of all sessions, and the sessions whose locks are still unknown."""
 
     def __init__(self, sessions: Iterable[SessionId], number: int = 1) -> None:
-        """At a take-over; whoever opens a session later has no locks yet.
+        """`sessions` must report; sessions that open later start without locks.
 
-        `number` is that of no other book: what a session told another one may come late, and be
-        sent here by a home that goes on trying.
+        `number` identifies this table. A delayed report that was meant for an earlier leader's
+        table can still be forwarded here, and must be recognised.
         """
         self.number = number
         self.table = LockTable()
-        self._unheard = set(sessions)
+        self._unreported = set(sessions)
         self._last: dict[SessionId, tuple[int, Outcomes]] = {}
 
     def unreported(self, sid: SessionId) -> tuple[SessionId, ...]:
-        """Sessions besides this one that have not told what they have."""
-        return tuple(sorted(self._unheard - {sid}))
+        """The sessions, other than `sid`, that have not reported their locks."""
+        return tuple(sorted(self._unreported - {sid}))
 
     def has_reported(self, sid: SessionId) -> bool:
         """Whether the table has the locks of a session."""
-        return sid not in self._unheard
+        return sid not in self._unreported
 
     def retain(self, sessions: Container[SessionId]) -> None:
-        """Forget all but these sessions."""
+        """Forget the locks and requests of all other sessions."""
         for sid in [sid for sid in self._last if sid not in sessions]:
             del self._last[sid]
             self.table.end(sid)
-        self._unheard = {sid for sid in self._unheard if sid in sessions}
+        self._unreported = {sid for sid in self._unreported if sid in sessions}
 
-    def succeed(self, old: SessionId, heir: SessionId, *, tells: bool) -> None:
-        """A session takes the place of another, perhaps with the same programs.
+    def succeed(self, old: SessionId, successor: SessionId, *, tells: bool) -> None:
+        """Transfer a session's locks to its successor, which may serve the same programs.
 
-        What those have locked nobody else gets until the heir has told what is left of it; unless
-        it is one that tells no locks.
+        The locks stay in place until the successor reports. They are dropped if it is a session
+        that never reports locks (`tells` is false).
         """
         if tells:
             held = [(place, lock) for place, lock in self.table.held() if lock.owner[0] == old]
-            for place, lock in held:  # beside what it has of others: it may succeed several
-                self.table.put(place, lock._replace(owner=(heir, lock.owner[1])))
-            self._unheard.add(heir)
-        self._unheard.discard(old)
+            for place, lock in held:  # added to its other locks: it may succeed several sessions
+                self.table.put(place, lock._replace(owner=(successor, lock.owner[1])))
+            self._unreported.add(successor)
+        self._unreported.discard(old)
         self._last.pop(old, None)
         self.table.end(old)
 
-    # ------------------------------------------------------------------ requests
-
     def known_outcomes(self, sid: SessionId, no: int) -> Outcomes | None:
-        """The outcomes of a request that was there before; None if it is new."""
+        """The outcomes of a resent request, or None if the request is new."""
         last, outcomes = self._last.get(sid, (0, ()))
         if no < last:
             raise InvalidArgument(f"request {no} for locks was answered before request {last}")
         return outcomes if no == last else None
 
     def report(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
-        """Take what a session has for all that it has."""
+        """Replace all locks of a session by those that it reports."""
         self.table.replace(sid, [parts(sid, asked) for asked in asks])
-        self._unheard.discard(sid)
+        self._unreported.discard(sid)
         self._last[sid] = no, ()
         return ()
 
     def apply(self, sid: SessionId, no: int, asks: Sequence[LockRequestTuple]) -> Outcomes:
-        """Do what a session asks."""
+        """Apply a session's lock and unlock requests."""
         outcomes = tuple(apply_request(self.table, sid, asked) for asked in asks)
         self._last[sid] = no, outcomes
         return outcomes
 
     def decided(self, sid: SessionId, tickets: Sequence[int]) -> tuple[tuple[int, bool], ...]:
-        """Those of a session's tickets that left the queue, and whether they were granted."""
+        """Return (ticket, granted) for those of a session's tickets that have left the queue."""
         table = self.table
         found = tuple((t, table.decided[sid, t]) for t in tickets if (sid, t) in table.decided)
-        newest = max(tickets, default=0)  # what is older and not asked for is known to the session
+        newest = max(tickets, default=0)  # the session already knows the older ones that it omits
         table.decided = {
             (s, t): ok
             for (s, t), ok in table.decided.items()
@@ -99,21 +94,19 @@ class LeaderLockTable:
         }
         return found
 
-    # ------------------------------------------------------------------ others
-
     def blockers(
         self, sid: SessionId, asks: Sequence[LockRequestTuple] = ()
     ) -> dict[SessionId, None]:
-        """Sessions that have locked what a session asks or waits for."""
+        """The sessions that hold a lock which `sid` requests or waits for."""
         wanted = [(place, want) for (s, _), place, want in self.table.waiting() if s == sid]
         wanted += [parts(sid, asked) for asked in asks if asked[0] in GRANTING]
         found = (lock.owner[0] for want in wanted for lock in self.table.conflicts(*want))
         return dict.fromkeys(other for other in found if other != sid)
 
     def lend(self, sid: SessionId) -> bool:
-        """Let a session answer its programs by itself, if nobody else has a lock or is unheard."""
+        """Lend the table to `sid`, unless another session has, awaits or may have a lock."""
         alone = all(lock.owner[0] == sid for _, lock in self.table.held())
-        if self._unheard or not alone or any(self.table.waiting()):
+        if self._unreported or not alone or any(self.table.waiting()):
             return False
-        self._unheard.add(sid)
+        self._unreported.add(sid)
         return True

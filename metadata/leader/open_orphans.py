@@ -1,14 +1,11 @@
-"""Which files without a name somebody has open: what the owner of a ballot was told of it.
+"""The leader's record of which orphans the sessions have open.
 
-A file that loses its last name while others have the volume open is not gone: it becomes an orphan
-(`dfs.volume.items`), which whoever has it open goes on using.  It may be purged when every session
-has read the entry that removed the name, and none has the file open: nobody can open it any more.
+A file that loses its last name while other sessions exist becomes an orphan (`dfs.volume.items`).
+It may be purged when every session has read the removal and none has the file open, because no
+session can open it after that. Sessions report both facts atomically with `vol.follow`.
 
-So sessions tell up to which entry they have read, and which orphans they have open, in one piece
-(`vol.follow`).  Nothing of it is durable: who takes over knows nothing, and lets nobody purge
-before each session has told again.  One that is silent for `REPORT_TIMEOUT` is not waited for.
-
-Nothing here waits, reads a clock or does I/O.
+Reports are not durable. A new leader allows no purge until every session has reported again or has
+been idle for `REPORT_TIMEOUT`. This module does no I/O and reads no clock.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -17,56 +14,55 @@ from typing import NamedTuple
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.sessions import SessionRecord
 
-REPORT_TIMEOUT = 540.0  # seconds; with a round of purging their space is back within 10 minutes
-SPARE = 16  # sessions that are over and remembered all the same
+REPORT_TIMEOUT = 540.0  # seconds; including the purge, the space is free within 10 minutes
+SPARE = 16  # reports of closed sessions that may remain before a cleanup
 
 
 class OrphanUsage(NamedTuple):
-    """What may be purged: the answer of `vol.held`."""
+    """The reply to `vol.held`."""
 
-    read: bool  # whether everybody has read so far; else the rest says nothing
-    told: bool  # whether everybody who writes tells what he has open
-    inos: tuple[int, ...]  # orphans that somebody has open
+    read: bool  # whether all sessions have read the removal; if not, ignore the other fields
+    told: bool  # whether all writing sessions report their open orphans
+    inos: tuple[int, ...]  # the orphans that are open
 
 
 class OpenOrphanReports:
-    """What sessions told in one term."""
+    """The sessions' reports in one term."""
 
-    __slots__ = ("_told",)
+    __slots__ = ("_reports",)
 
     def __init__(self) -> None:
-        """Nobody has told anything."""
-        self._told: dict[SessionId, tuple[int, tuple[int, ...]]] = {}
+        self._reports: dict[SessionId, tuple[int, tuple[int, ...]]] = {}
 
     def report(
         self, sid: SessionId, have: int, inos: tuple[int, ...], sessions: Collection[SessionId]
     ) -> None:
-        """A session has read up to entry `have` and has these orphans open.
+        """Record that a session has read up to entry `have` and has the orphans `inos` open.
 
-        Requests may overtake each other: with `have` the list only gets longer by what was removed
-        since, so the one that has read most counts.
+        Requests may overtake each other. A file can join the list only when `have` grows, so the
+        report with the highest `have` counts.
         """
-        known = self._told.get(sid)
+        known = self._reports.get(sid)
         if known is None or have >= known[0]:
-            self._told[sid] = have, inos
-        if len(self._told) > 2 * len(sessions) + SPARE:
-            self._told = {s: told for s, told in self._told.items() if s in sessions}
+            self._reports[sid] = have, inos
+        if len(self._reports) > 2 * len(sessions) + SPARE:
+            self._reports = {s: told for s, told in self._reports.items() if s in sessions}
 
     def usage(
-        self, seq: int, sessions: Iterable[SessionRecord], silence: Callable[[SessionId], float]
+        self, seq: int, sessions: Iterable[SessionRecord], idle_time: Callable[[SessionId], float]
     ) -> OrphanUsage:
-        """What is known of orphans that were removed up to entry `seq`."""
-        told: Mapping[SessionId, tuple[int, tuple[int, ...]]] = self._told
+        """Combine the reports, for the orphans that were removed up to entry `seq`."""
+        told: Mapping[SessionId, tuple[int, tuple[int, ...]]] = self._reports
         inos: dict[int, None] = {}
-        tells = True
+        all_report = True
         for session in sessions:
-            if silence(session.sid) > REPORT_TIMEOUT:
+            if idle_time(session.sid) > REPORT_TIMEOUT:
                 continue
             if not session.reports_orphans:
-                tells = tells and not session.writes
+                all_report = all_report and not session.writes
                 continue
-            have, held = told.get(session.sid, (-1, ()))
+            have, open_inos = told.get(session.sid, (-1, ()))
             if have < seq:
                 return OrphanUsage(read=False, told=False, inos=())
-            inos.update(dict.fromkeys(held))
-        return OrphanUsage(read=True, told=tells, inos=tuple(inos))
+            inos.update(dict.fromkeys(open_inos))
+        return OrphanUsage(read=True, told=all_report, inos=tuple(inos))

@@ -1,9 +1,8 @@
-"""The recall of a volume's delegation: who waits for it, and the pressure on its holder.
+"""The recall of the write lease: blocks other sessions, notifies the holder, and revokes.
 
-One `LeaseRecall` lives as long as its home owns the ballot.  The rules and their times are those of
-`dfs.metadata.leader.write_lease`; here are the tasks and the waiting.  What is looked at and what follows
-from it happen without an await in between: whether a session may be told something, whether
-everybody else is silent, whether the holder is.
+`write_lease.py` has the rules and timeouts; this module has the tasks and the waiting. There is no
+await between a check and its consequence, whether the check is that a session may be answered or
+that a session has timed out.
 """
 
 import logging
@@ -23,14 +22,14 @@ from dfs.metadata.leader.write_lease import BACKOFF_MIN, SESSION_TIMEOUT, LeaseT
 
 log = logging.getLogger(__name__)
 
-RECALL_WAIT = 1.0  # seconds that a request waits; a home that forwarded it waits longer than that
-LOOK = 1.0  # seconds between looks at a holder that is asked to return the delegation
+RECALL_WAIT = 1.0  # seconds that a request waits; shorter than a forwarding replica's timeout
+POLL = 1.0  # seconds between checks of a recalled lease
 RETRY = 1.0  # seconds after a revocation that failed
-REMEMBERED = 100  # sessions that have an heir: their requests wait for seconds at most
+REMEMBERED = 100  # succeeded sessions; their requests wait for only a few seconds
 
 
 class LeaseRecall:
-    """One volume's delegation at the home that owns the ballot; see the module's docstring."""
+    """The recall state of one volume during one term. It also requests lock reports."""
 
     def __init__(
         self,
@@ -40,7 +39,7 @@ class LeaseRecall:
         submit: Callable[[Request], Awaitable[Any]],
         alert: Callable[[SessionId], None],
     ) -> None:
-        """`submit` gets a request into the journal; `alert` answers a session's watches now."""
+        """`submit` is `LeaderTerm.execute`; `alert` makes a session's watches return at once."""
         self.timers = LeaseTimers(clock.monotonic())
         self._core = core
         self._clock = clock
@@ -49,30 +48,28 @@ class LeaseRecall:
         self._alert = alert
         self._waiting: dict[AnswerWaiter, None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=REMEMBERED)
-        self._unheard: dict[SessionId, bool] = {}  # whose locks are wanted; if an answer said so
-        self._pressing = False
-        self._over = False
+        self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
+        self._revoking = False
+        self._ended = False
 
     def touch(self, sid: SessionId) -> None:
-        """A request of a session arrived or is answered."""
+        """Record that a request of the session arrived or is being answered."""
         self.timers.touch(sid, self._clock.monotonic())
 
     def succeeded(self, sid: SessionId) -> None:
-        """A session has an heir: what it had asked for must not take the volume from him."""
+        """Record that `sid` has a successor, whose lease its late requests must not recall."""
         self._succeeded.append(sid)
 
-    # ------------------------------------------------------------------------------- answering
-
     def lease_state(self, sid: SessionId) -> tuple[int, SessionId, bool]:
-        """What an answer to `sid` says: (epoch, holder, whether something is wanted of `sid`).
+        """Return (epoch, holder, notice) for a reply to `sid`, and mark the notice as sent.
 
-        Of the holder it is the delegation, of others that they tell their locks.
+        The notice asks the holder to return the lease, and other sessions to report their locks.
         """
         core = self._core
         if sid != core.holder:
-            wanted = sid in self._unheard
+            wanted = sid in self._report_notified
             if wanted:
-                self._unheard[sid] = True
+                self._report_notified[sid] = True
             return core.epoch, core.holder, wanted
         if self.recalled:
             self.timers.recall_sent = True
@@ -80,53 +77,53 @@ class LeaseRecall:
 
     @property
     def recalled(self) -> bool:
-        """Whether the holder shall return the delegation."""
+        """Whether the holder must return the lease."""
         return self.timers.recalled_at is not None
 
     def request_lock_reports(self, sids: Iterable[SessionId]) -> None:
-        """Have sessions tell their locks; see `dfs.metadata.leader.lock_service`."""
+        """Ask sessions to report their locks; see `lock_service.py`."""
         for sid in sids:
-            if sid not in self._unheard:
-                self._unheard[sid] = False
+            if sid not in self._report_notified:
+                self._report_notified[sid] = False
                 self._alert(sid)
 
     def locks_reported(self, sid: SessionId) -> None:
-        """A session has."""
-        self._unheard.pop(sid, None)
+        """Record that a session has reported its locks."""
+        self._report_notified.pop(sid, None)
 
     def has_notice(self, sid: SessionId) -> bool:
-        """Whether something is wanted of `sid`, as of `state`, and no answer has said so yet."""
+        """Whether `lease_state` has a notice for `sid` that no reply has carried yet."""
         if sid == self._core.holder:
             return self.recalled and not self.timers.recall_sent
-        return not self._unheard.get(sid, True)
+        return not self._report_notified.get(sid, True)
 
     def grant_delay(self, sid: SessionId) -> float:
-        """Seconds until `sid` may be granted the delegation if nobody stirs; 0 for now."""
+        """Seconds until `sid` may get the lease if no other session sends a request."""
         if self._core.claimant:
             return SESSION_TIMEOUT
         wait = self.timers.grant_delay(sid, self._core.sessions, self._clock.monotonic())
         return max(wait, BACKOFF_MIN) if self._waiting else wait
 
     def may_answer(self, sid: SessionId) -> bool:
-        """Whether `sid` may be told about now, without a wait; see `admitted`."""
+        """Whether `sid` may see the current state now; see `wait_may_answer`."""
         core = self._core
-        return not self._over and core.claimant in (0, sid) and not core.is_being_fenced(sid)
+        return not self._ended and core.claimant in (0, sid) and not core.is_being_fenced(sid)
 
-    async def wait_may_answer(self, sid: SessionId, give_up: float) -> None:
-        """Wait until `sid` may be told about now: then this does not yield any more.
+    async def wait_may_answer(self, sid: SessionId, deadline: float) -> None:
+        """Wait until `sid` may see the current state, and recall the lease if necessary.
 
-        That is when no other session has the delegation or is about to get it, and when nothing
-        that is under way takes it from `sid`.  Returns as well when the ballot is lost.  Raises
-        `Busy` at the time `give_up`.
+        No other session may hold or be about to get the lease, and `sid` must not be about to be
+        fenced. There is no await after the successful check. Also returns when the term ends.
+        Raises `Busy` at the monotonic time `deadline`.
         """
         core = self._core
-        while not self._over:
+        while not self._ended:
             claimant = core.claimant
             if claimant in (0, sid) and not core.is_being_fenced(sid):
                 return
             if claimant != sid and sid not in self._succeeded:
                 self._begin_recall()
-            left = give_up - self._clock.monotonic()
+            left = deadline - self._clock.monotonic()
             if left <= 0:
                 raise lease_busy(claimant)
             waiter = AnswerWaiter()
@@ -137,21 +134,19 @@ class LeaseRecall:
             finally:
                 self._waiting.pop(waiter, None)
 
-    # -------------------------------------------------------------------------------- recalling
-
     def wake(self) -> None:
-        """Let those who wait look again."""
+        """Make the waiting requests check their condition again."""
         for waiter in self._waiting:
             waiter.set(True)
 
     def lease_changed(self) -> None:
-        """The delegation changed hands."""
+        """React to a grant, return or revocation."""
         self.timers.lease_changed(self._clock.monotonic())
         self.wake()
 
     def end(self) -> None:
-        """The ballot is lost."""
-        self._over = True
+        """Release the waiting requests, because the term has ended."""
+        self._ended = True
         self.wake()
 
     def _progress(self) -> int:
@@ -162,28 +157,28 @@ class LeaseRecall:
         core = self._core
         if core.holder and self.timers.begin_recall(self._progress(), self._clock.monotonic()):
             self._alert(core.holder)
-            if not self._pressing:
-                self._pressing = True
+            if not self._revoking:
+                self._revoking = True
                 self._nursery.start_soon(self._revoke_when_due)
 
     async def _revoke_when_due(self) -> None:
-        """Revoke the delegation when its holder is silent or does not get on."""
-        core, standing = self._core, self.timers
+        """Revoke the lease when its holder times out or makes no progress."""
+        core, timers = self._core, self.timers
         try:
-            while not self._over and standing.recalled_at is not None:
+            while not self._ended and timers.recalled_at is not None:
                 now = self._clock.monotonic()
-                due = standing.revoke_delay(core.holder, self._progress(), now)
+                due = timers.revoke_delay(core.holder, self._progress(), now)
                 if due > 0:
-                    # Not less than a clock can show: a sleep that ends at once would look again.
-                    await trio.sleep(min(max(due, 0.001), LOOK))
+                    # The minimum ensures that the clock advances, or this loop would spin.
+                    await trio.sleep(min(max(due, 0.001), POLL))
                     continue
-                silence = standing.idle_time(core.holder, now)
+                idle = timers.idle_time(core.holder, now)
                 log.warning(
                     "session %x did not return its write lease in %.1f s and was last seen %.1f s"
                     " ago: closing the session",
                     core.holder,
-                    now - standing.recalled_at,
-                    silence,
+                    now - timers.recalled_at,
+                    idle,
                 )
                 try:
                     await self._submit(RevokeLease(core.epoch))
@@ -191,4 +186,4 @@ class LeaseRecall:
                     log.info("cannot revoke a write lease now: %s", e)
                     await trio.sleep(RETRY)
         finally:
-            self._pressing = False
+            self._revoking = False

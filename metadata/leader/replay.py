@@ -1,6 +1,6 @@
-"""Replay: from the intents of a majority of witnesses to commits in their holder's name.
+"""Collects a lease holder's intents from a majority of witnesses, and turns them into commits.
 
-`metadata/intents/README.md` has the rules; `dfs.metadata.leader.term` says when.
+`metadata/intents/README.md` has the rules. `term.py` decides when to replay.
 """
 
 import logging
@@ -23,21 +23,21 @@ PIECE = 128 << 10  # bytes of intents that are checked in one go, and make one c
 
 
 class Intent(NamedTuple):
-    """What the holder of an epoch changed by its operations after `after`, up to `upto`."""
+    """The changes of a lease holder's operations in the range (`after`, `upto`]."""
 
     epoch: int
     generation: int
     after: int
     upto: int
-    effects: bytes  # encoded, and not looked at yet
+    effects: bytes  # encoded, and not validated yet
 
 
-# (volume, members, generation) -> what a majority of them holds, and no more will be added
+# (volume, members, generation) -> the intents of a majority, which accepts no more of them
 Seal = Callable[[bytes, tuple[int, ...], int], Awaitable[list[Intent]]]
 
 
 def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
-    """Seals witnesses by `intent.seal`; raises `NoQuorum`."""
+    """Return a `Seal` that calls `intent.seal` on the witnesses and may raise `NoQuorum`."""
 
     async def seal(volume: bytes, members: tuple[int, ...], generation: int) -> list[Intent]:
         found: list[Intent] = []
@@ -50,7 +50,7 @@ def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
                 (node, held), _ = await rpc.call(
                     address, "intent.seal", (volume, generation), timeout=SEAL_TIMEOUT
                 )
-            except UnknownMethod:  # of an older version, which has taken none
+            except UnknownMethod:  # an older release, which has stored no intents
                 node, held = member, ()
             except DfsError as e:
                 failures.append(f"node {member}: {e}")
@@ -74,16 +74,16 @@ def rpc_sealer(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> Seal:
 
 
 def enough(sealed: set[int], members: tuple[int, ...]) -> bool:
-    """Whether every majority has one of those that are sealed."""
+    """Whether the sealed witnesses intersect every majority."""
     return len(sealed.intersection(members)) > len(members) // 2
 
 
 def missing_intents(
     intents: Iterable[Intent], epoch: int, have: int, *, system: bool
 ) -> Iterator[tuple[Intent, tuple[Effect, ...]]]:
-    """Those of an epoch that follow operation `have` without a gap, in order, and their effects.
+    """Yield, with their effects, the epoch's intents that follow operation `have` without a gap.
 
-    One that a home would refuse is none: its sender has not relied on it.
+    Invalid intents are skipped. The leader would have rejected them, so no client relies on them.
     """
     for intent in sorted((i for i in intents if i.epoch == epoch), key=lambda i: i.upto):
         if not intent.after <= have < intent.upto:
@@ -101,7 +101,7 @@ def missing_intents(
 def group_into_commits(
     intents: Iterable[tuple[Intent, tuple[Effect, ...]]],
 ) -> Iterator[tuple[int, tuple[Effect, ...]]]:
-    """(number, effects) of commits that hold what is `lacking`."""
+    """Group `missing_intents` into commits of about `PIECE` bytes: (request number, effects)."""
     effects: list[Effect] = []
     upto = size = 0
     for intent, its in intents:

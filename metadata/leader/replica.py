@@ -1,9 +1,7 @@
-"""One volume at one of its homes: follows its journal, takes the ballot and notices its loss.
+"""One replica of a volume: follows the journal, takes over as leader, and ends its terms.
 
-The journal calls `_chosen` for every chosen entry, in order, from trio's loop.  The core absorbs it
-in that very call and the requests it proves are answered there, so core and journal never differ
-when any other task runs.  What happens to requests while the ballot is owned is the matter of
-`dfs.metadata.leader.term`.
+The journal calls `_on_chosen` for every chosen entry, in order. The core applies the entry and
+answers its requests within that call, so no other task ever sees the core behind the journal.
 """
 
 import logging
@@ -28,11 +26,11 @@ log = logging.getLogger(__name__)
 
 ACQUIRE_TIMEOUT = 1.5  # seconds
 TAKE_OVER_WAIT = 1.0  # seconds that a request waits for a take-over
-READ_BYTES = 128 << 10  # of entries read without giving others a turn: a millisecond or two
+READ_BYTES = 128 << 10  # bytes of entries read without yielding to other tasks: 1 to 2 ms
 
 
 class _Attempt:
-    """A take-over under way."""
+    """A take-over in progress."""
 
     __slots__ = ("done", "error")
 
@@ -42,7 +40,7 @@ class _Attempt:
 
 
 class VolumeReplica:
-    """A volume whose journal has a replica here; there is a `term` while it owns the ballot."""
+    """A volume whose journal has a replica on this node. It has a `term` while it is the leader."""
 
     core_class: type[LeaderCore] = LeaderCore
 
@@ -56,7 +54,7 @@ class VolumeReplica:
         seal: Seal,
         quorum: Latency,
     ) -> None:
-        """Follow the journal; `number` is this node's, `quorum` as for `LeaderTerm`."""
+        """Subscribe to the journal. `number` is this node's; for `quorum` see `LeaderTerm`."""
         self.volume = volume
         self.journal = journal
         self.number = number
@@ -64,9 +62,7 @@ class VolumeReplica:
         self.take_overs = 0
         self.tail = JournalTail()  # of this term
         self.checkpoint_at = 0.0  # when the newest checkpoint was chosen, or the term began
-        self.control_entry_at = (
-            0.0  # when somebody opened or closed the volume last, or the term began
-        )
+        self.control_entry_at = 0.0  # when the last control entry was chosen, or the term began
         self._clock = clock
         self._nursery = nursery
         self._seal = seal
@@ -78,13 +74,13 @@ class VolumeReplica:
         journal.subscribe(self._on_chosen, self._reset)
 
     def is_leader(self) -> bool:
-        """Whether this node owns the ballot, as far as it knows, and knows the control state."""
+        """Whether this node leads the volume, as far as it knows, and has rebuilt the core."""
         if self.term is not None and not self.journal.is_leader:
             self.term.end("the journal has another leader")
         return self.term is not None
 
     def current_term(self) -> LeaderTerm:
-        """The present term; raises `OwnershipLost` if there is none."""
+        """Return the current term; raises `OwnershipLost` if this node does not lead."""
         if self.term is None:
             raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
         return self.term
@@ -92,7 +88,7 @@ class VolumeReplica:
     # ----------------------------------------------------------------------------- the journal
 
     def _on_chosen(self, seq: int, entry: bytes) -> None:
-        """A journal entry was chosen; called by the journal, in order."""
+        """Apply a chosen entry, and wake the sessions that watch the volume."""
         term = self.term
         own = 0
         try:
@@ -102,10 +98,10 @@ class VolumeReplica:
             kind = kind_of(entry)
             if kind == entries.CHECKPOINT:
                 self._checkpointed(entries.decode(entry).body[0])
-            elif kind != entries.DATA:  # somebody came or went
+            elif kind != entries.DATA:  # such as an open or a close
                 self.control_entry_at = self._clock.monotonic()
         except DfsError as e:
-            # Whoever takes over meets the same entry and says so to the clients.
+            # The next leader fails on the same entry, and reports that to the clients.
             log.exception("volume %s: entry %d", self.volume.hex(), seq)
             if term is not None:
                 term.end(str(e))
@@ -113,17 +109,16 @@ class VolumeReplica:
             self._wake_watchers(own)
 
     def _reset(self, base: int) -> None:
-        """This replica was so far behind that it got a snapshot: entries up to `base` are gone."""
+        """Handle a journal snapshot, which replaced the entries up to `base`."""
         if self.term is not None:
             self.term.end(f"entries up to {base} came as a snapshot")
         self.tail = JournalTail()
         self._wake_watchers()
 
     def _checkpointed(self, covered: int) -> None:
-        """A checkpoint was chosen: forget what the one before it covers.
+        """Trim the entries that the *previous* checkpoint covers.
 
-        One interval more than needed is kept, for clients that lag: they catch up by entries
-        instead of comparing trees.
+        The extra interval lets lagging clients catch up from entries instead of comparing trees.
         """
         if covered <= self._covered:
             return
@@ -140,7 +135,7 @@ class VolumeReplica:
             log.warning("volume %s: cannot trim the journal: %s", self.volume.hex(), e)
 
     def entries_after(self, after: int, upto: int) -> tuple[Numbered, ...] | None:
-        """Entries in (after, upto], or the oldest of them; None if some are no longer held."""
+        """The entries in (after, upto], or the oldest of them; None if some are trimmed."""
         found = self.tail.between(after, upto)
         if found is not None:
             return found
@@ -153,7 +148,7 @@ class VolumeReplica:
     # -------------------------------------------------------------------------------- watching
 
     async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
-        """Wait for an entry that session `sid` does not know of, or its recall, or `timeout` s."""
+        """Wait up to `timeout` seconds for an entry that is new to `sid`, or for a notice to it."""
         waiter = AnswerWaiter()
         self._watchers[waiter] = sid
         with trio.move_on_after(timeout):
@@ -161,7 +156,7 @@ class VolumeReplica:
         self._watchers.pop(waiter, None)
 
     def _wake_watchers(self, own: SessionId = 0) -> None:
-        """Answer every watch, but not those of session `own`, whose commit is the news."""
+        """Wake all watches except those of session `own`, whose commit the new entry is."""
         watchers, self._watchers = self._watchers, {}
         for waiter, sid in watchers.items():
             if own and sid == own:
@@ -170,20 +165,19 @@ class VolumeReplica:
                 waiter.set(True)
 
     def _wake_session(self, sid: SessionId) -> None:
-        """Answer the watches of one session."""
+        """Wake the watches of one session."""
         for waiter, watching in self._watchers.items():
             if watching == sid:
                 waiter.set(True)
 
-    # ------------------------------------------------------------------------------- ownership
+    # ---------------------------------------------------------------------------------- leadership
 
     async def take_over(self, *, prepared: bool = False) -> None:
-        """Own the ballot and rebuild the core; callers at once share one attempt.
+        """Become the leader and rebuild the core. Concurrent callers share one attempt.
 
-        `prepared`: the owner is well, so read the journal first, while it goes on serving.
-
-        Raises `NoQuorum`, `NotHome` or `OwnershipLost`; and `Busy` when it takes longer, which
-        tells who forwarded a request here that this node is alive: the attempt goes on.
+        With `prepared`, the journal is read first, while the current leader still serves. Raises
+        `NoQuorum`, `NotHome` or `OwnershipLost`. A slow attempt continues and raises `Busy`, which
+        shows a forwarding replica that this node is alive.
         """
         if self.is_leader():
             return
@@ -230,7 +224,7 @@ class VolumeReplica:
             attempt.done.set()
 
     async def _rebuild(self, begun: tuple[LeaderCore, JournalTail] | None) -> LeaderCore:
-        """The core of a term that begins, and the tail."""
+        """Build the core and the tail for a new term."""
         core, self.tail = await self._read(begun)
         self._covered = max(self._covered, core.covered)
         return core
@@ -238,10 +232,7 @@ class VolumeReplica:
     async def _read(
         self, begun: tuple[LeaderCore, JournalTail] | None = None
     ) -> tuple[LeaderCore, JournalTail]:
-        """The core as the journal held here makes it; ends at the last chosen entry.
-
-        `begun`: what an earlier call gave, to go on from there.
-        """
+        """Apply the local journal, up to its last chosen entry, to a new core or to `begun`."""
         journal = self.journal
         core, tail = begun or (self.core_class(max(journal.base, self._covered)), JournalTail())
         while core.seq < journal.chosen:
@@ -251,7 +242,7 @@ class VolumeReplica:
             tail.cover(core.covered)
             if core.seq < journal.chosen:
                 await trio.lowlevel.checkpoint()
-        # No await from here to the caller's assignment: the core would miss what is chosen then.
+        # No await until the caller installs the core, or the core could miss a chosen entry.
         if not core.complete:
             raise Corrupt(
                 f"the journal of volume {self.volume.hex()} holds neither its genesis nor a"
@@ -260,32 +251,32 @@ class VolumeReplica:
         return core, tail
 
     async def is_deleted(self) -> bool:
-        """Whether, by what is chosen here, the volume has ended and none of its sessions is left.
+        """Whether the locally chosen entries show that the volume is deleted and has no sessions.
 
-        Neither will change.  Raises `DfsError` if the journal held here does not tell.
+        Both facts are final. Raises `DfsError` if the local journal cannot tell.
         """
         core = self.term.core if self.term is not None else (await self._read())[0]
         if core.deletion is None or client_sessions(core.sessions.values()):
             return False
-        await self.journal.trim(core.covered + 1)  # nobody catches up by entries any more
+        await self.journal.trim(core.covered + 1)  # no client needs these entries any more
         return True
 
     def leave(self) -> None:
-        """The journal is about to be forgotten here, as the volume has ended."""
+        """End the term and all watches, because the deleted volume's journal is being removed."""
         if self.term is not None:
             self.term.end(f"volume {self.volume.hex()} was deleted")
         self._wake_watchers()
 
     def _on_term_ended(self) -> None:
-        """The term is over."""
         self.term = None
         self.tail = JournalTail()
         self._wake_watchers()
 
     async def configure(self, members: tuple[int, ...]) -> None:
-        """Make `members` the journal's; returns when that is chosen.  Raises like `commit`.
+        """Change the journal's members, and return when that is chosen.
 
-        The journal then prepares at the new members, and is lost here if this node is none.
+        Raises the errors of a commit. The journal then prepares at the new members, and this node
+        stops leading if it is not among them.
         """
         term, journal = self.current_term(), self.journal
         if self._configuring or set(journal.members) == set(members):

@@ -1,10 +1,10 @@
-"""What clients and timers ask of a volume's home, checked and in the form the core works on.
+"""The requests that `LeaderCore` processes, and the checks of a commit's arguments.
 
-A request keeps its place in the core's queues until its outcome is known.  Its `token` belongs to
-whoever submitted it.
+`dfs.wire.catalogue` describes the fields. The constructors check nothing.
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base.ids import SessionId
@@ -16,20 +16,21 @@ from dfs.volume.validation import MAX_EFFECTS, validate
 
 MAX_TXNS = 4096  # in one commit
 NONCE_SIZE = 16
-MANY = 512  # effects that are checked without giving others a turn: some 2 ms of work
+MANY = 512  # effects that are checked without yielding to other tasks: about 2 ms of work
 
 Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, groups, effects)
 
 
+@dataclass(slots=True, eq=False)
 class Request:
-    """Anything that waits for its turn at the home."""
+    """A request in the core's queues."""
 
-    __slots__ = ("token",)
-    token: Any
+    # Receives the answer: an `AnswerWaiter` or `AnswerCallback`, except in the simulator.
+    token: Any = field(default=None, init=False, repr=False)
 
 
 class Commit(Request):
-    """Transactions of one session, judged together: `vol.commit`."""
+    """Transactions of one session that are validated together: `vol.commit`."""
 
     __slots__ = ("base", "epoch", "no", "oldest", "sid", "size", "txns", "writing")
 
@@ -42,7 +43,6 @@ class Commit(Request):
         oldest: int = 0,
         epoch: int = 0,
     ) -> None:
-        """See `vol.commit` of `dfs.wire.catalogue`; nothing is checked here."""
         self.token = None
         self.sid = sid
         self.no = no
@@ -54,173 +54,119 @@ class Commit(Request):
         self.size = sum([size_of(txn[2]) for txn in txns]) if self.writing else 0
 
 
+@dataclass(slots=True, eq=False)
 class Open(Request):
-    """A session that opens under an id that was just minted."""
+    """Opens a session under a newly minted ID: `vol.open`."""
 
-    __slots__ = ("before", "mode", "name", "nonce", "sid")
-
-    def __init__(
-        self, sid: SessionId, mode: str, nonce: bytes, name: str, before: tuple[bytes, ...] = ()
-    ) -> None:
-        """See `vol.open` of `dfs.wire.catalogue`; nothing is checked here.
-
-        `before`: nonces of sessions that this one will `Succeed`.
-        """
-        self.token = None
-        self.before = before
-        self.sid = sid
-        self.mode = mode
-        self.nonce = nonce
-        self.name = name
+    sid: SessionId
+    mode: str
+    nonce: bytes
+    name: str
+    before: tuple[bytes, ...] = ()  # nonces of the sessions that this one will `Succeed`
 
 
+@dataclass(slots=True, eq=False)
 class Close(Request):
-    """Sessions that end: closed by their clients, or expired."""
+    """Closes sessions, and ignores those that are already closed."""
 
-    __slots__ = ("sids",)
-
-    def __init__(self, sids: tuple[SessionId, ...]) -> None:
-        """Sessions that are not open any more do no harm."""
-        self.token = None
-        self.sids = sids
+    sids: tuple[SessionId, ...]
 
 
+@dataclass(slots=True, eq=False)
 class Succeed(Request):
-    """A session takes the place of one whose process has died: `dfs.metadata.leader.session_recovery`."""
+    """Replaces the session of a dead process by a successor; see `session_recovery.py`."""
 
-    __slots__ = ("nonce", "sid")
-
-    def __init__(self, sid: SessionId, nonce: bytes) -> None:
-        """`sid` is open already; `nonce`: of the one that ends."""
-        self.token = None
-        self.sid = sid
-        self.nonce = nonce
+    sid: SessionId  # the successor, which is already open
+    nonce: bytes  # of the old session
 
 
+@dataclass(slots=True, eq=False)
 class Delete(Request):
-    """The volume ends, unless sessions are open: `vol.delete`."""
+    """Deletes the volume: `vol.delete`."""
 
-    __slots__ = ("force", "name", "sid")
-
-    def __init__(self, sid: SessionId, name: str, *, force: bool = False) -> None:
-        """`sid` was just minted; `force`: whoever has the volume open."""
-        self.token = None
-        self.sid = sid
-        self.name = name
-        self.force = force
+    sid: SessionId  # a new ID for the marker session
+    name: str
+    force: bool = False  # delete even if sessions are open
 
 
 class LeaseChange(Request):
-    """What gives the volume's delegation to somebody, or takes it away."""
+    """A grant, return or revocation of the write lease."""
 
     __slots__ = ()
 
 
+@dataclass(slots=True, eq=False)
 class GrantLease(LeaseChange):
-    """A session gets the delegation, as soon as `dfs.metadata.leader.write_lease` admits it."""
+    """Grants the write lease to a writing session, if no session holds it."""
 
-    __slots__ = ("sid",)
-
-    def __init__(self, sid: SessionId) -> None:
-        """`sid` is open for writing."""
-        self.token = None
-        self.sid = sid
+    sid: SessionId
 
 
+@dataclass(slots=True, eq=False)
 class ReturnLease(LeaseChange):
-    """The holder gives the delegation back."""
+    """Returns the write lease, if `sid` holds it in that epoch."""
 
-    __slots__ = ("epoch", "sid")
-
-    def __init__(self, sid: SessionId, epoch: int) -> None:
-        """Nothing happens if `sid` does not hold it with that epoch."""
-        self.token = None
-        self.sid = sid
-        self.epoch = epoch
+    sid: SessionId
+    epoch: int
 
 
+@dataclass(slots=True, eq=False)
 class RevokeLease(LeaseChange):
-    """The home takes the delegation of an epoch away and ends its holder's session."""
+    """Revokes the write lease and closes its holder's session, if the epoch is still current."""
 
-    __slots__ = ("epoch",)
-
-    def __init__(self, epoch: int) -> None:
-        """Nothing happens if the epoch is over."""
-        self.token = None
-        self.epoch = epoch
+    epoch: int
 
 
+@dataclass(slots=True, eq=False)
 class Configure(Request):
-    """The journal's members change: node numbers, and the version that follows the present one."""
+    """Changes the journal's members; see `CONFIG` in `dfs.volume.entries`."""
 
-    __slots__ = ("members", "version")
-
-    def __init__(self, version: int, members: tuple[int, ...]) -> None:
-        """See `CONFIG` of `dfs.volume.entries`."""
-        self.token = None
-        self.version = version
-        self.members = members
+    version: int  # must follow the current one
+    members: tuple[int, ...]
 
 
+@dataclass(slots=True, eq=False)
 class Checkpoint(Request):
-    """A tree that was folded and stored: `root` holds every entry up to `covered`."""
+    """Records a stored tree `root` that contains all entries up to `covered`."""
 
-    __slots__ = ("covered", "root", "round", "tree_bytes")
-
-    def __init__(self, covered: int, root: bytes, tree_bytes: int, began: int = 0) -> None:
-        """`tree_bytes` is an estimate of the tree's size.
-
-        `began`: the collector's round in this volume when the fold began; its new nodes are no
-        older.
-        """
-        self.token = None
-        self.covered = covered
-        self.root = root
-        self.tree_bytes = tree_bytes
-        self.round = began
+    covered: int
+    root: bytes
+    tree_bytes: int  # an estimate
+    round: int = 0  # the GC cycle in which the build began; no new tree node is older
 
 
 class Flush(Request):
-    """All sessions shall commit what they hold back: `vol.flush`."""
+    """Asks all sessions to commit their buffered writes: `vol.flush`."""
 
     __slots__ = ()
 
 
 class Replay(Request):
-    """What witnesses hold of the holder's work goes into the journal: `vol.replay`."""
+    """Moves the lease holder's intents from the witnesses into the journal: `vol.replay`."""
 
     __slots__ = ()
 
 
+@dataclass(slots=True, eq=False)
 class Rollback(Request):
-    """The volume is what an older tree of it holds: `vol.rollback`."""
+    """Resets the volume to an older tree: `vol.rollback`."""
 
-    __slots__ = ("root", "sid")
-
-    def __init__(self, sid: SessionId, root: bytes) -> None:
-        """`sid`: the only session, an exclusive one."""
-        self.token = None
-        self.sid = sid
-        self.root = root
+    sid: SessionId  # must be exclusive, and the only session
+    root: bytes
 
 
+@dataclass(slots=True, eq=False)
 class Mark(Request):
-    """A state of the volume is kept, and a round of the collector may begin with it."""
+    """Marks a state that gets a tree of its own, and may begin a GC cycle: `vol.mark`."""
 
-    __slots__ = ("round",)
-
-    def __init__(self, number: int) -> None:
-        """`number`: as of `vol.mark` of `dfs.wire.catalogue`."""
-        self.token = None
-        self.round = number
+    round: int
 
 
 def check_commit(args: tuple[Any, ...]) -> int:
-    """The number of effects in (sid, no, base, have, txns, oldest, epoch), as on the wire.
+    """Check the shape of (sid, no, base, have, txns, oldest, epoch); return the effect count.
 
-    Checks the transactions but not the effects themselves; raises `InvalidArgument`.  What passes
-    this and `checks` can neither make the core fail nor, once `parse_commit` takes it, grow its
-    memory beyond `MAX_REQUEST`.
+    Raises `InvalidArgument`. A commit that passes this, `check_effects` and `parse_commit` can
+    neither make the core fail nor grow its memory by more than `MAX_REQUEST`.
     """
     txns = args[4]
     if not 0 < len(txns) <= MAX_TXNS:
@@ -238,9 +184,9 @@ def check_commit(args: tuple[Any, ...]) -> int:
 
 
 def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
-    """Check the effects of what passed `check_commit`; yields after some `MANY` of them each time.
+    """Check the effects after `check_commit`, yielding after about `MANY` of them.
 
-    `system` admits items of the system volume.  Raises `InvalidArgument`.
+    `system` allows the items of the system volume. Raises `InvalidArgument`.
     """
     left = MANY
     for _, _, effects in args[4]:
@@ -254,7 +200,7 @@ def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
 
 
 def parse_commit(args: tuple[Any, ...]) -> tuple[Commit, int]:
-    """The request and `have`, of arguments that passed the checks; or it is too large."""
+    """Return the request and `have` from checked arguments; reject an oversized commit."""
     sid, no, base, have, txns, oldest, epoch = args
     request = Commit(sid, no, base, txns, oldest, epoch)
     if request.size > MAX_REQUEST:

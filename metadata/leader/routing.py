@@ -1,17 +1,16 @@
-"""The volume homes of a metadata node: the service behind `vol.*`.
+"""The RPC handlers of `vol.*`, which serve a request here or forward it to the volume's leader.
 
-Any home of a volume answers for it.  The one that owns the journal's ballot serves; another
-forwards to the owner, once (a request carries how often it was forwarded), and takes the ballot
-over only when its own calls to the owner failed for `FAILOVER_TIMEOUT`, or a ping for `SUSPECT_TIMEOUT` when others
-found the owner silent, too; or at once when no owner is known and the homes before it in the map's
-order cannot be reached; or when somebody near has the volume to himself (`vol.lead`).  So a volume
-has one owner as long as nothing fails, and nobody needs a
-clock or an election: two homes that both want the ballot cost each other round trips, never a wrong
-answer.  These times grow while the owner answers pings slowly (`dfs.rpc.latency`): it is alive, and
-a take-over would only add to the load.
+Every replica of a volume accepts its requests. The leader serves them through `VolumeService`.
+Another replica forwards a request to the leader, at most once (`hops`). A replica takes over:
 
-`README.md` has the data, the invariants and the failure cases.  The module is longer than most
-because all requests for volumes come in here, and go the same way from there.
+- when its calls to the leader have failed for `FAILOVER_TIMEOUT`, or for `SUSPECT_TIMEOUT` if
+  gossip or other calls also found the leader unresponsive;
+- when it knows no leader and cannot reach the replicas before it in the map's order;
+- when a nearby lease holder asks for it (`vol.lead`).
+
+A volume thus keeps its leader while nothing fails, without an election or synchronised clocks.
+Competing replicas cost round trips but never cause a wrong answer. The timeouts grow while the
+leader answers pings slowly (`dfs.rpc.latency`), because a failover would only add to the load.
 """
 
 import contextlib
@@ -62,20 +61,19 @@ from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 log = logging.getLogger(__name__)
 
-FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the owner before its ballot is taken
+FAILOVER_TIMEOUT = 1.0  # seconds of failing calls to the leader before a failover
 FORWARD_TIMEOUT = 1.5  # seconds for one forwarded call, besides what it waits on purpose
-SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that gossip or another call found silent
-PROBE = 1.0  # seconds between pings to the other homes while requests are forwarded
+SUSPECT_TIMEOUT = 0.4  # seconds for a ping to a node that is suspected to be down
+PROBE = 1.0  # seconds between pings to the other replicas while forwarding
 FORGET = 3.0  # seconds without another failure after which failed calls no longer count
 LEAVE = 0.8  # the part of a caller's time that a forwarded call may take
 MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
 PERMIT = 3.0  # seconds that a witness waits for a permit: as long as the holder waits for it
-STAYS = 5.0  # seconds between take-overs that sessions ask for
-CLOSED = 30.0  # seconds after which users may ask for the delegation of a closed volume again
-TICK = 1.0  # seconds between rounds of housekeeping
-VOLUME_SIZE = 16
+STAYS = 5.0  # minimum seconds between leader changes that sessions request
+CLOSED = 30.0  # seconds until a user may ask again for the lease of a delete-only volume
+TICK = 1.0  # seconds between housekeeping runs
 
-# What a call to the owner may fail with when another home would perhaps do better.
+# Errors that leave the outcome open, so that the request is tried again.
 _UNDECIDED = (
     Unreachable,
     DeadlineExceeded,
@@ -93,29 +91,26 @@ Local = Callable[[VolumeService], Awaitable[tuple[Any, ...]]]
 
 
 class _Route:
-    """What this node experienced with the owner of one volume."""
+    """This node's recent failures in reaching the leader of one volume."""
 
-    __slots__ = ("failed_at", "failing_since", "owner", "patience", "stays_until", "unreachable")
+    __slots__ = ("failed_at", "failing_since", "leader", "stays_until", "timeout", "unreachable")
 
     def __init__(self) -> None:
-        self.owner: NodeNumber | None = None  # whom the rest is about
+        self.leader: NodeNumber | None = None  # the node to which the other fields refer
         self.failing_since: float | None = None
-        self.failed_at = 0.0  # the last time
-        self.patience = FAILOVER_TIMEOUT
+        self.failed_at = 0.0  # time of the last failure
+        self.timeout = FAILOVER_TIMEOUT
         self.unreachable: set[NodeNumber] = set()
-        self.stays_until = float("-inf")  # it was brought here; nobody does so again before
+        self.stays_until = float("-inf")  # `vol.lead` is refused until then
 
     def reset(self) -> None:
-        """A call succeeded, or things changed."""
+        """Forget the failures, after a successful call or a change of leader."""
         self.failing_since = None
         self.unreachable.clear()
 
 
 class VolumeDispatcher:
-    """All the volumes this node is a home of; see the module's docstring.
-
-    `folder` computes checkpoints; by default inline, on this node's own blob client.
-    """
+    """Dispatches the requests for all volumes that have a replica on this node."""
 
     def __init__(
         self,
@@ -126,32 +121,32 @@ class VolumeDispatcher:
         blobs: BlobClient,
         store: Store,
         *,
-        folder: TreeBuilder | None = None,
+        builder: TreeBuilder | None = None,
         is_up: Callable[[NodeNumber], bool] = lambda number: True,
     ) -> None:
-        """Nothing is served before `run`.  `is_up`: whether gossip knows of nothing against it."""
+        """`builder` builds checkpoints, by default in this process; `is_up` is gossip's view."""
         self._env = env
         self._number = number
         self._get_map = get_map
         self._journals = journals
-        self._folder = folder or inline_builder(blobs)
+        self._builder = builder or inline_builder(blobs)
         self._is_up = is_up
         self._seal = rpc_sealer(env.rpc, get_map)
         self._silence = unresponsive_nodes_of(env.rpc, env.clock)
         self._latencies = latencies_of(env.rpc, env.clock)
-        self.quorum = Latency(env.clock.monotonic)  # of majorities, for any volume led here
+        self.quorum = Latency(env.clock.monotonic)  # latency of majorities, over all volumes
         self._sids = SessionIds(store, number)
         self._free_ids = UnusedSessionIds(self._sids, blobs)
         self._usage_reader = UsageReader(blobs)
         self._services: dict[bytes, VolumeService] = {}
         self._routes: dict[bytes, _Route] = {}
         self._nursery: trio.Nursery | None = None
-        self._closed: dict[bytes, DeleteOnlyVolume] = {}  # volumes to which users add nothing
+        self._closed: dict[bytes, DeleteOnlyVolume] = {}  # delete-only volumes
         self.forwarded = 0
-        journals.on_end = self._drop
+        journals.before_forget(self._drop)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Own the background work of all volumes until cancelled."""
+        """Run the background work of all volumes until cancelled. Call it before serving."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -195,22 +190,22 @@ class VolumeDispatcher:
         }
 
     def status(self) -> list[tuple[bytes, int, int]]:
-        """(volume, last chosen seq known here, number of the owner or -1) of each journal here."""
+        """Return (volume, last chosen seq, leader's node number or -1) for each local journal."""
         found = []
         for volume in self._journals.volumes():
             journal = self._journals.get(volume)
             if journal is not None:
-                owner = self._number if journal.is_leader else journal.leader
-                found.append((volume, journal.chosen, -1 if owner is None else owner))
+                leader = self._number if journal.is_leader else journal.leader
+                found.append((volume, journal.chosen, -1 if leader is None else leader))
         return found
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the start, for people."""
-        homes = [service.replica for service in self._services.values()]
+        """Counters since the start."""
+        replicas = [service.replica for service in self._services.values()]
         return {
-            "volumes": len(homes),
-            "owned": sum(home.term is not None for home in homes),
-            "take_overs": sum(home.take_overs for home in homes),
+            "volumes": len(replicas),
+            "owned": sum(replica.term is not None for replica in replicas),
+            "take_overs": sum(replica.take_overs for replica in replicas),
             "forwarded": self.forwarded,
         }
 
@@ -241,8 +236,8 @@ class VolumeDispatcher:
     def _commit(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Deferred | Awaitable[Reply]:
-        """Without a task where nothing has to be waited for but the entry; see `commit_with_callback`."""
-        if len(args) == 7:  # without the epoch, which is optional unless a home forwards
+        """Handle `vol.commit`: through a callback in the common case, otherwise in a task."""
+        if len(args) == 7:  # the epoch is optional, except in a forwarded request
             args = (*args, 0)
         volume, own, hops = _parse(args, 7)
         if ctx.grants is not None:
@@ -255,7 +250,7 @@ class VolumeDispatcher:
                 if isinstance(answer, tuple):
                     later.answer((answer, b""))
                 elif isinstance(answer, _UNDECIDED) and self._nursery is not None:
-                    self._nursery.start_soon(self._commit_again, later, ctx, volume, own, hops)
+                    self._nursery.start_soon(self._retry_commit, later, ctx, volume, own, hops)
                 else:
                     later.answer(answer)
 
@@ -263,7 +258,7 @@ class VolumeDispatcher:
                 return later
         return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
 
-    async def _commit_again(
+    async def _retry_commit(
         self, later: Deferred, ctx: RequestContext, volume: bytes, own: tuple[Any, ...], hops: int
     ) -> None:
         try:
@@ -294,7 +289,7 @@ class VolumeDispatcher:
         return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
-        """Seconds to hold a watch.  An older home forwards long ones with a short deadline."""
+        """Seconds to hold a watch. Older releases forward long watches with a short deadline."""
         left = ctx.deadline - self._env.clock.monotonic()
         return min(wait, LONG_WATCH, max(MAX_WATCH, left - FORWARD_TIMEOUT))
 
@@ -310,9 +305,8 @@ class VolumeDispatcher:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
         volume, own, hops = _parse(args, 1)
-        if (
-            ctx.grants is not None and volume in self._closed
-        ):  # its holder sends values, not changes
+        # A lease holder sends whole items instead of patches, which a delete-only volume rejects.
+        if ctx.grants is not None and volume in self._closed:
             return (0, 0, CLOSED, -1), b""
         return await self._serve(
             ctx, "vol.delegate", volume, own, hops, lambda s: s.grant_lease(own[0])
@@ -326,7 +320,7 @@ class VolumeDispatcher:
         )
 
     async def _lead(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        """Who has the volume to itself is near: own the ballot."""
+        """Handle `vol.lead`: become the leader, because the lease holder is near this node."""
         (volume,) = args
         service = self._find(volume)
         if service is None or self._number not in service.replica.journal.members:
@@ -385,7 +379,7 @@ class VolumeDispatcher:
         return await self._serve(ctx, "vol.usage", volume, own, hops, local, waits=WRITE_BACK)
 
     async def _usages(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-        """`vol.usage` of many volumes; one that fails or takes too long spoils no other."""
+        """Run `vol.usage` for many volumes. A failed or slow one does not affect the others."""
         (volumes,) = args
         now = self._env.clock.monotonic()
         seconds = min(LEAVE * (ctx.deadline - now), MAX_HANDLING)
@@ -397,7 +391,7 @@ class VolumeDispatcher:
             while True:
                 try:
                     found[volume] = (await self._usage(each, (volume,), data))[0], None
-                except Busy:  # a take-over is under way
+                except Busy:  # a failover is in progress
                     await trio.sleep(0.1)
                     continue
                 except DfsError as e:
@@ -467,9 +461,9 @@ class VolumeDispatcher:
         found = []
         for volume in volumes:
             try:
-                home = self.find(volume)
+                replica = self.find(volume)
                 if volume in self._journals.deleted or (
-                    home is not None and await home.is_deleted()
+                    replica is not None and await replica.is_deleted()
                 ):
                     found.append(volume)
             except DfsError as e:
@@ -492,45 +486,45 @@ class VolumeDispatcher:
     # --------------------------------------------------------------------------------- routing
 
     def leads(self, volume: bytes) -> bool:
-        """Whether this node owns the volume's ballot."""
-        home = self.find(volume)
-        return home is not None and home.is_leader()
+        """Whether this node is the volume's leader, as far as it knows."""
+        replica = self.find(volume)
+        return replica is not None and replica.is_leader()
 
     async def ensure_leader(self, volume: bytes) -> None:
-        """Have somebody own the ballot of a volume that is at home here, by asking as clients do.
+        """Send a request as a client would, so that a dead leader is noticed and replaced.
 
-        An owner is only missed by who asks it.  Raises `DfsError` if there is no quorum.
+        Does nothing unless this node is a replica. Raises `DfsError` if there is no quorum.
         """
-        home = self.find(volume)
-        if home is not None and self._number in home.journal.members:
+        replica = self.find(volume)
+        if replica is not None and self._number in replica.journal.members:
             await self._sync(self._own_context(), (volume,), memoryview(b""))
 
     async def permit(self, volume: bytes, epoch: int) -> tuple[int, tuple[int, ...], int]:
-        """`vol.permit`, asked by this node's witness."""
+        """Call `vol.permit` for this node's witness."""
         ctx = self._own_context(PERMIT)
         answer: tuple[int, tuple[int, ...], int]
         answer, _ = await self._permit(ctx, (volume, epoch), memoryview(b""))
         return answer
 
     async def replay(self, volume: bytes, epoch: int, upto: int) -> None:
-        """`vol.replay`, likewise."""
+        """Call `vol.replay` for this node's witness."""
         await self._replay(self._own_context(), (volume, epoch, upto), memoryview(b""))
 
-    def _own_context(self, patience: float = MAX_HANDLING) -> RequestContext:
-        deadline = self._env.clock.monotonic() + patience
+    def _own_context(self, timeout: float = MAX_HANDLING) -> RequestContext:
+        deadline = self._env.clock.monotonic() + timeout
         return RequestContext(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
 
     def check_user(self, volume: bytes, txns: tuple[Any, ...]) -> None:
-        """Raise `InvalidArgument` if transactions hold what is not for users of the volume."""
+        """Raise `InvalidArgument` if the transactions contain changes that users may not make."""
         check_user(txns, self._closed.get(volume))
 
     def find(self, volume: bytes) -> VolumeReplica | None:
-        """The volume here, if its journal has a replica here."""
+        """This node's replica of the volume, or None."""
         service = self._find(volume)
         return None if service is None else service.replica
 
     def _drop(self, volume: bytes) -> None:
-        """The journal of a volume that has ended is about to be forgotten."""
+        """Discard the state of a deleted volume, whose journal is about to be removed."""
         self._routes.pop(volume, None)
         service = self._services.pop(volume, None)
         if service is not None:
@@ -545,11 +539,11 @@ class VolumeDispatcher:
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting")
             clock, nursery = self._env.clock, self._nursery
-            home = VolumeReplica(
+            replica = VolumeReplica(
                 volume, journal, self._number, clock, nursery, self._seal, self.quorum
             )
-            checkpoints = Checkpointer(home, clock, nursery, self._folder)
-            service = VolumeService(home, checkpoints, clock, nursery)
+            checkpoints = Checkpointer(replica, clock, nursery, self._builder)
+            service = VolumeService(replica, checkpoints, clock, nursery)
             self._services[volume] = service
             self._routes[volume] = _Route()
         return service
@@ -565,7 +559,11 @@ class VolumeDispatcher:
         *,
         waits: float = 0.0,
     ) -> Reply:
-        """Answer here or where the owner is; a request without a final outcome is tried again."""
+        """Run `local` if this node leads; otherwise forward the request or take over.
+
+        `own` holds the method's arguments, and `waits` the seconds that it may block on purpose. A
+        request with an unknown outcome is retried until the deadline.
+        """
         clock, random = self._env.clock, self._env.random
         deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
         hint: NodeNumber | None = None
@@ -574,15 +572,15 @@ class VolumeDispatcher:
             if service is None:
                 if volume in self._journals.deleted:
                     return answer_for_deleted(method, volume, own), b""
-                return await self._serve_blank(method, volume, own, hops, deadline, waits)
-            home, route, started = service.replica, self._routes[volume], clock.monotonic()
-            owner = home.journal.leader
+                return await self._serve_without_journal(method, volume, own, hops, deadline, waits)
+            replica, route, started = service.replica, self._routes[volume], clock.monotonic()
+            leader = replica.journal.leader
             try:
-                if home.is_leader():
+                if replica.is_leader():
                     return await local(service), b""
-                target = self._target(home, hops, hint, started)
+                target = self._target(replica, hops, hint, started)
                 if target is None:
-                    await home.take_over()
+                    await replica.take_over()
                     route.reset()
                     continue
                 if hops:
@@ -590,10 +588,10 @@ class VolumeDispatcher:
                     raise NotHome(
                         f"{name(target)} is the leader of volume {volume.hex()}, not"
                         f" {name(self._number)}",
-                        *self._homes_of(home, target),
+                        *self._leader_first(replica, target),
                     )
                 hint = None
-                self._probe(home.journal.members)
+                self._probe(replica.journal.members)
                 reply = await self._forward(target, method, volume, own, deadline, waits)
             except OwnershipLost as e:
                 error: DfsError = e
@@ -601,94 +599,101 @@ class VolumeDispatcher:
                 if hops:
                     raise
                 error = e
-                # What its predecessor left unanswered says nothing against a new owner.
-                if not home.is_leader() and home.journal.leader in (owner, None, self._number):
-                    hint = self._failed(route, e, started)
+                # A failure of the previous leader does not count against a new one.
+                if not replica.is_leader() and replica.journal.leader in (
+                    leader,
+                    None,
+                    self._number,
+                ):
+                    hint = self._record_failure(route, e, started)
             except DfsError:
-                route.reset()  # an answer, if no good one: the owner is alive
+                route.reset()  # even an error reply shows that the leader is alive
                 raise
             else:
                 route.reset()
                 return reply
             pause = random.uniform(0.02, 0.1)
             if clock.monotonic() + pause >= deadline:
-                if isinstance(error, Unreachable | DeadlineExceeded):  # not to be taken for ours
+                # the caller would blame this node
+                if isinstance(error, Unreachable | DeadlineExceeded):
                     raise NoQuorum(f"volume {volume.hex()} has no leader: {error}") from error
                 raise error
             await trio.sleep(pause)
 
     def _probe(self, members: tuple[NodeNumber, ...]) -> None:
-        """Measure the other homes now, so that their latency is known when a call times out."""
+        """Measure the other replicas now, so that their latency is known when a call times out."""
         for member in members:
             if member != self._number:
                 address = self._get_map().address(METADATA, member)
                 self._latencies.probe(self._env.rpc, address, every=PROBE)
 
-    def _homes_of(self, home: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
-        return (first, *(m for m in home.journal.members if m != first))
+    def _leader_first(self, replica: VolumeReplica, first: NodeNumber) -> tuple[NodeNumber, ...]:
+        return (first, *(m for m in replica.journal.members if m != first))
 
     def _target(
-        self, home: VolumeReplica, hops: int, hint: NodeNumber | None, now: float
+        self, replica: VolumeReplica, hops: int, hint: NodeNumber | None, now: float
     ) -> NodeNumber | None:
-        """Whom to ask; None: take the ballot.  Raises `NotHome` when this node is no member."""
-        me, journal, route = self._number, home.journal, self._routes[home.volume]
+        """The node to forward to, or None to take over. Raises `NotHome` on a non-member."""
+        me, journal, route = self._number, replica.journal, self._routes[replica.volume]
         members = journal.members
         if me not in members:
             raise NotHome(
-                f"node {me} is not a replica of volume {home.volume.hex()}: nodes {members} are",
+                f"node {me} is not a replica of volume {replica.volume.hex()}: nodes {members} are",
                 *members,
             )
-        owner = None if journal.leader == me else journal.leader
-        if owner != route.owner or now > route.failed_at + FORGET:
-            route.owner = owner
+        leader = None if journal.leader == me else journal.leader
+        if leader != route.leader or now > route.failed_at + FORGET:
+            route.leader = leader
             route.reset()
         failing = 0.0 if route.failing_since is None else now - route.failing_since
-        target = self._likely(home, owner, hops, hint)
+        target = self._likely_leader(replica, leader, hops, hint)
         if target is None or not failing:
             return target
         usual = MARGIN * self._usual_latency(target, members)
-        if failing >= route.patience + max(0.0, usual - FAILOVER_TIMEOUT):
+        if failing >= route.timeout + max(0.0, usual - FAILOVER_TIMEOUT):
             return None
-        return None if failing >= max(SUSPECT_TIMEOUT, usual) and self._doubts(target) else target
+        return (
+            None if failing >= max(SUSPECT_TIMEOUT, usual) and self._is_suspect(target) else target
+        )
 
-    def _usual_latency(self, owner: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
-        """Seconds that an owner's answer may take without that being a sign of a failure.
+    def _usual_latency(self, leader: NodeNumber, members: tuple[NodeNumber, ...]) -> float:
+        """Seconds that the leader's reply may take without indicating a failure.
 
-        That is as long as its answers took lately, or as long as the majority takes that this node
-        would need without it.  If those are silent as well, the load is to blame, or this node.
+        This is the leader's recent latency, or that of the majority which this node would need
+        without it. If those replicas are slow too, the cause is the load or this node.
         """
         address = partial(self._get_map().address, METADATA)
-        others = (m for m in members if m not in (owner, self._number))
+        others = (m for m in members if m not in (leader, self._number))
         quickest = sorted(self._latencies.at_least(address(m)) for m in others)[: len(members) // 2]
-        return max([self._latencies.of(address(owner)).seconds, *quickest])
+        return max([self._latencies.of(address(leader)).seconds, *quickest])
 
-    def _likely(
-        self, home: VolumeReplica, owner: NodeNumber | None, hops: int, hint: NodeNumber | None
+    def _likely_leader(
+        self, replica: VolumeReplica, leader: NodeNumber | None, hops: int, hint: NodeNumber | None
     ) -> NodeNumber | None:
-        """Who owns the volume, or should; None: this node."""
-        me, members, route = self._number, home.journal.members, self._routes[home.volume]
+        """The node that leads the volume or should lead it; None means this node."""
+        me, members, route = self._number, replica.journal.members, self._routes[replica.volume]
         if hint is not None and hint != me:
             return hint
-        if owner is not None or hops:
-            return owner
-        order = [m for m in self._get_map().volume_replicas(home.volume) if m in members]
+        if leader is not None or hops:
+            return leader
+        order = [m for m in self._get_map().volume_replicas(replica.volume) if m in members]
         order += [m for m in members if m not in order]
         first = next(m for m in order if m == me or m not in route.unreachable)
         return None if first == me else first
 
-    def _doubts(self, node: NodeNumber) -> bool:
+    def _is_suspect(self, node: NodeNumber) -> bool:
         return self._silence.avoids(METADATA, node) or not self._is_up(node)
 
-    def _failed(self, route: _Route, error: DfsError, started: float) -> NodeNumber | None:
-        """Note a call that failed; whom it said to ask instead."""
+    def _record_failure(self, route: _Route, error: DfsError, started: float) -> NodeNumber | None:
+        """Record a failed call, and return the node to which its error redirects, if any."""
         route.failed_at = self._env.clock.monotonic()
         if route.failing_since is None:
             route.failing_since = started
-            # Homes that lost the same owner must not all prepare at the same time.
-            route.patience = FAILOVER_TIMEOUT + self._env.random.uniform(0.0, 0.5)
+            # The jitter keeps replicas that lost the same leader from taking over together.
+            route.timeout = FAILOVER_TIMEOUT + self._env.random.uniform(0.0, 0.5)
         if isinstance(error, NotHome) and error.details:
-            told = error.details[0]
-            return told if isinstance(told, int) else None
+            redirect = error.details[0]
+            return redirect if isinstance(redirect, int) else None
         return None
 
     async def _forward(
@@ -700,13 +705,13 @@ class VolumeDispatcher:
         deadline: float,
         waits: float,
     ) -> Reply:
-        # A caller who gives up at the same moment takes this node for the silent one.
+        # Time out before the caller does, or it would consider this node unresponsive.
         left = LEAVE * (deadline - self._env.clock.monotonic())
         address = self._get_map().address(METADATA, target)
         self.forwarded += 1
         latency = self._latencies.of(address)
         try:
-            if self._doubts(target):
+            if self._is_suspect(target):
                 with contextlib.suppress(UnknownMethod):
                     await self._env.rpc.call(
                         address,
@@ -729,7 +734,7 @@ class VolumeDispatcher:
         self._silence.answered(METADATA, target)
         return reply
 
-    async def _serve_blank(
+    async def _serve_without_journal(
         self,
         method: str,
         volume: bytes,
@@ -738,21 +743,22 @@ class VolumeDispatcher:
         deadline: float,
         waits: float,
     ) -> Reply:
-        """Answer for a volume without a journal here: it is new to this home, or there is none."""
+        """Serve a request for a volume that has no journal here: it is moving here, or absent."""
         new = self._get_map().volume_replicas(volume)
-        # While homes move, no volume is born: it exists if a majority of the old ones have it.
+        # No volume is created while replicas move, so a majority of the old replicas decides.
         deciding = self._get_map().old_replicas(METADATA, partition_of(digest(volume))) or new
-        homes = tuple(dict.fromkeys((*deciding, *new)))
-        if self._number not in homes:
+        replicas = tuple(dict.fromkeys((*deciding, *new)))
+        if self._number not in replicas:
             raise NotHome(
-                f"node {self._number} is not a replica of volume {volume.hex()}: nodes {homes} are",
-                *homes,
+                f"node {self._number} is not a replica of volume {volume.hex()}:"
+                f" nodes {replicas} are",
+                *replicas,
             )
         # COMPAT(0.2): its clients recognize the system volume by the id in this text.
         absent = VolumeNotFound(f"no replica holds a journal of volume {volume.hex()}")
         if hops:
             raise absent
-        others = [number for number in homes if number != self._number]
+        others = [number for number in replicas if number != self._number]
         missing, error, asked = {self._number}, None, set()
         while others:
             target = others.pop(0)
@@ -763,10 +769,10 @@ class VolumeDispatcher:
                 missing.add(target)
             except _UNDECIDED as e:
                 error = e
-                told = e.details[0] if isinstance(e, NotHome) and e.details else None
-                if isinstance(told, int) and told in homes and told not in asked:
-                    others = [told, *(n for n in others if n != told)]
-        # A volume exists once a majority of its homes hold its genesis.
+                redirect = e.details[0] if isinstance(e, NotHome) and e.details else None
+                if isinstance(redirect, int) and redirect in replicas and redirect not in asked:
+                    others = [redirect, *(n for n in others if n != redirect)]
+        # A volume exists once a majority of its replicas has its genesis.
         if len(missing.intersection(deciding)) > len(deciding) // 2 or error is None:
             raise absent
         raise error

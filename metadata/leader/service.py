@@ -1,8 +1,7 @@
-"""What sessions ask of a volume's home, each as one method that returns the answer of `vol.*`.
+"""The leader's implementation of the `vol.*` requests, with one method for each.
 
-What is told is decided and put together without an await in between, at the end of each method:
-the ballot is known to have been ours since the request arrived, no other session has the
-delegation, and the asking one is not about to lose it.
+Each method builds its reply at its end, with no await after these checks: this node has led since
+the request arrived, no other session holds the write lease, and the caller is not being fenced.
 """
 
 import logging
@@ -49,67 +48,65 @@ from dfs.volume.validation import validate
 log = logging.getLogger(__name__)
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
-LONG_WATCH = 3.0  # seconds that a watch may wait; sessions ask for that while the home is slow
+LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
-SESSION_TTL = 24 * 3600.0  # seconds without a beat
-GIVEN_UP = 256  # nonces of closed sessions that are remembered; copies of opens come within seconds
-EXPIRY_LOOK = 10.0  # seconds between looks for sessions that are silent
+SESSION_TTL = 24 * 3600.0  # seconds without a request after which a session is closed
+CLOSED_NONCES = 256  # nonces of closed sessions that are kept; resent opens come within seconds
+EXPIRY_LOOK = 10.0  # seconds between checks for expired sessions
 
 
 class VolumeService:
-    """Serves the sessions of a volume at its home; the caller sees to it that `home` is ready.
+    """Serves the sessions of one volume. The caller ensures that `replica` is the leader.
 
-    Every method raises `OwnershipLost` when the ballot is lost before the outcome is known,
-    `NoQuorum` when no majority answers, and `Busy` when it is to be asked again, unless it says
-    otherwise.
+    Every method may raise `OwnershipLost` if leadership is lost before the outcome is known,
+    `NoQuorum` if no majority answers, and `Busy` if the request must be resent.
     """
 
     def __init__(
-        self, home: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
+        self, replica: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
     ) -> None:
-        """Nothing waits; `checkpoints` are those of `home`."""
-        self.replica = home
+        self.replica = replica
         self._checkpoints = checkpoints
         self._clock = clock
         self._nursery = nursery
         self._backlog = 0  # bytes of effects in commits without an outcome
-        self._holder_has = (0, 0)  # (session that held the delegation last, entries it has)
-        self._flushed: dict[SessionId, int] = {}  # the newest call that each has followed
-        self._reported = trio.Event()  # that one more has
-        self.locks = LockService(home, clock, self._close_for)
-        # A copy of an open that arrives after the close would make a session that has no client.
-        self._given_up: deque[bytes] = deque(maxlen=GIVEN_UP)
-        self._look_at = 0.0  # when to look for silent sessions
+        self._holder_has = (0, 0)  # (last lease holder, last entry that it has)
+        self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
+        self._reported = trio.Event()  # set when a session completes a flush
+        self.locks = LockService(replica, clock, self._close_for)
+        # A resent open that arrives after the close would create a session without a client.
+        self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)
+        self._expiry_check_at = 0.0  # when to check for expired sessions
 
     async def open(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
-        """Open a session, or find the one of that nonce; the answer of `vol.open`.
+        """Serve `vol.open`: open a session, or find the one with that nonce.
 
-        Raises `InUse` while a session that is heard of keeps it out, unless `force` ends those;
-        `VolumeDeleted`.
+        Raises `InUse` if a responsive session blocks the open, unless `force` closes that session.
+        Raises `VolumeDeleted`.
         """
         return (await self.recover_session(request, force=force))[:-1]
 
     async def recover_session(self, request: Open, *, force: bool = False) -> tuple[Any, ...]:
-        """`open`, in the place of the sessions that `request` names; as `vol.succeed`."""
+        """Serve `vol.succeed`: `open`, and replace the sessions in `request.before`."""
         sid = request.sid
-        home, term, give_up = (
+        replica, term, deadline = (
             self.replica,
             self.replica.current_term(),
             self._clock.monotonic() + RECALL_WAIT,
         )
         term.recall.touch(sid)
-        while request.nonce not in self._given_up:
+        while request.nonce not in self._closed_nonces:
             try:
                 sid = await term.execute(request, sid)
                 break
             except Excluded:
                 await self._close_conflicting(term, request, force=force)
-        if request.nonce in self._given_up:
+        if request.nonce in self._closed_nonces:
             await self._close_by_nonce(term, request.nonce)
             raise Fenced("the client has closed this session already: open another one")
         term.recall.touch(sid)
         outcomes = tuple([await term.execute(Succeed(sid, old)) for old in request.before])
-        await term.wait_may_answer(sid, give_up)
+        await term.wait_may_answer(sid, deadline)
         term.recall.touch(sid)
         core = term.core
         if sid not in core.sessions:
@@ -117,16 +114,18 @@ class VolumeService:
                 f"session {sid} was closed in favor of another session while it was opening: try"
                 " again"
             )
-        tail = home.entries_after(core.covered, core.seq)
+        tail = replica.entries_after(core.covered, core.seq)
         if tail is None:
-            raise Corrupt(f"volume {home.volume.hex()}: entries after its checkpoint are missing")
-        return sid, core.seq, core.covered, core.root, tail, home.number, core.params, outcomes
+            raise Corrupt(
+                f"volume {replica.volume.hex()}: entries after its checkpoint are missing"
+            )
+        return sid, core.seq, core.covered, core.root, tail, replica.number, core.params, outcomes
 
     async def _close_conflicting(self, term: LeaderTerm, request: Open, *, force: bool) -> None:
-        """Close the sessions that are in the way of another, if all are silent or by force.
+        """Close the sessions that block an open; raise `InUse` if one is responsive.
 
-        Raises `InUse` if one is not.  There is no await between the look at them and the queueing
-        of their end, from which on they are told nothing.
+        There is no await between the liveness check and queueing the close, after which those
+        sessions get no replies.
         """
         found, mode = term.core.conflicting_sessions(request), request.mode
         for rival, heard_ago in () if force else self._responsive(term, found):
@@ -140,12 +139,12 @@ class VolumeService:
     def _responsive(
         self, term: LeaderTerm, found: tuple[SessionRecord, ...]
     ) -> list[tuple[SessionRecord, float | None]]:
-        """Those that may live, and how many seconds ago each was heard of, if that is known."""
-        standing, now = term.recall.timers, self._clock.monotonic()
+        """The sessions that have not timed out, with the seconds since each was seen, if known."""
+        timers, now = term.recall.timers, self._clock.monotonic()
         return [
-            (session, standing.last_seen_ago(session.sid, now))
+            (session, timers.last_seen_ago(session.sid, now))
             for session in found
-            if standing.idle_time(session.sid, now) <= SESSION_TIMEOUT
+            if timers.idle_time(session.sid, now) <= SESSION_TIMEOUT
         ]
 
     async def _close_for(
@@ -158,9 +157,9 @@ class VolumeService:
             await term.execute(Close(sids))
 
     async def delete(self, sid: SessionId, name: str, *, force: bool) -> tuple[Any, ...]:
-        """End the volume for ever; fine if it has ended; the answer of `vol.delete`.
+        """Serve `vol.delete`, which is idempotent.
 
-        Raises `InUse` while a session that is heard of has it open, unless `force` ends those.
+        Raises `InUse` if a responsive session is open, unless `force` closes the sessions.
         """
         term = self.replica.current_term()
         while True:
@@ -172,16 +171,14 @@ class VolumeService:
                     await term.confirm_leadership()
                     raise deletion.in_use(self._name(term.core), living) from None
                 await self._close_for(term, e.rivals, "the deletion of the volume")
-        if left := deletion.client_sessions(
-            term.core.sessions.values()
-        ):  # from here on nobody opens it
+        if left := deletion.client_sessions(term.core.sessions.values()):  # no session can open now
             await term.execute(Close(tuple(session.sid for session in left)))
         return ()
 
     async def roll_back(self, sid: SessionId, root: bytes, *, force: bool) -> tuple[Any, ...]:
-        """Have the volume hold what an older tree of it holds; the answer of `vol.rollback`.
+        """Serve `vol.rollback`: reset the volume to an older tree.
 
-        Raises `InUse` while a session besides `sid` is heard of, unless `force` ends those.
+        Raises `InUse` if another responsive session is open, unless `force` closes it.
         """
         term = self.replica.current_term()
         term.recall.touch(sid)
@@ -197,8 +194,11 @@ class VolumeService:
         return term.core.seq, self.replica.number
 
     async def commit(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Judge and commit transactions; the answer of `vol.commit`."""
-        # Sessions have one commit under way, so another that overtakes this one is not of its own.
+        """Serve `vol.commit`: validate transactions and commit the accepted ones.
+
+        This is the general route. `commit_with_callback` is the fast path for small commits.
+        """
+        # A session sends one commit at a time, so yielding here cannot reorder its commits.
         check_commit(args)
         for _ in check_effects(args, system=self.replica.volume == SYSTEM_VOLUME):
             await trio.lowlevel.checkpoint()
@@ -207,17 +207,16 @@ class VolumeService:
             await self._checkpoints.throttle(request.size)
         term = self.replica.current_term()
         if self._backlog > MAX_BACKLOG:
-            raise Busy(
-                f"{self._backlog} bytes of commits are queued for volume {self.replica.volume.hex()}"
-            )
+            volume = self.replica.volume.hex()
+            raise Busy(f"{self._backlog} bytes of commits are queued for volume {volume}")
         term.recall.touch(request.sid)
         self._backlog += request.size
         mark = term.core.batches_proposed
         try:
-            seq, verdicts = await term.execute(request, request.sid)
+            seq, results = await term.execute(request, request.sid)
         finally:
             self._backlog -= request.size
-        return await self._commit_reply(term, request, have, mark, seq, verdicts)
+        return await self._commit_reply(term, request, have, mark, seq, results)
 
     async def _commit_reply(
         self,
@@ -226,37 +225,37 @@ class VolumeService:
         have: int,
         mark: int,
         seq: int,
-        verdicts: CommitResults,
+        results: CommitResults,
     ) -> tuple[Any, ...]:
-        """The answer to a commit that was judged; `mark`: batches launched when it arrived."""
-        home, core, sid = self.replica, term.core, request.sid
-        if request.writing and not _proven(core, mark, sid, verdicts):
+        """Build the reply to a decided commit; `mark` is `batches_proposed` at its arrival."""
+        replica, core, sid = self.replica, term.core, request.sid
+        if request.writing and not _proven(core, mark, sid, results):
             await term.confirm_leadership()
-        if True in verdicts or core.is_being_fenced(sid):
+        if True in results or core.is_being_fenced(sid):
             await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT)
         term.recall.touch(sid)
-        news = home.entries_after(have, seq)
-        # A caller so far behind that entries are gone sees from `seq` that it misses some, and
-        # catches up by a watch; its verdicts are final all the same.
-        news = () if news is None else news
-        return request.no, seq, verdicts, news, home.number, term.recall.lease_state(sid)
+        missed = replica.entries_after(have, seq)
+        # If the entries are trimmed, the caller sees the gap from `seq` and catches up with a
+        # watch. Its commit results are final anyway.
+        missed = () if missed is None else missed
+        return request.no, seq, results, missed, replica.number, term.recall.lease_state(sid)
 
     def commit_with_callback(
         self, args: tuple[Any, ...], then: Callable[[tuple[Any, ...] | DfsError], None]
     ) -> bool:
-        """`commit` without a task in the common case; whether it was begun.
+        """Start a commit without a task; return False if the caller must use `commit` instead.
 
-        If so, `then` is called once, perhaps before this returns: with the answer of `vol.commit`,
-        in the very step that proved it unless something else has to be waited for, or with what
-        `commit` would raise.  Raises `InvalidArgument`.
+        `then` is called once, possibly before this returns, with the reply or with the error that
+        `commit` would raise. Usually that happens in the step in which the entry is chosen. Raises
+        `InvalidArgument`.
         """
-        home = self.replica
-        term = home.current_term()
+        replica = self.replica
+        term = replica.current_term()
         core, recall = term.core, term.recall
         if check_commit(args) > MANY or not self._checkpoints.unthrottled(core):
             return False
         for _, _, effects in args[4]:
-            validate(effects, system=home.volume == SYSTEM_VOLUME)
+            validate(effects, system=replica.volume == SYSTEM_VOLUME)
         request, have = parse_commit(args)
         if not request.writing or self._backlog > MAX_BACKLOG:
             return False
@@ -268,22 +267,24 @@ class VolumeService:
 
         def decided(outcome: Answer) -> None:
             self._backlog -= size
-            if isinstance(outcome, Delegated):  # it has to wait for its turn
+            if isinstance(outcome, Delegated):  # it must wait for the recall of the lease
                 self._nursery.start_soon(finish, self.commit(args))
             elif isinstance(outcome, DfsError):
                 then(outcome)
             else:
-                seq, verdicts = outcome
-                # The holder of the delegation knows what it wrote: no need to send it back.
+                seq, results = outcome
+                # The lease holder does not need its own entry back.
                 own = request.epoch and have == seq - 1
-                news = () if own else home.tail.between(have, seq)
-                told = not term.ended and _proven(core, mark, sid, verdicts)
-                if told and news is not None and recall.may_answer(sid):
+                missed = () if own else replica.tail.between(have, seq)
+                proven = not term.ended and _proven(core, mark, sid, results)
+                if proven and missed is not None and recall.may_answer(sid):
                     recall.touch(sid)
-                    then((request.no, seq, verdicts, news, home.number, recall.lease_state(sid)))
-                else:  # something has to be waited for
-                    tell = self._commit_reply(term, request, have, mark, seq, verdicts)
-                    self._nursery.start_soon(finish, tell)
+                    then(
+                        (request.no, seq, results, missed, replica.number, recall.lease_state(sid))
+                    )
+                else:  # the reply has to wait
+                    reply = self._commit_reply(term, request, have, mark, seq, results)
+                    self._nursery.start_soon(finish, reply)
 
         async def finish(rest: Awaitable[tuple[Any, ...]]) -> None:
             try:
@@ -298,11 +299,11 @@ class VolumeService:
     async def watch(
         self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
     ) -> tuple[Any, ...]:
-        """Wait up to `wait` seconds for entries after `have`; the answer of `vol.watch`.
+        """Serve `vol.watch` and `vol.follow`: wait up to `wait` seconds for entries after `have`.
 
-        `held`: orphans that the session has open, None if it does not tell.
+        `held` lists the orphans that the session has open, or is None if it does not report them.
         """
-        home, term = self.replica, self.replica.current_term()
+        replica, term = self.replica, self.replica.current_term()
         core, recall = term.core, term.recall
         recall.touch(sid)
         if held is not None and sid in core.sessions:
@@ -311,7 +312,7 @@ class VolumeService:
         if sid in core.sessions:
             await term.wait_may_answer(sid, start + MAX_WATCH)
             if have >= core.seq and wait > 0 and not recall.has_notice(sid):
-                await home.wait_for_entry(sid, wait)
+                await replica.wait_for_entry(sid, wait)
         if core.batches_chosen <= mark:  # see `_proven`
             await term.confirm_leadership()
         if sid in core.sessions:
@@ -319,35 +320,35 @@ class VolumeService:
         if sid not in core.sessions:
             raise deletion.session_ended(sid, core.params, core.deletion)
         recall.touch(sid)
-        if self._holder_has[0] == sid:  # most of what it lacked when it asked is its own work
+        if self._holder_has[0] == sid:  # the holder has its own commits since this request
             have = max(have, self._holder_has[1])
-        found = home.entries_after(have, core.seq)
+        found = replica.entries_after(have, core.seq)
         if found is not None:
-            return core.seq, found, None, home.number, recall.lease_state(sid)
-        found = home.entries_after(core.covered, core.seq) or ()
-        return core.seq, found, (core.covered, core.root), home.number, recall.lease_state(sid)
+            return core.seq, found, None, replica.number, recall.lease_state(sid)
+        found = replica.entries_after(core.covered, core.seq) or ()
+        return core.seq, found, (core.covered, core.root), replica.number, recall.lease_state(sid)
 
     async def open_orphans(self, sid: SessionId, seq: int) -> tuple[Any, ...]:
-        """What is known of files that lost their names up to entry `seq`; `vol.held`."""
+        """Serve `vol.held`: report the use of the orphans that were removed up to entry `seq`."""
         term = self.replica.current_term()
-        standing = term.recall.timers
+        timers = term.recall.timers
         term.recall.touch(sid)
         await term.confirm_leadership()
         now = self._clock.monotonic()
         users = deletion.client_sessions(term.core.sessions.values())
-        found = term.open_orphans.usage(seq, users, lambda s: standing.idle_time(s, now))
+        found = term.open_orphans.usage(seq, users, lambda s: timers.idle_time(s, now))
         return *found, self.replica.number
 
     async def sync(self) -> tuple[Any, ...]:
-        """The last committed sequence number; the answer of `vol.sync`."""
-        term, give_up = self.replica.current_term(), self._clock.monotonic() + RECALL_WAIT
+        """Serve `vol.sync`: return the last committed sequence number."""
+        term, deadline = self.replica.current_term(), self._clock.monotonic() + RECALL_WAIT
         await term.confirm_leadership()
-        await term.wait_may_answer(0, give_up)
+        await term.wait_may_answer(0, deadline)
         return term.core.seq, self.replica.number
 
     async def grant_lease(self, sid: SessionId) -> tuple[Any, ...]:
-        """Give a session the delegation if all others are silent; the answer of `vol.delegate`."""
-        home, term = self.replica, self.replica.current_term()
+        """Serve `vol.delegate`: grant the write lease if all other sessions have timed out."""
+        replica, term = self.replica, self.replica.current_term()
         core, recall = term.core, term.recall
         recall.touch(sid)
         session = core.sessions.get(sid)
@@ -360,22 +361,22 @@ class VolumeService:
         else:
             wait = recall.grant_delay(sid)
             if wait > 0:
-                return 0, 0, wait, home.number
+                return 0, 0, wait, replica.number
             await term.execute(GrantLease(sid), sid)
         await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT)
         if sid not in core.sessions:
             raise deletion.session_ended(sid, core.params, core.deletion)
         if core.holder != sid:
             raise Busy(
-                f"the write lease of volume {home.volume.hex()} is changing hands: try again"
+                f"the write lease of volume {replica.volume.hex()} is changing hands: try again"
             )
         recall.touch(sid)
-        return core.epoch, core.seq, 0.0, home.number
+        return core.epoch, core.seq, 0.0, replica.number
 
     async def return_lease(self, sid: SessionId, epoch: int) -> tuple[Any, ...]:
-        """End a delegation, if it has not ended; the answer of `vol.return`.
+        """Serve `vol.return`: end the write lease of that epoch, if it is still current.
 
-        Who was too late has to know: it would commit what it has written over what others have.
+        A holder that is too late gets `Fenced`. It would otherwise overwrite newer changes.
         """
         term = self.replica.current_term()
         core = term.core
@@ -385,14 +386,14 @@ class VolumeService:
         return core.seq, self.replica.number
 
     async def permit(self, epoch: int) -> tuple[Any, ...]:
-        """Let a witness take the intents of an epoch; the answer of `vol.permit`."""
+        """Serve `vol.permit`: allow a witness to store the intents of a lease epoch."""
         term = self.replica.current_term()
         await term.confirm_leadership()
         core = term.core
         return core.intents.permit(core, epoch), self.replica.journal.members, core.gc_cycle
 
     async def replay(self, epoch: int, upto: int) -> tuple[Any, ...]:
-        """Have the journal hold what matters of the intents up to one; `vol.replay`."""
+        """Serve `vol.replay`: ensure that the journal no longer needs the intents up to `upto`."""
         term = self.replica.current_term()
         core = term.core
         holder = core.sessions.get(core.holder)
@@ -402,7 +403,7 @@ class VolumeService:
         return ()
 
     async def mark(self, number: int) -> tuple[Any, ...]:
-        """Keep a state, and begin a round of the collector here; the answer of `vol.mark`."""
+        """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle."""
         term = self.replica.current_term()
         core, until = term.core, self._clock.monotonic() + MAX_WATCH
         number = await term.execute(Mark(number))
@@ -413,25 +414,26 @@ class VolumeService:
             if term.ended:
                 raise OwnershipLost(f"volume {self.replica.volume.hex()} has another leader")
         writers = [s for s in deletion.client_sessions(core.sessions.values()) if s.writes]
-        if number:  # sessions that tell no round hold the collector up, but not once they are dead
+        if number:  # sessions that report no GC cycle block the GC, so dead ones are closed
             older = tuple(s for s in writers if not s.reports_gc_cycle)
             living = {s.sid for s, _ in self._responsive(term, older)}
             dead = tuple(s for s in older if s.sid not in living)
             await self._close_for(term, dead, "the collector")
             writers = [s for s in writers if s not in dead]
-        told = tuple((s.name, s.reports_gc_cycle) for s in writers)
-        # Stamps never go back, so a clock that was ahead once would date all later snapshots.
+        described = tuple((s.name, s.reports_gc_cycle) for s in writers)
+        # Entry timestamps never decrease, so a clock that was once ahead would misdate all later
+        # snapshots.
         state = core.covered, core.root, min(core.stamp, self._clock.time_ns())
-        return number, marked, *state, told, self.replica.number
+        return number, marked, *state, described, self.replica.number
 
     async def recent_writers(self) -> tuple[Any, ...]:
-        """Who wrote lately; the answer of `vol.wrote`."""
+        """Serve `vol.wrote`: name the sessions that wrote in the last two GC cycles."""
         core = self.replica.current_term().core
         both = (tuple(wrote.values()) for wrote in (core.previous_writers, core.writers))
         return *both, self.replica.number
 
     async def flush(self, call: int) -> tuple[Any, ...]:
-        """Ask all sessions to commit what they hold back, or wait for them; `vol.flush`."""
+        """Serve `vol.flush`: ask all sessions to commit their buffered writes, or wait for them."""
         term, until = self.replica.current_term(), self._clock.monotonic() + MAX_WATCH
         call = call or await term.execute(Flush())
         while True:
@@ -448,7 +450,7 @@ class VolumeService:
                 await self._reported.wait()
 
     async def flushed(self, sid: SessionId, call: int) -> tuple[Any, ...]:
-        """A session has committed what it held back; the answer of `vol.flushed`."""
+        """Serve `vol.flushed`: record that a session has completed a flush."""
         self.replica.current_term().recall.touch(sid)
         self._flushed[sid] = max(call, self._flushed.get(sid, 0))
         reported, self._reported = self._reported, trio.Event()
@@ -456,16 +458,18 @@ class VolumeService:
         return ()
 
     async def close(self, sids: tuple[SessionId, ...]) -> tuple[Any, ...]:
-        """End sessions; fine if they are over."""
+        """Serve `vol.close`, which is idempotent."""
         term = self.replica.current_term()
-        self._given_up.extend(term.core.sessions[s].nonce for s in sids if s in term.core.sessions)
+        self._closed_nonces.extend(
+            term.core.sessions[s].nonce for s in sids if s in term.core.sessions
+        )
         await term.execute(Close(sids))
         return ()
 
     async def withdraw(self, nonce: bytes) -> tuple[Any, ...]:
-        """End the session of an open whose client has given up; the answer of `vol.withdraw`."""
+        """Serve `vol.withdraw`: close the session, if any, of an open that its client abandoned."""
         term = self.replica.current_term()
-        self._given_up.append(nonce)
+        self._closed_nonces.append(nonce)
         await term.execute(Close(()))  # waits for an open that is on its way into the journal
         await self._close_by_nonce(term, nonce)
         return ()
@@ -474,15 +478,15 @@ class VolumeService:
         if (sid := term.core.nonces.get(nonce)) is not None:
             await term.execute(Close((sid,)))
 
-    # ------------------------------------------------------------------------- silent sessions
+    # ---------------------------------------------------------------------------- expired sessions
 
     def tick(self, now: float) -> None:
-        """Start what is due: closing silent sessions, a checkpoint."""
+        """Start the closing of expired sessions and a checkpoint, if they are due."""
         term = self.replica.term
         if term is None or not self.replica.journal.is_leader:
             return
-        if now >= self._look_at:
-            self._look_at = now + EXPIRY_LOOK
+        if now >= self._expiry_check_at:
+            self._expiry_check_at = now + EXPIRY_LOOK
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)
@@ -500,18 +504,18 @@ class VolumeService:
 
 
 def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:
-    """Sessions that are silent for long, and all that a deletion left open."""
+    """The sessions that have expired, or all that a deletion left open."""
     core = term.core
     if core.deletion is not None:
         return tuple(session.sid for session in deletion.client_sessions(core.sessions.values()))
     return term.recall.timers.expired(core.sessions, SESSION_TTL, now)
 
 
-def _proven(core: LeaderCore, mark: int, sid: SessionId, verdicts: CommitResults) -> bool:
-    """Whether verdicts may be told a session as they are; `mark`: batches launched at the request.
+def _proven(core: LeaderCore, mark: int, sid: SessionId, results: CommitResults) -> bool:
+    """Whether commit results may be returned without confirming leadership.
 
-    An entry that was proposed since proves, like a Confirm, that the ballot was ours.  Other
-    outcomes come from memory: final, but a client takes a `True` for a word about now, and the
-    holder of the delegation any answer.
+    `mark` is `batches_proposed` at the request's arrival. A later batch that was chosen proves
+    leadership. Other results come from memory. They are final, but a client takes a `True` as a
+    statement about the current state, and the lease holder takes every reply as one.
     """
-    return core.batches_chosen > mark or (core.holder != sid and True not in verdicts)
+    return core.batches_chosen > mark or (core.holder != sid and True not in results)

@@ -1,24 +1,17 @@
-"""Succession: a session takes the place of one whose process has died.
+"""Session recovery: a new session, the *successor*, replaces that of a dead process.
 
-Who starts a mount again after a crash would have to wait until the old session was silent for as
-long as it might rely on an answer.  He knows that nobody uses it any more, and names it by its
-nonce.  Then the home does this, in the order in which it is asked for:
+A mount that restarts after a crash would otherwise have to wait for its old session to time out. It
+knows that the session is unused, and names it by its nonce. The leader then proceeds in order:
 
-1. The new session opens beside the old one, which keeps it out neither as a writer nor by having
-   the delegation.
-2. One entry ends the old one and gives what it had to its heir: a DELEGATION with both of them if
-   it had the delegation, so that nobody gets in between, else a CLOSE that names the heir.
-3. Only now the heir is told anything.
+1. The successor opens. The old session does not block it, even if it is exclusive or has the lease.
+2. One entry closes the old session and names the successor. It is a DELEGATION if the old session
+   held the write lease, so that no other session can intervene, and otherwise a CLOSE.
+3. Only then does the successor get a reply.
 
-Until that entry the old session is what it was: a late request of the dead process is its own, and
-counts in what the heir is told of its last request.  Afterwards it is refused like those of every
-session that is over.  If the ballot is lost in between, the next owner finds both sessions, and
-goes on when it is asked again.  The heir has an id of its own, so no inode number is given out
-twice.
-
-To homes that do not know of this, both entries are what they always were.
-
-Nothing here waits, reads a clock or does I/O.
+Until step 2, a late request of the dead process still commits, and the reply to the successor
+includes its outcome. Afterwards it is fenced. After a failover between the steps, the new leader
+finds both sessions and continues when the request is resent. The successor has its own ID, so no
+inode number is used twice. Older releases read both entries as ordinary ones.
 """
 
 from collections.abc import Mapping
@@ -33,7 +26,7 @@ Sessions = Mapping[SessionId, SessionRecord]
 
 
 def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
-    """Whether a session that opens names `sid` as one that it will succeed."""
+    """Whether the opening session names `sid` as a predecessor."""
     session = sessions.get(sid)
     return session is not None and session.nonce in request.before
 
@@ -41,19 +34,19 @@ def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
 def hand_over(
     request: Succeed, old: SessionId, sessions: Sessions, epoch: int, holder: SessionId
 ) -> tuple[Outcome, int, tuple[Any, ...]] | None:
-    """What became of the last request of `old`; kind and body of the entry that ends it.
+    """Return the last outcome of `old`, and the kind and body of the entry that closes it.
 
-    None if one of the two is not open, or if they are the same.
+    Returns None if either session is not open, or if they are the same.
     """
     if old not in sessions or request.sid not in sessions or old == request.sid:
         return None
-    outcome, heir = sessions[old].outcome, sessions[request.sid]
-    if old == holder and heir.writes:
-        return outcome, entries.DELEGATION, (epoch + 1, heir.sid, old)
-    return outcome, entries.CLOSE, ((old,), entries.SUCCEEDED, heir.sid)
+    outcome, successor = sessions[old].outcome, sessions[request.sid]
+    if old == holder and successor.writes:
+        return outcome, entries.DELEGATION, (epoch + 1, successor.sid, old)
+    return outcome, entries.CLOSE, ((old,), entries.SUCCEEDED, successor.sid)
 
 
 def predecessor_outcome(request: Succeed, sessions: Sessions) -> Outcome:
-    """What an heir is told of a session that is over: again, or that nobody knows."""
-    heir = sessions.get(request.sid)
-    return heir.predecessors.get(request.nonce, ()) if heir is not None else ()
+    """The recorded outcome of a predecessor that is already closed, or () if it is unknown."""
+    successor = sessions.get(request.sid)
+    return successor.predecessors.get(request.nonce, ()) if successor is not None else ()

@@ -1,6 +1,6 @@
-"""Session ids: unique in the cluster, minted without agreement.
+"""Session IDs, which are unique in the cluster without coordination.
 
-An id is the node's number and a counter that the node keeps in its store.
+An ID consists of the node's number and a counter in the node's store.
 """
 
 import trio
@@ -15,14 +15,12 @@ COUNTER_BLOCK = 1024
 
 
 class SessionIds:
-    """Mints session ids that this node never minted before, whatever crashes.
+    """Mints session IDs that this node has never used, even across crashes.
 
-    Counters are reserved durably, a block at a time; what is left of a block at a crash is never
-    used.
+    Counters are reserved durably, a block at a time. A crash discards the rest of the block.
     """
 
     def __init__(self, store: Store, number: NodeNumber) -> None:
-        """Mint for node `number` with counters kept in `store`."""
         self._store = store
         self._number = number
         self._next = 0

@@ -1,11 +1,11 @@
-"""Sessions of a volume and the rest of a home's control state, as values.
+"""The *control state* of a volume: its sessions, parameters and write lease.
 
-A session is one mounted or library client.  What the home knows of it is *control state*: it is
-changed by journal entries only, repeated in every checkpoint entry, and therefore equal at every
-home that takes over.
+Only journal entries change the control state, and every checkpoint entry repeats it. Every leader
+therefore rebuilds the same state.
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base.ids import SessionId
@@ -13,77 +13,57 @@ from dfs.errors import Corrupt
 from dfs.volume.entries import REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
 
 READ_WRITE, READ_ONLY = "rw", "ro"
-EXCLUSIVE = "rwx"  # the only one that writes, see `dfs.metadata.leader.exclusion`
-DELETED = (
-    "del"  # whose session stands for the end of the volume, see `dfs.metadata.leader.deletion`
-)
+EXCLUSIVE = "rwx"  # the only writer; see `exclusion.py`
+DELETED = "del"  # the marker of a deleted volume; see `deletion.py`
 CONTROL_VERSION = 1
 REMEMBERED = 8  # predecessors of a session whose last outcome is kept
 
-Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, verdicts; (): nobody knows
+Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, results; () if unknown
 
 
+@dataclass(slots=True, eq=False)
 class SessionRecord:
-    """One open session: who it is and the outcome of its last request that reached the journal.
+    """An open session, with the outcome of its last request that reached the journal.
 
-    One outcome is enough, since a client sends its next request only after it knows how the one
-    before ended.
+    One outcome is enough, because a client sends a request only after the previous one is answered.
     """
 
-    __slots__ = ("mode", "name", "no", "nonce", "predecessors", "results", "seq", "sid")
-
-    def __init__(
-        self,
-        sid: SessionId,
-        mode: str,
-        nonce: bytes,
-        name: str,
-        no: int = 0,
-        seq: int = 0,
-        verdicts: tuple[bool, ...] = (),
-    ) -> None:
-        """`no`, `seq`, `verdicts`: last request, the entry that holds it, what it came to."""
-        self.sid = sid
-        self.mode = mode
-        self.nonce = nonce
-        self.name = name
-        self.no = no
-        self.seq = seq
-        self.results = verdicts
-        self.predecessors: dict[
-            bytes, Outcome
-        ] = {}  # nonces of those that it succeeded, oldest first
+    sid: SessionId
+    mode: str
+    nonce: bytes
+    name: str
+    no: int = 0  # number of the last request
+    seq: int = 0  # the entry that contains it
+    results: tuple[bool, ...] = ()  # its commit results
+    predecessors: dict[bytes, Outcome] = field(default_factory=dict)  # by nonce, oldest first
 
     @property
     def writes(self) -> bool:
-        """Whether it may change the volume."""
+        """Whether the session may change the volume."""
         return self.mode != READ_ONLY
 
     @property
     def reports_gc_cycle(self) -> bool:
-        """Whether its commits tell a round, which programs before `dfs.metadata.gc` do not."""
+        """Whether its commits name a GC cycle. Releases without garbage collection name none."""
         return self.nonce.startswith(REPORTS_GC_CYCLE)
 
     @property
     def reports_orphans(self) -> bool:
-        """Whether it tells which orphans it has open, see `dfs.metadata.leader.open_orphans`."""
+        """Whether the session reports its open orphans; see `open_orphans.py`."""
         return self.nonce.startswith(REPORTS_ORPHANS)
 
     @property
     def reports_locks(self) -> bool:
-        """Whether it may have locks, and tells them when it is asked to.
-
-        Those of an exclusive one are nobody else's business.
-        """
+        """Whether the session may hold locks that concern others, and reports them on request."""
         return self.mode != EXCLUSIVE and self.nonce.startswith(REPORTS_LOCKS)
 
     @property
     def outcome(self) -> Outcome:
-        """What became of its last request that reached the journal."""
+        """The outcome of the last request that reached the journal."""
         return self.no, self.seq, self.results
 
     def succeed(self, old: "SessionRecord") -> None:
-        """Take the place of one that ends; see `dfs.metadata.leader.session_recovery`."""
+        """Inherit the outcomes of a predecessor; see `session_recovery.py`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-REMEMBERED:])
 
@@ -93,7 +73,7 @@ class SessionRecord:
 
 
 class ControlState:
-    """Decoded control state of a checkpoint entry."""
+    """The decoded control state of a checkpoint entry."""
 
     __slots__ = ("epoch", "holder", "params", "sessions", "tree_bytes")
 
@@ -105,7 +85,7 @@ class ControlState:
         holder: SessionId,
         tree_bytes: int,
     ) -> None:
-        """`epoch`, `holder`: of the delegation, 0 for nobody; `tree_bytes`: a rough size."""
+        """`epoch` and `holder` (0: none) describe the write lease; `tree_bytes` is an estimate."""
         self.params = params
         self.sessions = list(sessions)
         self.epoch = epoch

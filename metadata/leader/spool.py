@@ -1,7 +1,7 @@
-"""Journal entries for another process, in memory of the kernel: neither holds a copy of them all.
+"""Passes journal entries to a worker process through a memfd.
 
-Sent as arguments they would be there four times: packed here, in the packer's own buffer, packed
-there and unpacked.  Whoever reads them may do so again and again, and has one at a time.
+As call arguments, the entries would be in memory four times: packed, in the packer's buffer, and
+packed and unpacked in the worker. The worker can instead read them repeatedly, one at a time.
 """
 
 import contextlib
@@ -15,13 +15,13 @@ import trio
 from dfs.errors import Corrupt
 from dfs.system import linux
 
-STEP = 256 << 10  # bytes written without giving others a turn
+STEP = 256 << 10  # bytes that are written without yielding to other tasks
 _LENGTH = struct.Struct("<I")
 
 
 @contextlib.asynccontextmanager
 async def spool(entries: Iterable[bytes]) -> AsyncIterator[str]:
-    """Write entries down; the path by which processes of this user read them within the block."""
+    """Write the entries, and yield a path at which this user's processes can read them."""
     fd = linux.memfd_create("dfs-entries")
     try:
         with os.fdopen(fd, "wb", closefd=False) as file:
@@ -38,10 +38,9 @@ async def spool(entries: Iterable[bytes]) -> AsyncIterator[str]:
 
 
 class Spooled:
-    """The entries behind such a path: each iteration reads them from the first on."""
+    """The entries of a `spool`. Each iteration starts at the first one."""
 
     def __init__(self, path: str) -> None:
-        """Open nothing yet."""
         self._path = Path(path)
 
     def __iter__(self) -> Iterator[bytes]:

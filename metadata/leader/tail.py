@@ -1,7 +1,6 @@
-"""The newest journal entries of a volume in memory: what answers carry and what a checkpoint folds.
+"""The newest journal entries of a volume, cached for replies to clients.
 
-Entries are kept as the bytes objects the journal handed out: an entry is encoded once, by its
-proposer, and those bytes go to every client that watches.
+The cache keeps the journal's own bytes objects, so an entry is encoded once for all clients.
 """
 
 from collections import deque
@@ -15,9 +14,9 @@ ANSWER_BYTES = 8 << 20  # of entries in one answer
 
 
 def kind_of(entry: bytes) -> int:
-    """Kind of an encoded entry without decoding it; -1 for what is none of ours.
+    """The kind of an encoded entry, without decoding it; -1 for an unknown format.
 
-    An entry is a msgpack array of less than 16 fields that starts with two numbers under 128.
+    An entry is a msgpack array of fewer than 16 fields that starts with two numbers under 128.
     """
     if len(entry) < 3 or entry[0] & 0xF0 != 0x90 or entry[1] != entries.VERSION:
         return -1
@@ -25,55 +24,54 @@ def kind_of(entry: bytes) -> int:
 
 
 class JournalTail:
-    """Consecutive entries, the newest last, and what lies after the last checkpoint."""
+    """The newest consecutive entries, and the size of those that no checkpoint covers."""
 
-    __slots__ = ("_bytes", "_entries", "_loose", "uncovered_bytes")
+    __slots__ = ("_bytes", "_entries", "_uncovered", "uncovered_bytes")
 
     def __init__(self) -> None:
-        """Empty."""
         self._entries: deque[Numbered] = deque()
         self._bytes = 0
-        self._loose: deque[tuple[int, int]] = deque()  # (seq, size) a checkpoint would cover
+        self._uncovered: deque[tuple[int, int]] = deque()  # (seq, size)
         self.uncovered_bytes = 0
 
     def append(self, seq: int, entry: bytes) -> None:
-        """The next entry; after a gap the entries before it are forgotten."""
-        held = self._entries
+        """Add the next entry. A gap discards the entries before it."""
+        cached = self._entries
         size = len(entry)
-        if held and held[-1][0] != seq - 1:
-            held.clear()
+        if cached and cached[-1][0] != seq - 1:
+            cached.clear()
             self._bytes = 0
-        held.append((seq, entry))
+        cached.append((seq, entry))
         self._bytes += size
-        while self._bytes > TAIL_BYTES and len(held) > 1:
-            self._bytes -= len(held.popleft()[1])
+        while self._bytes > TAIL_BYTES and len(cached) > 1:
+            self._bytes -= len(cached.popleft()[1])
         if kind_of(entry) != entries.CHECKPOINT:
-            self._loose.append((seq, size))
+            self._uncovered.append((seq, size))
             self.uncovered_bytes += size
 
     def cover(self, seq: int) -> None:
-        """A checkpoint holds everything up to `seq`."""
-        loose = self._loose
-        while loose and loose[0][0] <= seq:
-            self.uncovered_bytes -= loose.popleft()[1]
+        """Record that a checkpoint covers all entries up to `seq`."""
+        uncovered = self._uncovered
+        while uncovered and uncovered[0][0] <= seq:
+            self.uncovered_bytes -= uncovered.popleft()[1]
 
     @property
     def uncovered(self) -> int:
-        """Number of entries that a checkpoint would cover; checkpoints are not among them."""
-        return len(self._loose)
+        """The number of entries that no checkpoint covers, not counting checkpoint entries."""
+        return len(self._uncovered)
 
     def between(self, after: int, upto: int) -> tuple[Numbered, ...] | None:
         """Entries in (after, upto], the oldest `ANSWER_BYTES` of them; None if not all are held."""
         if upto <= after:
             return ()
-        held = self._entries
-        if not held or after + 1 < held[0][0] or upto > held[-1][0]:
+        cached = self._entries
+        if not cached or after + 1 < cached[0][0] or upto > cached[-1][0]:
             return None
-        first = after + 1 - held[0][0]
+        first = after + 1 - cached[0][0]
         count = upto - after
-        if count == 1 and upto == held[-1][0]:
-            return (held[-1],)
-        found = tuple(islice(held, first, first + count))
+        if count == 1 and upto == cached[-1][0]:
+            return (cached[-1],)
+        found = tuple(islice(cached, first, first + count))
         size = 0
         for i, (_, entry) in enumerate(found):
             size += len(entry)
@@ -82,5 +80,4 @@ class JournalTail:
         return found
 
     def __len__(self) -> int:
-        """Number of entries in memory."""
         return len(self._entries)

@@ -1,20 +1,18 @@
-"""One home's term as owner of a volume: from a take-over to the loss of the ballot.
+"""One term of leadership: the I/O around `LeaderCore`, from a take-over until the ballot is lost.
 
-The I/O around `dfs.metadata.leader.core.LeaderCore`: requests in, batches out, each request told its
-outcome.  Concurrency contract (one trio loop; what happens between two awaits is atomic):
+A commit enters at `execute` or `submit`. `_propose_next` forms a batch and gives it to the journal.
+When a majority has synced the entry, the journal calls `VolumeReplica._on_chosen`, and
+`apply_entry` answers the requests. Everything runs on one trio loop, under these rules:
 
-- Batches are formed and proposed one at a time, in `_go`: by the request that finds none in flight,
-  then by the end of each proposal.  Requests that arrive meanwhile queue in the core; the next
-  batch takes all of them (group commit).  No task is woken for it: each would be a pass of the
-  scheduler in which the request only waits.
-- A request has one outcome, which its token (`dfs.metadata.leader.waiter`) is told once: an answer, the
-  error that leaves it unknown, or `OwnershipLost` when the ballot went to another home.
-- Whatever is told a session is told in one piece with the look at who has the delegation
-  (`LeaseRecall.wait_may_answer`); a request that may not be answered waits for its return, then fails `Busy`.
-- One replay of intents runs at a time, begun by `_go` when the core holds a request back for it.
-  Commits go on meanwhile, the holder's too.
-- A term ends once and for all (`end`), at any await.  `confirm` and `admitted` raise then; whoever
-  awaited anything else looks at `over`.
+- One batch is in flight at a time. The next one takes all requests that were queued meanwhile
+  (group commit). It is proposed from the journal's callback, to save a pass of the scheduler.
+- A request's token (`waiter.py`) receives exactly one outcome: an answer, an error that leaves the
+  result unknown, or `OwnershipLost`.
+- A reply is built atomically with the check of the write lease (`wait_may_answer`). A request that
+  may not be answered waits for the recall, and fails with `Busy` if that takes too long.
+- One replay of intents runs at a time. Commits, including the holder's, continue meanwhile.
+- The term can `end` at any await, and never resumes. `confirm_leadership` and `wait_may_answer`
+  then raise. After any other await, the caller must check `ended`.
 """
 
 from collections.abc import Callable
@@ -42,11 +40,11 @@ CONFIRM_TIMEOUT = 2.0
 
 
 class OwnershipLost(NotHome):
-    """The ballot went to another home before the outcome was known; ask again there."""
+    """Leadership was lost before the outcome was known. Resend the request to the new leader."""
 
 
 class LeaderTerm:
-    """A volume while this node owns its ballot; see the module's docstring."""
+    """A volume during the period in which this node leads it."""
 
     def __init__(
         self,
@@ -60,10 +58,10 @@ class LeaderTerm:
         seal: Seal,
         quorum: Latency | None = None,
     ) -> None:
-        """`core` has seen all that is chosen.
+        """`core` must have applied all chosen entries.
 
-        `alert` answers a session's watches now; `ended` is called when the term is over and all
-        requests were told so.  `quorum`: how long this node waits for majorities, of any volume.
+        `alert` makes a session's watches return. `ended` is called after the term has ended and all
+        requests have failed. `quorum` is this node's latency to majorities, over all volumes.
         """
         self.core = core
         self.recall = LeaseRecall(core, clock, nursery, self.execute, alert)
@@ -82,13 +80,13 @@ class LeaderTerm:
         self._nursery = nursery
         self._on_end = ended
 
-    def _succeeded(self, old: SessionId, heir: SessionId) -> None:
-        """What is remembered of a session is its heir's; of open files that tells by itself."""
+    def _succeeded(self, old: SessionId, successor: SessionId) -> None:
+        """Move a session's in-memory state to its successor, which reports its own orphans."""
         self.recall.succeeded(old)
-        self.locks.succeed(old, heir, tells=self.core.sessions[heir].reports_locks)
+        self.locks.succeed(old, successor, tells=self.core.sessions[successor].reports_locks)
 
     def end(self, reason: str) -> None:
-        """The ballot is lost: what waits has no known outcome and has to be asked elsewhere."""
+        """End the term. Pending requests fail with `OwnershipLost`; their outcome is unknown."""
         if self.ended:
             return
         self.ended = True
@@ -101,8 +99,8 @@ class LeaderTerm:
     # ------------------------------------------------------------------------------- requests
 
     async def execute(self, request: Request, sid: SessionId = 0) -> Answer:
-        """Get a request of `sid` its outcome, if need be after another session's delegation."""
-        give_up = 0.0
+        """Submit a request of `sid` and return its answer, recalling the lease if necessary."""
+        deadline = 0.0
         while True:
             waiter = request.token = AnswerWaiter()
             if type(request) is Commit and not request.writing:
@@ -113,16 +111,16 @@ class LeaderTerm:
             try:
                 return await waiter.wait()
             except Delegated:
-                give_up = give_up or self._clock.monotonic() + RECALL_WAIT
-            await self.wait_may_answer(sid, give_up)
+                deadline = deadline or self._clock.monotonic() + RECALL_WAIT
+            await self.wait_may_answer(sid, deadline)
 
     def submit(self, request: Request) -> None:
-        """Queue a request, which has a token, and let it go at once if nothing is in flight."""
+        """Queue a request whose token is set, and propose it at once if no batch is in flight."""
         self.core.submit(request)
         self._propose_next()
 
     async def confirm_leadership(self) -> None:
-        """A majority confirms, from now on, that the ballot is ours; raises if it does not."""
+        """Check with a majority that this node still leads; raise otherwise."""
         began = self._clock.monotonic()
         try:
             await self._journal.confirm(self._quorum.stretch(CONFIRM_TIMEOUT))
@@ -131,24 +129,24 @@ class LeaderTerm:
         finally:
             # A timeout counts too.  Waiting longer here delays no failover: callers decide on that.
             self._quorum.note(self._clock.monotonic() - began)
-        self._check()
+        self._raise_if_ended()
 
-    async def wait_may_answer(self, sid: SessionId, give_up: float) -> None:
-        """Wait until `sid` may be told about now; see `LeaseRecall.wait_may_answer`."""
-        await self.recall.wait_may_answer(sid, give_up)
-        self._check()
+    async def wait_may_answer(self, sid: SessionId, deadline: float) -> None:
+        """Wait until `sid` may see the current state; see `LeaseRecall.wait_may_answer`."""
+        await self.recall.wait_may_answer(sid, deadline)
+        self._raise_if_ended()
 
-    def _check(self) -> None:
+    def _raise_if_ended(self) -> None:
         if self.ended:
             raise OwnershipLost(f"volume {self._volume.hex()} has another leader")
 
     # ------------------------------------------------------------------------------- the batches
 
     def apply_entry(self, seq: int, entry: bytes) -> SessionId:
-        """Take the next chosen entry and answer the requests that it proves.
+        """Apply the next chosen entry, and answer the requests that it proves.
 
-        Returns the holder of the delegation if all of them are commits of its own, else 0.  Raises
-        `Corrupt` for an entry that is not ours to understand: the term cannot go on then.
+        Returns the lease holder if all those requests are its commits, otherwise 0. Raises
+        `Corrupt` for an entry that this version cannot read; the term must then end.
         """
         core = self.core
         epoch, own = core.epoch, 0
@@ -166,7 +164,7 @@ class LeaderTerm:
         """Form the next batch and propose it, unless one is in flight or nothing waits."""
         core = self.core
         while not self.ended and not core.in_flight:
-            self.recall.wake()  # what was queued or in flight may have come to nothing
+            self.recall.wake()  # a pending grant or close may have been dropped
             if core.idle:
                 return
             formed = core.form_batch(self._clock.time_ns())
@@ -181,10 +179,10 @@ class LeaderTerm:
                 self._journal.propose_with_callback(
                     formed.payload, self._quorum.stretch(PROPOSE_TIMEOUT), ended
                 )
-                return  # its end goes on from here, perhaps it has already
+                return  # `_on_proposal_done` continues, and may already have run
 
     def _on_proposal_done(self, number: int, outcome: int | DfsError) -> None:
-        """The proposal of batch `number` has ended; what it proved was answered by `absorb`."""
+        """Handle the end of batch `number`. If it was chosen, `apply_entry` has answered it."""
         core = self.core
         if self.ended:
             return
@@ -193,7 +191,7 @@ class LeaderTerm:
         elif isinstance(outcome, DiskFull):
             for request in core.retract():
                 request.token.set(outcome)
-        elif isinstance(outcome, InvalidArgument):  # a config out of turn; it was not proposed
+        elif isinstance(outcome, InvalidArgument):  # an out-of-order CONFIG, not proposed
             for request in core.retract():
                 request.token.set(Busy(str(outcome)))
         elif isinstance(outcome, DfsError):
@@ -204,9 +202,9 @@ class LeaderTerm:
         self._propose_next()
 
     async def _wait_until_decided(self, error: DfsError) -> None:
-        """A proposal takes too long: tell who waits, and wait for the journal to decide it.
+        """Fail the waiting requests until the journal decides a proposal that has timed out.
 
-        No batch may be formed before that: it could be judged without the undecided one.
+        No batch may be formed before that, because its validation would miss the undecided entry.
         """
         core = self.core
         while not self.ended and core.in_flight:
@@ -219,7 +217,7 @@ class LeaderTerm:
         self._propose_next()
 
     async def _confirm_and_answer(self, requests: list[Request]) -> None:
-        """Answer what is only known once the ballot is confirmed."""
+        """Confirm leadership, then answer the requests that depend on it."""
         try:
             await self.confirm_leadership()
         except DfsError as e:
@@ -239,7 +237,7 @@ class LeaderTerm:
     # ------------------------------------------------------------------------------- the intents
 
     async def _replay(self, generation: int) -> None:
-        """Get into the journal what witnesses hold, then go on with what waits for that."""
+        """Commit the witnesses' intents, then resume the requests that waited for them."""
         core = self.core
         try:
             await self._commit_intents(generation)
@@ -254,11 +252,9 @@ class LeaderTerm:
         core = self.core
         sid, epoch = core.holder, core.epoch
         found = await self._seal(self._volume, self._journal.members, generation)
-        await (
-            self.confirm_leadership()
-        )  # what witnesses have forgotten is in the journal as it is known here
+        await self.confirm_leadership()  # this core then has all that witnesses have discarded
         if not sid or core.epoch != epoch:
-            return  # it was returned, which the holder does when the journal has everything
+            return  # the holder returns the lease only when the journal has everything
         wanted = missing_intents(
             found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME
         )
@@ -268,7 +264,7 @@ class LeaderTerm:
                 Commit(sid, no, core.seq, (((), (), effects),), 0, epoch),
             )
             request.token = waiter
-            self._check()
+            self._raise_if_ended()
             self.submit(request)
             try:
                 await waiter.wait()

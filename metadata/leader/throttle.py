@@ -1,56 +1,51 @@
-"""The pace of commits while checkpoints lag behind, and of checkpoints that fail; sans-IO.
+"""Computes the delay of commits while checkpoints fall behind, and of retries of checkpoints.
 
-What is in no checkpoint yet is kept in memory, at the home and in every session, so commits must
-not outrun folds for ever.  A limit alone would let them run at full speed and then stand still
-until a fold ends, over and over.  Here each waits a little longer the more there is, from
-`THROTTLE_AT` folds' worth on, such that at half the way to `STALL_AT` they come as fast as they are folded;
-only beyond `STALL_AT` they stand.  (LSM engines slow their writers in the same way while compaction
-lags: the "delayed write rate" of RocksDB.)
+The leader and every session keep uncovered entries in memory, so commits must not outrun
+checkpoints indefinitely. A hard limit alone would make commits alternate between full speed and a
+stall. The delay therefore grows linearly from `THROTTLE_AT`. Halfway to `STALL_AT`, commits run at
+the rate of recent checkpoints. RocksDB's "delayed write rate" works in the same way.
 """
 
-THROTTLE_AT = (
-    2.0  # folds' worth of journal since the last checkpoint from which on commits are slowed
-)
-STALL_AT = 3.0  # from which on they wait for a fold
-RETRY = (1.0, 30.0)  # seconds after a fold that failed: first and longest
+THROTTLE_AT = 2.0  # backlog, in checkpoints' worth of journal, at which commits slow down
+STALL_AT = 3.0  # backlog at which commits wait for a checkpoint
+RETRY = (1.0, 30.0)  # first and longest pause after a failed checkpoint, in seconds
 
 
 class CommitThrottle:
-    """Of one volume; knows how fast the last folds were."""
+    """The recent checkpoint rate of one volume, and the commit delay that follows from it."""
 
     __slots__ = ("_failures", "rate", "retry_at")
 
     def __init__(self) -> None:
-        """Nothing was folded yet: nothing is slowed before `STALL_AT`."""
-        self.rate = 0.0  # bytes of journal folded in a second, lately
-        self.retry_at = 0.0  # no fold before; monotonic seconds
+        self.rate = 0.0  # journal bytes per second; 0, and no delay, before the first checkpoint
+        self.retry_at = 0.0  # monotonic time before which no checkpoint starts
         self._failures = 0
 
     def checkpoint_done(self, size: int, seconds: float) -> None:
-        """A fold of `size` bytes of journal took `seconds`."""
+        """Record that a checkpoint of `size` journal bytes took `seconds`."""
         self._failures = 0
         if size > 0 and seconds > 0:
             now = size / seconds
             self.rate = (self.rate + now) / 2 if self.rate else now
 
     def checkpoint_failed(self, now: float) -> float:
-        """A fold failed; returns the seconds until the next may begin."""
+        """Record a failure, and return the seconds until the next attempt."""
         pause = min(RETRY[1], RETRY[0] * 2.0 ** min(self._failures, 10))
         self._failures += 1
         self.retry_at = now + pause
         return pause
 
-    def unthrottled(self, loose: int, fold: int) -> bool:
-        """Whether nothing has to wait; `loose`: bytes in no checkpoint, `fold`: bytes of one."""
-        return loose <= THROTTLE_AT * fold
+    def unthrottled(self, uncovered: int, limit: int) -> bool:
+        """Whether commits need no delay; `limit` is the size of one checkpoint in bytes."""
+        return uncovered <= THROTTLE_AT * limit
 
-    def stalled(self, loose: int, fold: int) -> bool:
-        """Whether commits have to wait for a fold."""
-        return loose > STALL_AT * fold
+    def stalled(self, uncovered: int, limit: int) -> bool:
+        """Whether commits must wait for a checkpoint."""
+        return uncovered > STALL_AT * limit
 
-    def delay(self, size: int, loose: int, fold: int) -> float:
-        """Seconds that a commit of `size` bytes waits while not `behind`."""
+    def delay(self, size: int, uncovered: int, limit: int) -> float:
+        """The delay in seconds for a commit of `size` bytes, unless commits are `stalled`."""
         if not self.rate:
             return 0.0
-        over = (loose / fold - THROTTLE_AT) / (STALL_AT - THROTTLE_AT)
+        over = (uncovered / limit - THROTTLE_AT) / (STALL_AT - THROTTLE_AT)
         return max(0.0, 2.0 * over) * size / self.rate

@@ -1,7 +1,7 @@
-"""What a volume holds and may hold, read by its leader without a session.
+"""Reads a volume's usage and limits at its leader, without a session.
 
-The leader keeps no view of a volume.  So it reads the three items from the last checkpoint's tree
-and applies the journal's entries since then, and remembers how far it has come.
+The leader keeps no view of the volume. It reads the three items from the last checkpoint's tree,
+applies the later entries, and caches the result.
 """
 
 from typing import Any
@@ -20,13 +20,13 @@ from dfs.volume.nodecache import NodeCache
 KEYS = (items.USAGE_KEY, items.QUOTA_KEY, items.COPIES_KEY)
 CACHE_BYTES = 1 << 20
 TIMEOUT = 10.0  # seconds to fetch tree nodes
-# Seconds for the holder of the delegation to commit what it has acknowledged; it keeps a batch for
-# half a second.  Waiting is cheaper than a recall, which would slow the holder down for longer.
+# Seconds for the lease holder to commit its changes, which it buffers for half a second. Waiting is
+# cheaper than a recall, which would slow the holder down for longer.
 WRITE_BACK = 0.6
 
 
 class _Items:
-    """The values of `KEYS` as of entry `seq`; a target for `effects.apply` that ignores others."""
+    """The values of `KEYS` at entry `seq`: a target for `effects.apply` that ignores other keys."""
 
     def __init__(self, checkpoint: tuple[int, bytes], values: list[bytes | None]) -> None:
         self.checkpoint = checkpoint  # (covered, root) that the values were first read from
@@ -50,17 +50,16 @@ class UsageReader:
     """Answers `vol.usage` for the volumes that this node leads."""
 
     def __init__(self, blobs: BlobClient) -> None:
-        """Tree nodes come from `blobs`."""
         self._blobs = blobs
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
         self._known: WeakKeyDictionary[LeaderTerm, _Items] = WeakKeyDictionary()
 
-    async def read(self, home: VolumeReplica) -> tuple[Any, ...]:
-        """The answer, with all that was committed before the call.
+    async def read(self, replica: VolumeReplica) -> tuple[Any, ...]:
+        """Return the reply, which reflects all commits before the call.
 
         Raises `OwnershipLost`, `NoQuorum`, `VolumeDeleted`, and `NotFound` for a lost tree node.
         """
-        term = home.current_term()
+        term = replica.current_term()
         core = term.core
         if core.holder:
             await trio.sleep(WRITE_BACK)
@@ -73,17 +72,17 @@ class UsageReader:
             if known is None or known.checkpoint != (core.covered, core.root):
                 await self._begin(term)
             elif known.seq < wanted:
-                for seq, entry in home.journal.entries(known.seq, READ_BYTES):
+                for seq, entry in replica.journal.entries(known.seq, READ_BYTES):
                     effects.apply(known, effects.of_entry(entries.decode(entry)))
                     known.seq = seq
                 await trio.lowlevel.checkpoint()
             else:
                 first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
                 return *known.values.values(), *first
-        raise OwnershipLost(f"volume {home.volume.hex()} has another leader")
+        raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
 
     async def _begin(self, term: LeaderTerm) -> None:
-        """Read the items from the newest tree, or fetch the next nodes that this takes."""
+        """Read the items from the newest tree, or fetch the next missing tree node."""
         core = term.core
         try:
             values = [tree.get(self._nodes.get, core.root, key) for key in KEYS]

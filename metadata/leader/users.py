@@ -1,7 +1,7 @@
-"""What of a commit is not for users: the limits of a volume are its operator's.
+"""Rejects the changes in a commit that only operators may make, such as a volume's limits.
 
-The home that a user is connected to looks at this, see `README.md`; whether effects make sense is
-judged later, by the owner of the ballot.  The errors tell the errno that a program is to see.
+The replica to which the user is connected runs this check, because only it knows the user. The
+leader checks later whether the effects are well-formed. Errors carry the errno for the program.
 """
 
 import errno
@@ -11,22 +11,20 @@ from dfs.errors import InvalidArgument
 from dfs.volume import items
 from dfs.volume.effects import PATCH, PUT
 
-REMOVALS = (
-    100_000  # files that users may remove in a closed volume between two rounds, at each home
-)
+REMOVALS = 100_000  # files that users may remove from a delete-only volume, per cycle and replica
 _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
 _NAMES = {items.QUOTA: "quota", items.COPIES: "replication factor", items.SECRET: "encryption"}
 
 
 class DeleteOnlyVolume:
-    """A volume that takes nothing new from users until the next round of the collector."""
+    """A volume to which users may add nothing until the next GC cycle, because it is over quota."""
 
     __slots__ = ("removals", "why")
 
     def __init__(self, why: str) -> None:
-        """`why`: for people."""
+        """`why` is the error message."""
         self.why = why
-        self.removals = REMOVALS  # each leaves a mark until the file is purged
+        self.removals = REMOVALS  # each adds an orphan marker until the file is purged
 
     def check(self, key: bytes, op: int) -> None:
         """Raise `InvalidArgument` for an effect that adds an item."""
@@ -38,7 +36,7 @@ class DeleteOnlyVolume:
 
 
 def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) -> None:
-    """Raise `InvalidArgument` if transactions from the wire hold what is not for users."""
+    """Raise `InvalidArgument` if unchecked transactions contain changes that users may not make."""
     try:
         for _, _, effects in txns:
             for effect in effects:
@@ -53,7 +51,7 @@ def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) ->
 
 def _check_setting(kind: int, op: int) -> None:
     if kind == items.ORPHAN or (kind in (items.USAGE, items.SECRET) and op in (PUT, PATCH)):
-        return  # who holds the delegation puts values instead of adding to them
+        return  # a lease holder puts whole values instead of adding to them
     raise InvalidArgument(
         f"only operators can set the {_NAMES.get(kind, 'administration')} of a volume", errno.EACCES
     )

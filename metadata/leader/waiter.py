@@ -1,4 +1,4 @@
-"""Where a request's outcome arrives, for a microsecond less than an event costs."""
+"""The two receivers of a request's answer: a waiting task and a callback."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,17 +9,16 @@ from dfs.errors import DfsError
 
 
 class AnswerWaiter:
-    """Where a request's outcome arrives; cheaper than an Event and safe to cancel."""
+    """Delivers an answer to a task. It is cheaper than a `trio.Event`, and safe to cancel."""
 
     __slots__ = ("_task", "outcome")
 
     def __init__(self) -> None:
-        """No outcome yet."""
         self._task: trio.lowlevel.Task | None = None
         self.outcome: Any = None
 
     def set(self, outcome: Any) -> None:
-        """Deliver; the first outcome counts."""
+        """Deliver the outcome. Only the first call counts."""
         if self.outcome is None:
             self.outcome = outcome
             if self._task is not None:
@@ -27,7 +26,7 @@ class AnswerWaiter:
                 self._task = None
 
     async def wait(self) -> Any:
-        """The outcome; raises it if it is an error."""
+        """Return the outcome, or raise it if it is an error."""
         if self.outcome is None:
             self._task = trio.lowlevel.current_task()
 
@@ -42,16 +41,16 @@ class AnswerWaiter:
 
 
 class AnswerCallback:
-    """Where a request's outcome arrives that a function is told, at once, instead of a task."""
+    """Delivers an answer to a function, synchronously and without a task."""
 
     __slots__ = ("_fn",)
 
     def __init__(self, fn: Callable[[Any], None]) -> None:
-        """`fn` is called with the first outcome, from whatever decided it; it must not raise."""
+        """`fn` must not raise."""
         self._fn: Callable[[Any], None] | None = fn
 
     def set(self, outcome: Any) -> None:
-        """Deliver; the first outcome counts."""
+        """Deliver the outcome. Only the first call counts."""
         fn, self._fn = self._fn, None
         if fn is not None:
             fn(outcome)

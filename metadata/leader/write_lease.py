@@ -1,18 +1,16 @@
-"""The delegation of a volume: what each request does to it, and when it is given and taken.
+"""The rules of the write lease: its journal entries, and when it is granted and revoked.
 
-A volume is delegated to its only active session, which then answers and acknowledges from its own
-view and commits behind.  Who has it is control state of the volume: an *epoch*, one higher with
-each change, and a *holder*.  So every home that takes over knows the holder, and a commit of a
-holder that was fenced names an epoch that no home accepts any more (a fencing token, as in Gray and
-Cheriton's leases, 1989, and Burrows' Chubby, 2006).
+The leader grants the lease to a volume's only active session. That session then acknowledges
+operations from its own view and commits them in the background. The lease's *epoch* and *holder*
+are control state, so every new leader knows them. Each change increments the epoch, which thus is a
+fencing token (Gray and Cheriton, 1989; Burrows, 2006). Wire names say "delegation".
 
-Times are one-sided.  The holder serves until 12 s after it *sent* the last request whose answer
-named it; a home takes the delegation away when it has heard nothing for `SESSION_TIMEOUT` since then, or
-since it took over, because what the owner before it heard is not known.  That leaves room for
-clocks that differ by a tenth in rate.  A recall that makes no progress is longer than any lease,
-because each answer since told the holder to stop.
+The holder uses the lease until 12 s after it *sent* the last request whose reply named it. The
+leader revokes after `SESSION_TIMEOUT` without a request, counted from the start of its term at the
+earliest. The margin allows clock rates to differ by a tenth. A recall without progress also
+outlasts the lease, because every reply during the recall tells the holder to stop.
 
-Nothing here waits, reads a clock or does I/O: `now` is seconds of the home's monotonic clock.
+This module does no I/O and reads no clock. `now` is the leader's monotonic time in seconds.
 """
 
 from collections.abc import Collection, Container, Iterable
@@ -21,22 +19,22 @@ from dfs.base.ids import SessionId
 from dfs.errors import Busy, DfsError, Fenced
 from dfs.metadata.leader.requests import Commit, GrantLease, LeaseChange, ReturnLease, RevokeLease
 
-SESSION_TIMEOUT = 15.0  # seconds without a sign of a session after which it serves nothing any more
-NO_PROGRESS = 30.0  # seconds of a recall in which the holder commits nothing
+SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
+NO_PROGRESS = 30.0  # seconds of a recall without a commit, before the lease is revoked
 RECALL_MAX = 120.0  # seconds of a recall, whatever the holder commits
-BACKOFF_MIN = 1.0  # seconds after a recall until the volume is delegated again
+BACKOFF_MIN = 1.0  # seconds after a recall until the lease is granted again
 BACKOFF_MAX = 60.0
-CALM = 60.0  # seconds without a recall, after the back-off, that make the next one the first again
+CALM = 60.0  # seconds without a recall, after the backoff, that reset the backoff
 
 
 class Delegated(Busy):
-    """Another session has the volume's delegation: it is asked to return it; try again."""
+    """Another session holds the write lease, which is being recalled. Try again."""
 
 
 def lease_entry(
     request: LeaseChange, epoch: int, holder: SessionId, sessions: Container[SessionId]
 ) -> tuple[int, ...] | None:
-    """Body of the DELEGATION entry that a request makes; None if it changes nothing."""
+    """The body of the request's DELEGATION entry, or None if the request changes nothing."""
     if isinstance(request, GrantLease):
         return None if holder or request.sid not in sessions else (epoch + 1, request.sid)
     if isinstance(request, ReturnLease):
@@ -47,9 +45,9 @@ def lease_entry(
 
 
 def lease_rejection(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
-    """Why a commit may not be judged now; None if it may.
+    """The error if the write lease forbids this commit, or None.
 
-    Final when the request's epoch is not above `epoch`: epochs only grow.
+    The error is final unless the request's epoch is above `epoch`, because epochs only grow.
     """
     if request.epoch:
         if (holder, epoch) == (request.sid, request.epoch):
@@ -62,23 +60,19 @@ def lease_rejection(request: Commit, epoch: int, holder: SessionId) -> DfsError 
 
 
 def lease_busy(holder: SessionId) -> Delegated:
-    """What a session is told while another one has the delegation."""
+    """The error for a session that must wait for the lease holder."""
     return Delegated(
         f"session {holder} holds the volume's write lease, which is being recalled: try again"
     )
 
 
 class LeaseTimers:
-    """What the owner of a ballot remembers of its sessions; it is lost with the ballot.
-
-    Signs of life (*beats*) of all sessions, and the recall of the delegation: since when it is
-    wanted, whether the holder makes progress, and how long it is kept back afterwards.
-    """
+    """The leader's timers for session liveness, recall and backoff. They last for one term."""
 
     __slots__ = (
         "_backoff",
-        "_beats",
         "_calm_at",
+        "_last_seen",
         "_moved_at",
         "_not_before",
         "_progress",
@@ -88,45 +82,41 @@ class LeaseTimers:
     )
 
     def __init__(self, now: float) -> None:
-        """The ballot was just won: every session may have been heard of a moment ago."""
+        """Start a term. Any session may have contacted the previous leader a moment ago."""
         self.since = now
-        self.recalled_at: float | None = None  # when the present delegation was recalled
-        self.recall_sent = False  # whether an answer to the holder said so
-        self._beats: dict[SessionId, float] = {}
+        self.recalled_at: float | None = None  # when the current lease was recalled
+        self.recall_sent = False  # whether a reply has notified the holder
+        self._last_seen: dict[SessionId, float] = {}
         self._progress = 0
         self._moved_at = 0.0
         self._not_before = now
         self._backoff = BACKOFF_MIN
         self._calm_at = now
 
-    # ---------------------------------------------------------------------------------- beats
-
     def touch(self, sid: SessionId, now: float) -> None:
-        """A request of a session arrived or was answered."""
-        self._beats[sid] = now
+        """Record that a request of the session arrived or was answered."""
+        self._last_seen[sid] = now
 
     def expired(
         self, sessions: Collection[SessionId], ttl: float, now: float
     ) -> tuple[SessionId, ...]:
-        """Sessions without a beat for `ttl` seconds; beats of those that ended are forgotten."""
-        self._beats = {sid: at for sid, at in self._beats.items() if sid in sessions}
+        """Return the sessions that were idle for `ttl` seconds, and forget closed ones."""
+        self._last_seen = {sid: at for sid, at in self._last_seen.items() if sid in sessions}
         return tuple(sid for sid in sessions if self.idle_time(sid, now) > ttl)
 
     def last_seen_ago(self, sid: SessionId, now: float) -> float | None:
-        """Seconds since a sign of a session; None if this owner has had none."""
-        at = self._beats.get(sid)
+        """Seconds since the session's last request, or None if it sent none in this term."""
+        at = self._last_seen.get(sid)
         return None if at is None else now - at
 
     def idle_time(self, sid: SessionId, now: float) -> float:
-        """Seconds since the last sign of a session that this owner can vouch for."""
-        return now - max(self.since, self._beats.get(sid, self.since))
-
-    # ---------------------------------------------------------------------------------- grants
+        """Seconds since the session's last request, or since the start of the term."""
+        return now - max(self.since, self._last_seen.get(sid, self.since))
 
     def grant_delay(self, sid: SessionId, sessions: Iterable[SessionId], now: float) -> float:
-        """Seconds until `sid` may be granted the delegation if nobody stirs; 0 for now.
+        """Seconds until `sid` may get the lease if no other session sends a request.
 
-        Another session may have been told something that it still relies on: it has to be silent.
+        Other sessions may still rely on earlier replies, so all of them must have timed out.
         """
         wait = self._not_before - now
         for other in sessions:
@@ -134,10 +124,8 @@ class LeaseTimers:
                 wait = max(wait, SESSION_TIMEOUT - self.idle_time(other, now))
         return max(0.0, wait)
 
-    # ---------------------------------------------------------------------------------- recalls
-
     def begin_recall(self, progress: int, now: float) -> bool:
-        """Somebody else needs the volume; whether this begins a recall.
+        """Start a recall; return False if one is already running.
 
         `progress` is the number of the holder's last request in the journal.
         """
@@ -148,7 +136,7 @@ class LeaseTimers:
         return True
 
     def lease_changed(self, now: float) -> None:
-        """The delegation changed hands."""
+        """End the recall, if there is one, and start the backoff."""
         if self.recalled_at is not None:
             again = now < self._calm_at
             self._backoff = min(2 * self._backoff, BACKOFF_MAX) if again else BACKOFF_MIN
@@ -158,7 +146,7 @@ class LeaseTimers:
         self.recall_sent = False
 
     def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
-        """Seconds until the recalled delegation may be revoked if nothing happens; <= 0: now."""
+        """Seconds until the recalled lease may be revoked; zero or less means now."""
         if self.recalled_at is None:
             return RECALL_MAX
         if progress != self._progress:

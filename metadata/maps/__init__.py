@@ -1,1 +1,1 @@
-"""How the cluster map changes, and what moves then."""
+"""Changes of the cluster map, and the data movement that follows them."""

@@ -1,18 +1,14 @@
-"""Agreement on cluster maps: a journal whose members are the voters and whose entries are maps.
+"""Agreement on cluster maps, through a journal whose members are the voters.
 
-The map journal is a journal like those of volumes (`metadata/journal`), under a reserved id.  Its
-genesis is a decree: a pure function of the map of epoch 1, which every voter of that map has from
-its beginning, so each of them makes it on its own and all make the same.  A voter that joins later
-starts blank and is filled.
+The map journal is an ordinary journal under a reserved ID. Its genesis is a pure function of the
+map of epoch 1, so every initial voter creates it without a vote. Later voters start blank.
 
-An entry is `("map", stamp_ns, note, encoded map)`.  It *counts* if its map follows the newest one
-that counts before it; any other is ignored, by every replica alike, so two proposers that raced are
-harmless.  What counts is offered to this node's keeper, and goes on from there by gossip, by
-`StaleEpoch` answers and by polling.
+An entry is `("map", stamp_ns, note, encoded map)`. It *counts* only if its map follows the newest
+map that counts. All replicas ignore other entries, so racing proposers are harmless. A map that
+counts goes to this node's keeper, and spreads by gossip, `StaleEpoch` errors and polling.
 
-Voters change with the map, one per epoch: the map first, then a config entry of the journal.
-Before anything else is proposed the members are made to be the voters of the newest map, so a
-chain of changes never runs ahead of them.
+At most one voter changes per epoch: first in the map, then in a config entry. The journal's members
+are updated before any further map is proposed, so the maps never run ahead of them.
 """
 
 import logging
@@ -47,8 +43,10 @@ from dfs.volume import entries
 log = logging.getLogger(__name__)
 
 KEPT = 8  # maps that stay in the journal
-LOOK = 1.0  # seconds between looks whether the members are the voters
-PATIENCE = 3.0  # seconds a voter waits for the owner to change the members, times its rank
+LOOK = 1.0  # seconds between checks that the members are the voters
+LEADER_TIMEOUT = (
+    3.0  # seconds, times its rank, that a voter waits for the leader to change the members
+)
 ATTEMPT = 2.0
 MAX_HANDLING = 30.0
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, DiskFull, StoreFailed, NotFound)
@@ -82,10 +80,9 @@ def decode_entry(payload: bytes) -> tuple[int, str, ClusterMap] | None:
 
 
 class MapService:
-    """The map journal at one node, and `map.*`.  Works on nodes that are no voters too."""
+    """The map journal on one node, and the handlers of `map.*`. It also runs on non-voters."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper, journals: JournalHost) -> None:
-        """Nothing happens before `run`."""
         self._env = env
         self._number = number
         self.keeper = keeper
@@ -104,7 +101,7 @@ class MapService:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node owns the map journal: it drives what somebody has to drive."""
+        """Whether this node leads the map journal, and therefore drives transitions."""
         return self._journal is not None and self._journal.is_leader
 
     def status(self) -> dict[str, Any]:
@@ -115,7 +112,7 @@ class MapService:
         return {"members": journal.members, "owner": journal.leader, "chosen": journal.chosen}
 
     def _find(self) -> JournalHandle | None:
-        """The journal here, begun by decree where that is this node's right."""
+        """The local map journal. An initial voter creates it if it is missing."""
         if self._journal is None:
             found = self._journals.get(MAP_JOURNAL)
             first = self.keeper()
@@ -170,7 +167,7 @@ class MapService:
         try:
             self.keeper.offer(newest)
         except (DfsError, OSError) as e:
-            # told by the keeper's status; a failed disk is met again by the next offer
+            # the keeper's status reports it, and the next offer retries
             log.error("the chosen map of epoch %d: %s", newest.epoch, e)  # noqa: TRY400 - damage, not a bug: no traceback
 
     # ------------------------------------------------------------------------------------ worker
@@ -215,7 +212,7 @@ class MapService:
         if self._waiting_since is None:
             self._waiting_since = now
         rank = journal.members.index(self._number)
-        if journal.is_leader or now - self._waiting_since > PATIENCE * (1 + rank):
+        if journal.is_leader or now - self._waiting_since > LEADER_TIMEOUT * (1 + rank):
             async with self._lock:
                 await journal.acquire(ATTEMPT)
                 await self._configure(journal)
@@ -240,7 +237,7 @@ class MapService:
         """
         return await self._propose(new, note, False, self._env.clock.monotonic() + timeout)
 
-    async def _propose(self, new: ClusterMap, note: str, told: bool, deadline: float) -> int:
+    async def _propose(self, new: ClusterMap, note: str, forwarded: bool, deadline: float) -> int:
         clock = self._env.clock
         error: DfsError = NoQuorum("no voter answered in time")
         while True:
@@ -250,11 +247,11 @@ class MapService:
                     return await self._propose_here(journal, new, note, deadline)
                 except (NotHome, NoQuorum) as e:
                     error = e
-            elif told:
+            elif forwarded:
                 raise NotHome(
                     f"node {self._number} holds no journal of the map", *self.keeper().voters
                 )
-            if not told:
+            if not forwarded:
                 found = await self._forward(new, note, deadline)
                 if isinstance(found, int):
                     return found
@@ -294,7 +291,7 @@ class MapService:
                 await journal.propose(entry, min(left, ATTEMPT))
 
     async def _forward(self, new: ClusterMap, note: str, deadline: float) -> int | DfsError | None:
-        """Ask the other voters, one after the other: the epoch, or why nobody could."""
+        """Ask the other voters in turn, and return the epoch or the last error."""
         current = self.keeper()
         targets = [v for v in current.voters if v != self._number]
         self._env.random.shuffle(targets)
@@ -346,12 +343,12 @@ class MapService:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
         expected, data, *more = args
-        note, told = (*more, "", 0)[:2] if len(more) != 1 else (more[0], 0)
+        note, forwarded = (*more, "", 0)[:2] if len(more) != 1 else (more[0], 0)
         new = ClusterMap.decode(data)
         if new.epoch != expected + 1:
             raise InvalidArgument(f"the map of epoch {new.epoch} cannot follow {expected}")
         deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_HANDLING)
-        return (await self._propose(new, note, bool(told), deadline),), b""
+        return (await self._propose(new, note, bool(forwarded), deadline),), b""
 
     def _on_history(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         found = tuple((m.epoch, m.digest, stamp, note) for _, stamp, note, m in self._counted)

@@ -1,25 +1,22 @@
-"""Boot numbers: what keeps a restored or doubled data directory from speaking for its node.
+"""Boot numbers, which keep a restored or duplicated data directory from acting as its node.
 
-A node that lost what it promised must never vote again under its number.  A lost disk is noticed,
-as there is no marker; a directory that was restored from a copy, or is used by two processes, looks
-healthy.  So each start takes the next *boot number*, durably, with a random nonce, and tells the
-other metadata nodes, who remember the highest one of each node id, durably.  The node serves
-nothing but that until a majority of the metadata nodes (itself included) has noted it.  A number
-that somebody has seen already, with another nonce, was used by a later life of the directory.
+A node that has lost promises must never vote again under its number. An empty disk is easy to
+detect, but a restored or shared directory looks healthy. Each start therefore durably takes the
+next *boot number* with a random nonce, and reports it to the other metadata nodes. They durably
+keep the highest number of each node ID. The node serves nothing else until a majority, including
+itself, has recorded the number. A peer that knows the number with another nonce proves that a newer
+copy of the directory has run.
 
-Nobody is told the next number before the last one was repeated to him, and it is not taken before a
-majority has heard that.  So a directory that was refused stays at its number and is refused again,
-however often a supervisor starts it.  If each attempt took a number, a copy would soon have a
-higher one than the node itself, and speak for it.
+A node first repeats its last number to each peer, and takes the next one only after a majority has
+accepted that. A refused directory thus keeps its number and is refused on every restart. If each
+attempt took a number, a copy would soon overtake the real node.
 
-While it runs, a node takes a new number every ten minutes.  A copy that is younger than that is
-detected by `lineage.py`, whose exchange precedes each report of the number.
+A running node takes a new number every ten minutes. `lineage.py` detects younger copies, and its
+exchange precedes each report. The numbers of chunkservers are also stored here, with different
+consequences (`dfs.chunkserver.boot`).
 
-Chunkservers have their numbers remembered here too, with other consequences: see
-`dfs.chunkserver.boot`.
-
-On disk: the file `life`, (format, number, nonce) as a `dfs.base.codec` tuple; at others the row
-`n` `boot/` node id, the same; for a chunkserver `n` `boot/` node id `/chunk`.
+On disk, the file `life` is the codec tuple (format, number, nonce). Peers store the same tuple in
+the row `n` `boot/` node ID, with the suffix `/chunk` for a chunkserver.
 """
 
 import contextlib
@@ -45,7 +42,7 @@ ROW = b"nboot/"
 FORMAT = 1
 NONCE = 16  # bytes
 ASK = 2.0  # seconds a node may take to note a number
-AGAIN = 0.5  # seconds between rounds of telling
+AGAIN = 0.5  # seconds between attempts to report the number
 TELL = 10.0  # seconds between log lines while waiting, and between questions while running
 ASK_AGAIN = 3  # nodes that are asked every `TELL` whether they know of another process
 BUMP = 600.0  # seconds between numbers while running
@@ -60,7 +57,7 @@ def banned(current: ClusterMap, node_id: bytes) -> bool:
 
 
 class BootGuard:
-    """The boot number of this node, and those it has seen of others."""
+    """The boot number of this node, and the numbers that it has recorded for other nodes."""
 
     def __init__(
         self, env: Env, number: int, node: ClusterNode, keeper: MapKeeper, store: Store
@@ -73,16 +70,16 @@ class BootGuard:
         self._keeper = keeper
         self._store = store
         self._noting = trio.Lock()
-        self._usurped = trio.Event()
+        self._superseded = trio.Event()
         self._why = ""
         self._real: dict[str, Handler] = {}
         self._last: Seen = (0, b"")  # what the directory knew of itself at the start
-        self._heard: set[int] = set()  # other metadata nodes that know of no later life than that
-        self._taken = False  # whether the present number is durable here, and may be told
+        self._heard: set[int] = set()  # peers that know no later start than that
+        self._taken = False  # whether the current number is durable, and may be reported
         self.boot = 0
         self.nonce = b""
         self.noted: set[int] = set()  # other metadata nodes that have noted the present number
-        self.admitted = trio.Event()  # set by whoever starts the rest of the node
+        self.admitted = trio.Event()  # `MetadataNode` sets it when all parts run
 
     # ------------------------------------------------------------------------------------- own
 
@@ -127,7 +124,7 @@ class BootGuard:
         return self._last[0] > 0
 
     def rule_later(self, seen: Seen, told: Seen) -> bool:
-        """Whether what somebody has seen was written by a later life than the one he was told."""
+        """Whether a peer's record `seen` comes from a later start than the reported one."""
         return seen[0] >= told[0] and seen[1] not in (told[1], self.nonce)
 
     def rule_outdated(self, theirs: int, here: int) -> bool:
@@ -135,9 +132,9 @@ class BootGuard:
         return 0 < theirs < here
 
     async def check(self) -> None:
-        """Take the next number and tell the others until enough of them have noted it.
+        """Take the next number, and report it until enough peers have recorded it.
 
-        Raises `ConfigError` when this directory must not be used.
+        Raises `ConfigError` if this directory must not be used.
         """
         if self.rule_repeated():
             await self._majority(self._heard)
@@ -146,13 +143,13 @@ class BootGuard:
         self.lineage.begin_run()
 
     async def _majority(self, known: set[int]) -> None:
-        """Tell the others until enough of them are in `known`."""
+        """Report to the peers until enough of them are in `known`."""
         told_at = float("-inf")
         while True:
             current = self._keeper()
             others = self._others(current)
             needed = self.needed(current)
-            failures = {} if needed == 1 else await self._tell_all(current, others)
+            failures = {} if needed == 1 else await self._report_to_all(current, others)
             if self._keeper() is not current:
                 continue  # an old majority may be of nodes that know nothing
             noted = [n for n in others if n in known]
@@ -199,8 +196,8 @@ class BootGuard:
             if x.metadata_addr and x.node_id != self._node.node_id and x.number != self._number
         ]
 
-    async def _tell_all(self, current: ClusterMap, others: list[int]) -> dict[int, DfsError]:
-        """Tell those who have not noted the number; what they failed with."""
+    async def _report_to_all(self, current: ClusterMap, others: list[int]) -> dict[int, DfsError]:
+        """Report to the peers that have not recorded the number, and return their errors."""
         failures: dict[int, DfsError] = {}
         refusals: list[ConfigError] = []
 
@@ -209,9 +206,9 @@ class BootGuard:
                 if not await self.lineage.exchange(number):
                     return
                 if self.rule_repeated() and number not in self._heard:
-                    await self._tell(current, number, self._last)
+                    await self._report_to(current, number, self._last)
                     self._heard.add(number)
-                if self._taken and await self._tell(current, number, (self.boot, self.nonce)):
+                if self._taken and await self._report_to(current, number, (self.boot, self.nonce)):
                     self.noted.add(number)
             except (ConfigError, Forbidden) as e:
                 # If this node was removed, the map says so, and it is kept across restarts.
@@ -234,10 +231,10 @@ class BootGuard:
             raise _removed(self._number, self._node.node_id)
         return failures
 
-    async def _tell(self, current: ClusterMap, number: int, life: Seen) -> bool:
-        """Tell one node a number of this directory; whether it has noted a life of this process.
+    async def _report_to(self, current: ClusterMap, number: int, life: Seen) -> bool:
+        """Report a boot number to one peer, and return whether it has recorded this process.
 
-        Raises `ConfigError` when it knows of a later life of the node.
+        Raises `ConfigError` if the peer knows a later start of this node.
         """
         (boot, nonce), _ = await self._env.rpc.call(
             current.address(METADATA, number),
@@ -248,10 +245,10 @@ class BootGuard:
             epoch=current.epoch,
         )
         if self.rule_later((boot, nonce), life):
-            raise ConfigError(self._words(current.node(number).name, boot, life[0]))
+            raise ConfigError(self._refusal_text(current.node(number).name, boot, life[0]))
         return bool(nonce == self.nonce)
 
-    def _words(self, witness: str, boot: int, here: int) -> str:
+    def _refusal_text(self, witness: str, boot: int, here: int) -> str:
         return (
             f"node {self._node.name} must not run on {self._env.disk.path()}: {witness} has seen"
             f" its boot number {boot}, but this directory has only {here}. Either this directory is"
@@ -262,10 +259,10 @@ class BootGuard:
         )
 
     def on_superseded(self, why: str) -> None:
-        """Somebody knows of a later life of this node: stop, and say why."""
-        if not self._usurped.is_set():
+        """Stop the node, because a peer knows a later start of it."""
+        if not self._superseded.is_set():
             self._why = why
-            self._usurped.set()
+            self._superseded.set()
 
     async def run(self) -> None:
         """Keep the number fresh and known, until cancelled.  Raises `ConfigError` to stop."""
@@ -274,19 +271,19 @@ class BootGuard:
             nursery.start_soon(self.lineage.run)
             taken = self._env.clock.monotonic()
             while True:
-                with trio.move_on_after(TELL):  # new members are told at once
+                with trio.move_on_after(TELL):  # report to new members at once
                     await self._keeper.wait_for(self._keeper().epoch + 1)
                 if self._env.clock.monotonic() > taken + BUMP:
                     taken = self._env.clock.monotonic()
                     self._take(self.boot + 1)
                 current = self._keeper()
                 others = self._others(current)
-                # whoever copied this directory has told the others: ask some of them
+                # A running copy of this directory has reported to the peers, so ask some again.
                 self.noted -= set(self._env.random.sample(others, min(ASK_AGAIN, len(others))))
-                await self._tell_all(current, others)
+                await self._report_to_all(current, others)
 
     async def _watch(self) -> None:
-        await self._usurped.wait()
+        await self._superseded.wait()
         raise ConfigError(self._why)
 
     # ---------------------------------------------------------------------------------- others
@@ -305,9 +302,11 @@ class BootGuard:
         if role == METADATA and self.rule_outdated(ctx.epoch, current.epoch):
             raise stale_epoch_error(current, ctx.epoch, current.epoch)
         if node_id == self._node.node_id and role == METADATA:
-            seen: Seen = (self.boot, self.nonce)  # somebody runs as this very node
+            seen: Seen = (self.boot, self.nonce)  # another process runs as this node
             if boot > self.boot and nonce != self.nonce:
-                self.on_superseded(self._words("a process that just contacted it", boot, self.boot))
+                self.on_superseded(
+                    self._refusal_text("a process that just contacted it", boot, self.boot)
+                )
             return seen, b""
         async with self._noting:
             key = ROW + node_id + (b"/chunk" if role == CHUNK else b"")
@@ -323,7 +322,7 @@ class BootGuard:
     # ------------------------------------------------------------------------------------ gate
 
     def gate(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
-        """Stand-ins for handlers that wait until this node is `admitted`."""
+        """Wrap the handlers so that they wait until this node is `admitted`."""
         self._real = handlers
         return {name: self._gated(name) for name in handlers}
 

@@ -1,9 +1,8 @@
-"""What has ended follows the map, too: new homes hear of it before the old ones are left.
+"""Passes the records of deleted volumes to a partition's new replicas.
 
-Of a deleted volume its homes know only that it has ended.  Were that lost when its partition moves,
-a creation that comes late would make the volume anew at homes that never heard of it.  So each old
-home tells the new ones, and says that its list of journals is complete
-(`dfs.cluster.joint_quorum.MetadataProgress`) when a majority of them has heard.
+If those records were lost in a move, a delayed creation could recreate a deleted volume. Each old
+replica therefore sends them, and reports its journals as complete (`dfs.cluster.joint.Progress`)
+only when a majority of the new replicas has them.
 """
 
 import logging
@@ -20,81 +19,82 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LOOK = 0.5  # seconds between looks while homes change
-PAGE = 1000  # volumes in one request, or looked at without giving others a turn
+LOOK = 0.5  # seconds between checks while replicas move
+PAGE = 1000  # volumes per request, and per step without yielding to other tasks
 TIMEOUT = 10.0  # seconds for a request
 
 
 class _Share:
-    """What has ended in partitions that get the same new homes."""
+    """The deleted volumes of the partitions that have the same new replicas."""
 
-    __slots__ = ("told", "volumes")
+    __slots__ = ("sent", "volumes")
 
-    def __init__(self, homes: tuple[int, ...]) -> None:
+    def __init__(self, replicas: tuple[int, ...]) -> None:
         self.volumes: list[bytes] = []
-        self.told = dict.fromkeys(homes, 0)  # home -> of so many of them it knows
+        self.sent = dict.fromkeys(replicas, 0)  # replica -> number of volumes that it has
 
 
 class DeletedVolumeMoves:
-    """The worker."""
+    """The background task that sends the records."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper, journals: JournalHost) -> None:
-        """Nothing happens before `run`."""
         self._env = env
         self._number = number
         self._keeper = keeper
         self._journals = journals
-        self._epoch = 0  # what the rest is about
-        self._looked = 0  # so many of `ended`, which only grows, at its end
+        self._epoch = 0  # the map epoch to which the other fields refer
+        self._looked = 0  # entries of `JournalHost.deleted` seen so far; it only grows
         self._shares: dict[tuple[int, ...], _Share] = {}
 
     def complete(self) -> bool:
-        """Whether of all that has ended, as is known here, a majority of the new homes knows."""
+        """Whether a majority of the new replicas has each deletion that is known here."""
         current, ended = self._keeper(), self._journals.deleted
         if not ended or current.phase(METADATA) != 1:
             return True
         if self._epoch != current.epoch or self._looked < len(ended):
             return False
         return all(
-            sum(n == len(share.volumes) for n in share.told.values()) > len(homes) // 2
-            for homes, share in self._shares.items()
+            sum(n == len(share.volumes) for n in share.sent.values()) > len(replicas) // 2
+            for replicas, share in self._shares.items()
         )
 
     async def run(self) -> None:
-        """Tell new homes until cancelled."""
+        """Send records to new replicas until cancelled."""
         while True:
             current = self._keeper()
             if current.phase(METADATA):
-                await self._look(current)
+                await self._assign(current)
                 async with trio.open_nursery() as nursery:
                     for share in self._shares.values():
-                        for home in share.told:
-                            nursery.start_soon(self._tell, current, share, home)
+                        for replica in share.sent:
+                            nursery.start_soon(self._send, current, share, replica)
             else:
                 self._shares = {}
             with trio.move_on_after(LOOK if current.phase(METADATA) else float("inf")):
                 await self._keeper.wait_for(current.epoch + 1)
 
-    async def _look(self, current: ClusterMap) -> None:
-        """Find out what is to be told of what has ended since the last look."""
+    async def _assign(self, current: ClusterMap) -> None:
+        """Assign the volumes that were deleted since the last call to their new replicas."""
         if self._epoch != current.epoch:
             self._epoch, self._looked, self._shares = current.epoch, 0, {}
         for volume in list(islice(self._journals.deleted, self._looked, None)):
             if current.old_replicas(METADATA, partition_of(digest(volume))):
-                homes = current.volume_replicas(volume)
-                share = self._shares.get(homes) or self._shares.setdefault(homes, _Share(homes))
+                replicas = current.volume_replicas(volume)
+                share = self._shares.get(replicas) or self._shares.setdefault(
+                    replicas, _Share(replicas)
+                )
                 share.volumes.append(volume)
             self._looked += 1
             if not self._looked % PAGE:
                 await trio.lowlevel.checkpoint()
 
-    async def _tell(self, current: ClusterMap, share: _Share, home: int) -> None:
-        """Tell a home, a page at a time, as long as it answers."""
-        while page := tuple(share.volumes[share.told[home] :][:PAGE]):
+    async def _send(self, current: ClusterMap, share: _Share, replica: int) -> None:
+        """Send the records to one replica, a page at a time, until a call fails."""
+        while page := tuple(share.volumes[share.sent[replica] :][:PAGE]):
             try:
-                if home != self._number:
+                if replica != self._number:
                     await self._env.rpc.call(
-                        current.address(METADATA, home),
+                        current.address(METADATA, replica),
                         "jrnl.forget",
                         (page,),
                         timeout=TIMEOUT,
@@ -102,8 +102,8 @@ class DeletedVolumeMoves:
                         epoch=current.epoch,
                     )
             except UnknownMethod:
-                log.info("node %d runs a version that does not record deleted volumes", home)
+                log.info("node %d runs a version that does not record deleted volumes", replica)
             except DfsError as e:
-                log.info("cannot report deleted volumes to node %d: %s", home, e)
+                log.info("cannot report deleted volumes to node %d: %s", replica, e)
                 return
-            share.told[home] += len(page)
+            share.sent[replica] += len(page)

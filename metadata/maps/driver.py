@@ -1,10 +1,9 @@
-"""The driver of a transition: asks all nodes how far they are and proposes the next step.
+"""Drives a map transition: polls the progress of all nodes and proposes the next step.
 
-It runs at every voter, but one acts: the owner of the map journal, or, when the epoch has not moved
-for a while, the next one in line, since whoever proposes becomes the owner.  Two that act at the
-same time are harmless: one map is chosen.  Whether a step is safe is for `dfs.cluster.joint_quorum` to
-say; here is only who is asked and when.  Nodes that do not answer are left out, which is what the
-thresholds are made for.
+It runs on every voter, but normally only the leader of the map journal acts. If the epoch does not
+advance for a while, the next voter acts too, and becomes the leader by proposing. Concurrent
+drivers are harmless, because only one map is chosen. `dfs.cluster.joint` decides whether a step is
+safe. Its thresholds allow for nodes that do not answer.
 """
 
 import contextlib
@@ -34,30 +33,36 @@ LOOK = (0.05, 1.0)  # seconds between polls: at the beginning of an epoch, when 
 SLOWER = 0.1  # of the age of the epoch: how the first becomes the second
 ASK = (1.0, 4.0)  # seconds a node may take to report, in each attempt
 FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
-PATIENCE = 10.0  # seconds without a step until the next voter acts as well
+LEADER_TIMEOUT = 10.0  # seconds without a step until the next voter acts as well
 TELL = 10.0  # seconds between log lines that say the same
 
 Report = Callable[[], Awaitable[MetadataProgress]]
 
 
 class MapDriver:
-    """The worker, and `map.progress` and `map.waiting`.  `report` tells this node's progress."""
+    """The transition driver, and the handlers of `map.progress` and `map.waiting`."""
 
     rules: TransitionRules = RULES
 
     def __init__(
-        self, env: Env, number: int, keeper: MapKeeper, maps: MapService, report: Report
+        self,
+        env: Env,
+        number: int,
+        keeper: MapKeeper,
+        maps: MapService,
+        report: Report,
+        is_gone: Callable[[int], bool],
     ) -> None:
-        """Nothing happens before `run`."""
+        """`report` returns this node's progress; `is_gone` is gossip's view of a chunkserver."""
         self._env = env
         self._number = number
         self._keeper = keeper
         self._maps = maps
         self._report = report
-        self.is_gone: Callable[[int], bool] = lambda _number: False  # of a chunkserver, by gossip
+        self.is_gone = is_gone
         self._since = (0, 0.0)  # epoch, when it was first seen
-        self._told: tuple[str, float] = ("", 0.0)
-        self.waiting: tuple[str, ...] = ()  # why the transition does not go on, for people
+        self._logged: tuple[str, float] = ("", 0.0)
+        self.waiting: tuple[str, ...] = ()  # messages that say what blocks the transition
         self.steps = 0
 
     def handlers(self) -> dict[str, Handler]:
@@ -89,7 +94,7 @@ class MapDriver:
                 self.waiting = ()
                 await self._keeper.wait_for(current.epoch + 1)
                 continue
-            mine = self._mine(current)
+            mine = self._should_drive(current)
             if mine:
                 try:
                     await self._drive(current)
@@ -103,14 +108,14 @@ class MapDriver:
             with trio.move_on_after(pause):
                 await self._keeper.wait_for(current.epoch + 1)
 
-    def _mine(self, current: ClusterMap) -> bool:
+    def _should_drive(self, current: ClusterMap) -> bool:
         now = self._env.clock.monotonic()
         if self._since[0] != current.epoch:
             self._since = (current.epoch, now)
         if self._number not in current.voters:
             return False
         rank = current.voters.index(self._number)
-        return self._maps.is_leader or now - self._since[1] > PATIENCE * rank + 1.0
+        return self._maps.is_leader or now - self._since[1] > LEADER_TIMEOUT * rank + 1.0
 
     async def _drive(self, current: ClusterMap) -> None:
         """Take the step that is safe, if one is."""
@@ -125,20 +130,20 @@ class MapDriver:
                 reasons += missing.reasons
                 continue
             new = current.step(role)
-            done = _words(current, new, role)
+            done = _describe_step(current, new, role)
             await self._maps.propose(new, done)
             self.steps += 1
             self.waiting = ()
             log.info("the transition advanced to epoch %d: %s", new.epoch, done)
             return
         self.waiting = tuple(reasons)
-        self._tell()
+        self._log_waiting()
 
-    def _tell(self) -> None:
+    def _log_waiting(self) -> None:
         text = "; ".join(self.waiting[:5])
         now = self._env.clock.monotonic()
-        if text != self._told[0] or now > self._told[1] + TELL:
-            self._told = (text, now)
+        if text != self._logged[0] or now > self._logged[1] + TELL:
+            self._logged = (text, now)
             log.info("the transition is waiting: %s", text)
 
     async def _ask_all(self, current: ClusterMap, role: str) -> Mapping[int, Any]:
@@ -169,7 +174,7 @@ class MapDriver:
             return
 
 
-def _words(current: ClusterMap, new: ClusterMap, role: str) -> str:
+def _describe_step(current: ClusterMap, new: ClusterMap, role: str) -> str:
     """What a step from `current` to `new` means, for the history of maps."""
     if new.transition == current.transition:
         return "voters change before nodes leave"

@@ -1,14 +1,12 @@
-"""Journal members follow the map: what each home does so that volumes move with their partitions.
+"""Moves each volume's journal to the replicas that the cluster map assigns to it.
 
-Members are decided by the journal itself, in a config entry; the map only says where they should
-be.  The owner of a volume proposes that entry when the two differ; if it does not, the other
-members do, after a while, each later than the one before, by taking the volume over.  It is
-proposed only when a majority of the new members has this map and answers: a config that names
-homes which are not there yet would leave the volume without a majority until they come.
+A journal decides its own members in a config entry. The leader proposes one when the members differ
+from the map. If it does not, the other members take over after staggered delays. The entry is
+proposed only when a majority of the new members responds and has the map, because the volume would
+otherwise be unavailable until they arrive.
 
-A home that is no member any more tells the new members what it knows until all have confirmed, and
-answers whoever asks with who they are.  `progress` is what this node says about its journals while
-partitions change homes.
+A former member announces its last entry until all new members acknowledge it, and redirects clients
+to them. `progress` reports this node's journals during a transition.
 """
 
 import logging
@@ -27,16 +25,16 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LOOK = 0.5  # seconds between looks
-HAND_OVER = 2.0  # seconds between two tellings of the new members
-PATIENCE = 3.0  # seconds a member waits for those before it to move a volume
+LOOK = 0.5  # seconds between checks
+HAND_OVER = 2.0  # seconds between announcements to the new members
+LEADER_TIMEOUT = 3.0  # seconds a member waits for those before it to move a volume
 AGAIN = (0.3, 2.0)  # seconds after a failed attempt: first, longest
 AT_ONCE = 8  # volumes moved at the same time
 PING = 1.0
 
 
 class JournalMoves:
-    """The worker; `waiting` says which volumes have not moved and why."""
+    """The background task that moves journals. `waiting` says why a volume has not moved."""
 
     def __init__(
         self,
@@ -44,14 +42,13 @@ class JournalMoves:
         number: int,
         keeper: MapKeeper,
         journals: JournalHost,
-        homes: VolumeDispatcher,
+        volumes: VolumeDispatcher,
     ) -> None:
-        """Nothing happens before `run`."""
         self._env = env
         self._number = number
         self._keeper = keeper
         self._journals = journals
-        self._homes = homes
+        self._volumes = volumes
         self._since: dict[bytes, float] = {}  # volume -> when it was seen at the wrong members
         self._due: dict[bytes, float] = {}
         self._pause: dict[bytes, float] = {}
@@ -88,7 +85,7 @@ class JournalMoves:
                 continue
             since = wrong[volume] = self._since.get(volume, now)
             rank = journal.members.index(self._number)
-            mine = journal.is_leader or now - since > PATIENCE * (1 + rank)
+            mine = journal.is_leader or now - since > LEADER_TIMEOUT * (1 + rank)
             if (
                 mine
                 and volume not in self._moving
@@ -105,18 +102,18 @@ class JournalMoves:
     async def _move(self, volume: bytes, current: ClusterMap) -> None:
         try:
             target = current.volume_replicas(volume)
-            silent = await self._silent(current, target)
+            silent = await self._unready(current, target)
             if len(target) - len(silent) <= len(target) // 2:
                 self._later(volume, f"new replicas {silent} do not answer with this map yet")
                 return
-            home = self._homes.find(volume)
-            if home is None:
+            replica = self._volumes.find(volume)
+            if replica is None:
                 return
-            if not home.is_leader():
-                await home.take_over()
+            if not replica.is_leader():
+                await replica.take_over()
             if self._keeper().volume_replicas(volume) != target:
-                return  # the map changed meanwhile: the next look goes by that
-            await home.configure(target)
+                return  # the map has changed, and the next check uses the new one
+            await replica.configure(target)
             self.moved += 1
             log.info("volume %s moved to nodes %s", volume.hex(), target)
         except DfsError as e:
@@ -134,8 +131,8 @@ class JournalMoves:
         self._due[volume] = self._env.clock.monotonic() + pause
         log.info("volume %s cannot move yet: %s", volume.hex(), why)
 
-    async def _silent(self, current: ClusterMap, target: tuple[int, ...]) -> list[int]:
-        """Those of the new homes that do not answer, or have an older map, until most are ready."""
+    async def _unready(self, current: ClusterMap, target: tuple[int, ...]) -> list[int]:
+        """The new replicas that were not ready with this map, polled until a majority is."""
         ready = {self._number} & set(target)
 
         async def ask(number: int) -> None:
@@ -156,12 +153,10 @@ class JournalMoves:
                     nursery.start_soon(ask, number)
         return [number for number in target if number not in ready]
 
-    # ------------------------------------------------------------------------------------ reports
-
     async def progress(self) -> tuple[JournalReport, ...]:
-        """(volume, members, version, held) of each journal here whose partition changes homes.
+        """Return (volume, members, version, held) for each local journal whose partition moves.
 
-        Looked up first and made durable then, so that "held" survives a power cut.
+        The log is synced after the lookup, so the report survives a power failure.
         """
         current = self._keeper()
         found: list[JournalReport] = []

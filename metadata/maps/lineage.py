@@ -1,18 +1,17 @@
-"""Lineage: detects that a node's data directory went back in time within one run of the daemon.
+"""Detects that a node's data directory went back in time within one run of the daemon.
 
-Boot numbers (`boot.py`) expose a copy that was made before the node's last start.  A snapshot of a
+Boot numbers (`boot.py`) expose a copy that was made before the node's last start. A snapshot of a
 running machine has the current boot number, so two more kinds of evidence are used.
 
-*Log positions.*  A node reports the durable end of its journal log to its peers when the log grows,
-at most once a second, and the peers store it.  The node itself keeps the position at which each of
-its runs began.  A peer that has stored a position which the directory never reached in that run
-proves that the directory has lost votes.  Only the node judges that evidence, against its current
-state, so a late message cannot cause a false alarm.
+*Log positions.* When its journal log grows, a node reports the durable end to its peers, at most
+once a second, and the peers store it. The node keeps the position at which each of its runs began.
+A stored position that the directory never reached in that run proves that it has lost votes. Only
+the node itself evaluates this, against its current state, so a late message causes no false alarm.
 
 *File identity.*  Restoring files gives them new inodes.  A node that finds its log in other inodes
 knows that it is a copy, which may be old, even while every peer that could tell is down.
 
-On disk (`dfs.disk.statefile`): `lineage` holds (((run number, nonce, start position), ...), refusal) and
+On disk, the state file `lineage` holds (((run number, nonce, start position), ...), refusal) and
 `origin` holds ((file name, identity), ...).  Peers store the row `n` `position/` u16 number, the
 `dfs.base.codec` tuple (run number, nonce, position).
 """
@@ -122,7 +121,7 @@ class DirectoryLineage:
         end = next((run.position for run in runs if run.run >= first_after), now)
         return None if known and seen.position <= end else end
 
-    def _judge(self, peer: int, seen: Point) -> bool:
+    def _check_point(self, peer: int, seen: Point) -> bool:
         """Act on what a peer has stored about this node; return whether it is consistent."""
         reverted_at = self.rule_reverted_at(seen)
         if reverted_at is None:
@@ -169,7 +168,7 @@ class DirectoryLineage:
                 return True
             self._journals.forks.add(Fork(*fork) for fork in forks)
             seen = Point(*stored)
-            consistent = self._judge(peer, seen)
+            consistent = self._check_point(peer, seen)
             self.check()
             if not consistent or mine == NOTHING or seen[:2] == mine[:2] or seen == checked:
                 return consistent
@@ -234,7 +233,7 @@ class DirectoryLineage:
         if era_of(ctx.epoch) != era_of(self._first_epoch):
             return (tuple(NOTHING), ()), b""  # one of the two knows forks that a recovery settled
         self._journals.forks.add(Fork(*fork) for fork in forks)
-        self._judge(peer, about_me)
+        self._check_point(peer, about_me)
         self._stop_if_refused()
         async with self._storing:
             stored = self._stored(peer)

@@ -1,11 +1,10 @@
-"""What a metadata node does about the cluster map: agree on it, follow it, move with it.
+"""Composes the parts of a metadata node that agree on the cluster map and follow it.
 
-Composed here so that `dfs.metadata.node` has one thing to start: the map journal (`agreement`),
-journal members (`journalmoves`), volumes that have ended (`endedmoves`), pushing to new homes
-(`rebalance`) and the driver of transitions (`driver`).  README.md tells how they work together.
+These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance` and `driver`. README.md explains
+how they work together.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import trio
@@ -27,7 +26,7 @@ from dfs.rpc.mapkeeper import MapKeeper, await_reply
 
 
 class NodeMembership:
-    """The parts; see the module's docstring.  `run` follows `JournalHost.run` and `VolumeDispatcher.run`."""
+    """Starts and connects those parts. Run it after `JournalHost` and `VolumeDispatcher`."""
 
     maps_class: type[MapService] = MapService
     moves_class: type[JournalMoves] = JournalMoves
@@ -42,18 +41,20 @@ class NodeMembership:
         keeper: MapKeeper,
         store: Store,
         journals: JournalHost,
-        homes: VolumeDispatcher,
+        volumes: VolumeDispatcher,
         push: Push,
+        is_up: Callable[[int], bool],
+        is_gone: Callable[[int], bool],
     ) -> None:
-        """Nothing happens before `run`."""
+        """`is_up` goes to `Rebalance`, and `is_gone` to `MapDriver`."""
         self._number = number
         self._journals = journals
         self.keeper = keeper
         self.maps = self.maps_class(env, number, keeper, journals)
-        self.moves = self.moves_class(env, number, keeper, journals, homes)
+        self.moves = self.moves_class(env, number, keeper, journals, volumes)
         self.endings = self.endings_class(env, number, keeper, journals)
-        self.rebalance = self.rebalance_class(env, number, keeper, store, push)
-        self.driver = self.driver_class(env, number, keeper, self.maps, self.progress)
+        self.rebalance = self.rebalance_class(env, number, keeper, store, push, is_up)
+        self.driver = self.driver_class(env, number, keeper, self.maps, self.progress, is_gone)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Everything, until cancelled."""
@@ -66,7 +67,7 @@ class NodeMembership:
             task_status.started()
 
     async def progress(self) -> MetadataProgress:
-        """How far this node is; the fence is looked up before what it must cover."""
+        """This node's progress in a transition. The fence is read before what it must cover."""
         fenced = self.keeper.fenced
         pushed = self.rebalance.pushed
         journals = await self.moves.progress()
@@ -77,19 +78,18 @@ class NodeMembership:
         return {**self.maps.handlers(), **self.driver.handlers()}
 
     def guarded(self, handlers: dict[str, Handler]) -> dict[str, Handler]:
-        """Handlers of blobs and journals, those that depend on the homes behind a guard."""
+        """Wrap the blob and journal handlers that depend on placement in a check of the epoch."""
         guard = self.keeper.guard
         found = dict(handlers)
         found["blob.put"] = guard(handlers["blob.put"], _of_blobs)
-        # A blob proves itself, but that it is absent here means nothing to a reader who asks
-        # the homes of an older map.
+        # A blob verifies itself, but "absent" would mislead a reader that has an outdated map.
         for name in ("blob.get", "blob.has"):
             found[name] = guard(handlers[name], _of_names, writes=False)
         found["jrnl.genesis"] = guard(self._birth(handlers["jrnl.genesis"]), _of_volume)
         return found
 
     def _birth(self, genesis: Handler) -> Handler:
-        """No journal is born while its homes move: nobody would have listed it."""
+        """Refuse to create a journal while its replicas move, because no report would list it."""
 
         async def birth(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
             volume = args[0]

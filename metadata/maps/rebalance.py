@@ -1,17 +1,15 @@
-"""Pushing partitions to their new homes: what a node of A does in the first phase of a transition.
+"""Pushes partitions from an old replica to the new ones, in the first phase of a transition.
 
-It begins once this node is *fenced*: nothing that was judged by an older map is worked on here any
-more, so all it accepts from then on goes to both sets of homes by itself, and what it holds already
-is all there is to push.  Each new home has a task of its own, so that one which is down keeps only
-its own partitions waiting.  What was pushed is remembered durably (row `n` `rebalance`): after a
-restart the push goes on where it was.
+The push begins once this node is *fenced*: no request that an older map admitted is still running.
+Later writes reach both replica sets anyway, so only the existing data must be pushed. Each new
+replica has its own tasks, so one that is down delays only its own partitions. Progress is stored in
+the row `n` `rebalance`, and survives a restart.
 
-Partitions are pushed in batches, since most cost a comparison and no more: a batch grows while it
-is done quickly, shrinks while it is slow, and what fails of it is tried again.
+Most partitions need only a comparison, so they are pushed in batches. The batch size adapts to the
+speed, and failed partitions are retried.
 
-What moves partitions is passed in as `push(partitions, to, rest)`; it says which of them failed
-once all of the others is durable there, raises when it cannot say, and awaits
-`rest(bytes, backlog)` between its steps.
+`push(partitions, to, rest)` does the transfer. It returns the failed partitions once the others are
+durable, raises if it cannot tell, and awaits `rest(bytes, backlog)` between its steps.
 """
 
 import logging
@@ -35,11 +33,11 @@ log = logging.getLogger(__name__)
 
 KEY = b"nrebalance"
 FORMAT = 1
-LOOK = 0.05  # seconds between looks whether this node is fenced
+LOOK = 0.05  # seconds between checks whether this node is fenced
 SAVE_EVERY = 5.0  # seconds between notes of what was pushed
 AGAIN = (0.2, 5.0)  # seconds after a failed push: first, longest
-STREAMS = 4  # batches pushed to one new home at the same time
-RATE = 64 << 20  # bytes a second and new home
+STREAMS = 4  # concurrent batches per new replica
+RATE = 64 << 20  # bytes per second and new replica
 BATCH = (1, 64, 1024)  # partitions: least, at first, most
 QUICK, SLOW = 0.3, 2.0  # seconds: a batch that took less (more) makes the next one larger (smaller)
 
@@ -47,27 +45,35 @@ Push = Callable[[Sequence[int], int, Resting], Awaitable[ExchangeResult]]
 
 
 class Rebalance:
-    """The worker.  `pushed` is what `dfs.cluster.joint_quorum.MetadataProgress` reports."""
+    """The background task that pushes. `pushed` goes into `dfs.cluster.joint.Progress`."""
 
-    def __init__(self, env: Env, number: int, keeper: MapKeeper, store: Store, push: Push) -> None:
-        """Nothing happens before `run`."""
+    def __init__(
+        self,
+        env: Env,
+        number: int,
+        keeper: MapKeeper,
+        store: Store,
+        push: Push,
+        is_up: Callable[[int], bool],
+    ) -> None:
+        """`is_up` is gossip's view of a metadata node."""
         self._env = env
         self._number = number
         self._keeper = keeper
         self._store = store
         self.push = push
-        self.is_up: Callable[[int], bool] = lambda _number: True  # by gossip
+        self.is_up = is_up
         self._epoch = 0  # in which the present transition began
-        self._done: dict[int, set[int]] = {}  # new home -> partitions
+        self._done: dict[int, set[int]] = {}  # new replica -> partitions
         self._dirty = False
         self._saved_at = 0.0
         self.sent = 0  # bytes, since the start
-        self.left = 0  # (partition, new home) pairs to go
-        self.errors: dict[int, str] = {}  # new home -> why its last push failed
+        self.left = 0  # remaining (partition, new replica) pairs
+        self.errors: dict[int, str] = {}  # new replica -> error of its last push
 
     @property
     def pushed(self) -> dict[int, bytes]:
-        """New home -> bitmap of the partitions that it has from here, in this transition."""
+        """For each new replica, the bitmap of the partitions pushed to it in this transition."""
         if self._epoch != beginning(self._keeper()):
             return {}
         return {node: bitmap(found) for node, found in self._done.items()}
@@ -89,11 +95,11 @@ class Rebalance:
                 await trio.sleep(LOOK)
 
     def rule_fenced(self, began: int) -> bool:
-        """A push counts only if nothing judged by an older map is under way when it begins."""
+        """A push counts only if no request admitted by an older map runs when it begins."""
         return self._keeper.fenced >= began
 
     def todo(self, current: ClusterMap) -> dict[int, list[int]]:
-        """New home -> partitions it does not have from here yet, the fewest live copies first."""
+        """The partitions left to push to each new replica, those with fewest live copies first."""
         found: dict[int, list[int]] = {}
         me = self._number
         up = {node.number for node in current.nodes if self.is_up(node.number)}
@@ -110,7 +116,7 @@ class Rebalance:
         return found
 
     async def _push_all(self, current: ClusterMap, began: int) -> None:
-        """One round: every new home in its own task; ends when the map changes, too."""
+        """Push to all new replicas concurrently, until done or the transition changes."""
         todo = self.todo(current)
         self.left = sum(map(len, todo.values()))
         if not todo:
@@ -121,9 +127,9 @@ class Rebalance:
             nursery.start_soon(self._stop_with, nursery.cancel_scope, began)
             async with trio.open_nursery() as pushes:
                 for node, partitions in sorted(todo.items()):
-                    home = _Home(node, deque(partitions))
+                    target = _PushTarget(node, deque(partitions))
                     for _ in range(STREAMS):
-                        pushes.start_soon(self._push_to, home)
+                        pushes.start_soon(self._push_to, target)
             nursery.cancel_scope.cancel()
         await self._save(now=True)
 
@@ -132,20 +138,20 @@ class Rebalance:
             await self._keeper.wait_for(self._keeper().epoch + 1)
         scope.cancel()
 
-    async def _push_to(self, home: "_Home") -> None:
+    async def _push_to(self, target: "_PushTarget") -> None:
         """One stream: take batches until none are left, failed ones included."""
-        clock, node = self._env.clock, home.node
+        clock, node = self._env.clock, target.node
 
         async def rest(size: int, _backlog: int) -> None:
             self.sent += size
             await trio.sleep(size * STREAMS / RATE)
 
-        while home.queue or home.under_way:
-            if not home.queue:  # what others are at may come back
-                await home.news.wait()
+        while target.queue or target.under_way:
+            if not target.queue:  # the batch of another stream may fail
+                await target.news.wait()
                 continue
-            batch = [home.queue.popleft() for _ in range(min(home.batch, len(home.queue)))]
-            home.under_way += 1
+            batch = [target.queue.popleft() for _ in range(min(target.batch, len(target.queue)))]
+            target.under_way += 1
             began = clock.monotonic()
             failed: Sequence[int] = batch
             try:
@@ -157,16 +163,16 @@ class Rebalance:
                 why = outcome.errors[0] if failed else ""
             missing = set(failed)
             self._pushed(node, [p for p in batch if p not in missing])
-            home.took(clock.monotonic() - began, len(batch), bool(failed))
+            target.took(clock.monotonic() - began, len(batch), bool(failed))
             if failed:
                 self.errors[node] = why
                 log.info("pushing %d partitions to node %d: %s", len(failed), node, why)
-                pause = home.pause
+                pause = target.pause
                 await trio.sleep(pause * self._env.random.uniform(0.5, 1.0))
-                home.queue.extend(failed)
+                target.queue.extend(failed)
             else:
                 self.errors.pop(node, None)
-            home.ended()
+            target.ended()
             await self._save()
 
     def _pushed(self, node: int, partitions: list[int]) -> None:
@@ -206,8 +212,8 @@ class Rebalance:
         return {"left": self.left, "sent": self.sent, "failing": tuple(self.errors.values())}
 
 
-class _Home:
-    """What is to be pushed to one new home, shared by the streams to it."""
+class _PushTarget:
+    """The partitions to push to one new replica, shared by the streams to it."""
 
     def __init__(self, node: int, queue: deque[int]) -> None:
         self.node = node
@@ -218,7 +224,7 @@ class _Home:
         self.news = trio.Event()
 
     def took(self, seconds: float, size: int, failed: bool) -> None:
-        """Judge the next batch by one of `size`."""
+        """Adapt the batch size and the pause to the result of a batch of `size` partitions."""
         least, _, most = BATCH
         if failed:
             self.pause = min(2 * self.pause, AGAIN[1])

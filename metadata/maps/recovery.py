@@ -1,9 +1,9 @@
 """A metadata node's part in a forced recovery (`dfs.cluster.recovery`).
 
 The operator gives one node the first map of a new era, and the other survivors learn it like any
-map.  Each restarts, and before it serves it makes itself the only member of the journals of which
-it is the only survivor.  Every step depends on the state that it finds, so a node that is
-interrupted simply repeats them.  From then on the node refuses requests of earlier eras.
+map. Each survivor restarts. Before it serves, it makes itself the only member of every journal that
+has no other survivor. The steps are idempotent, so an interrupted node repeats them. Afterwards the
+node refuses requests from earlier eras.
 
 On disk (`dfs.disk.statefile`): the file `era` holds the last era whose recovery is complete here.
 """
@@ -32,7 +32,7 @@ FILE = "era"
 
 
 class ForcedRecoverySteps:
-    """The steps, in the order of a node's start; they do nothing unless a recovery is due."""
+    """The recovery steps of a node's start, in order. They do nothing unless a recovery is due."""
 
     def __init__(self, env: Env, number: int, keeper: MapKeeper) -> None:
         """Raises `Corrupt`."""

@@ -1,13 +1,12 @@
-"""`redundancy`: who is away for long is out, and others take over; who is back is in again.
+"""The `redundancy` worker, which marks nodes out after a long outage and in when they return.
 
-The rules are `dfs.cluster.mark_out`; here is who is asked and who proposes.  The worker runs at
-every metadata node and acts at one voter: the owner of the map journal, who drives transitions too,
-or else the first one that is up.  If nothing comes of that, since it hangs or is of an older
-version, the next in line acts as well: one map is chosen.
+`dfs.cluster.absence` has the rules. The worker runs on every metadata node, but one voter acts: the
+leader of the map journal, or else the first voter that is up. If that voter hangs or runs an older
+release, the next one acts too, and only one map is chosen.
 
-As long as its own gossip misses nobody for long a voter asks nobody.  Otherwise it asks the other
-voters how they see the members, and once others shall take over, those others how much room they
-have.  It keeps nothing durably: after a restart it waits for the whole time again.
+A voter sends no requests until its own gossip shows a long outage. It then asks the other voters
+for their view, and the receiving nodes for their free space. It keeps no durable state, so a
+restart begins the waiting time again.
 """
 
 import logging
@@ -42,16 +41,16 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-EVERY = 5.0  # seconds between looks when nobody is away
-OFTEN = 0.1  # of the time after which others take over: seconds between looks when somebody is
+EVERY = 5.0  # seconds between checks while all nodes are up
+OFTEN = 0.1  # the interval while a node is down, as a fraction of `out_after`
 LEAST, SELDOM = 0.5, 30.0  # bounds of that
-PATIENCE = 30.0  # seconds that a voter leaves to each of those before it in line
+LEADER_TIMEOUT = 30.0  # seconds that a voter leaves to each of those before it in line
 ASK = 2.0  # seconds a node may take to answer
 MAKE = "dfs.cluster.mark_out:with_out"
 
 
 class Redundancy(Worker):
-    """The worker; `status` of its part in `node.status` is `told`."""
+    """Proposes the maps that mark nodes out or in."""
 
     name = "redundancy"
     rules: MarkOutRules = RULES
@@ -64,7 +63,7 @@ class Redundancy(Worker):
         maps: MapService,
         members: Callable[[], Iterable[MemberSnapshot]],
     ) -> None:
-        """`members`: everybody else as gossip has them here."""
+        """`members` returns gossip's view of all other daemons."""
         super().__init__(env, EVERY)
         self._number = number
         self._keeper = keeper
@@ -73,7 +72,7 @@ class Redundancy(Worker):
         self._past = OutageHistory(self.rules)
         self._known: ClusterSettings | None = None  # when they were last read
         self._idle: tuple[int, MarkOutDecision] | None = None  # epoch, what changes nothing there
-        self._told: dict[str, Any] = {}
+        self._report: dict[str, Any] = {}
         self.steps = 0
 
     def map_changed(self, old: ClusterMap, new: ClusterMap) -> None:
@@ -81,11 +80,11 @@ class Redundancy(Worker):
         self._past.follow(old, new, self._env.clock.monotonic())
 
     def report(self) -> dict[str, Any]:
-        """For `node.status`: what is known and waited for, empty where another node sees to it."""
-        return self._told
+        """The section of `node.status`; empty if another node is responsible."""
+        return self._report
 
     async def run_once(self) -> int:
-        """Look once; returns how many maps were proposed."""
+        """Check the nodes once, and return the number of proposed maps."""
         current, view, now = self._keeper(), self._view(), self._env.clock.monotonic()
         self._past.see(current, view, now)
         line = self._line(current, view)
@@ -93,7 +92,7 @@ class Redundancy(Worker):
         away = {m: view[m].seconds for m in sorted(members & view.keys()) if view[m].status in GONE}
         out = {(number, role) for role in ROLES for number in current.out(role)}
         if self._number not in line or not (away or out):
-            self._told, self.progress = (
+            self._report, self.progress = (
                 {},
                 "no node is down" if not away else "handled by the voters",
             )
@@ -104,16 +103,16 @@ class Redundancy(Worker):
         due = [s - after for m, s in away.items() if m not in out and self.rules.due(s, after)]
         back = {m: view[m].seconds for m in sorted(out & view.keys()) if m not in away}
         waits = max((0.0, *(due if after else ()), *back.values()))
-        if waits < PATIENCE * line.index(self._number):
-            self._told, self.progress = {}, f"handled by {current.node(line[0]).name}"
+        if waits < LEADER_TIMEOUT * line.index(self._number):
+            self._report, self.progress = {}, f"handled by {current.node(line[0]).name}"
             return 0
         if not (due and after) and not back:
-            self._tell(current, after, away, obstacles(current, away, self.rules))
+            self._update_report(current, after, away, obstacles(current, away, self.rules))
             return 0
         views = [view, *await self._views(current)]
         decision = decide(current, views, after, self._past, now, self.rules)
-        self._tell(current, after, away, decision.waits)
-        self._told["back"] = tuple(
+        self._update_report(current, after, away, decision.waits)
+        self._report["back"] = tuple(
             (*m, max(0.0, self._past.steady(m, after, now) - seconds))
             for m, seconds in back.items()
         )
@@ -124,7 +123,7 @@ class Redundancy(Worker):
             return 0
         return await self._change(current, decision)
 
-    # ------------------------------------------------------------------------------- who, and what
+    # -------------------------------------------------------------------------- views and settings
 
     def _view(self) -> dict[Member, Observation]:
         now = self._env.clock.monotonic()
@@ -140,7 +139,7 @@ class Redundancy(Worker):
         return [voter for voter in voters if voter not in gone]
 
     async def _settings(self, current: ClusterMap) -> ClusterSettings:
-        """As they are, or were when they could last be read; raises `DfsError` if never."""
+        """The cluster's settings, or their last known value; raises `DfsError` if there is none."""
         try:
             (values, *_), _ = await self._env.rpc.call(
                 current.address(METADATA, self._number),
@@ -150,7 +149,7 @@ class Redundancy(Worker):
                 epoch=current.epoch,
             )
             self._known = decode(values)
-        except REMOTE_ERRORS as e:  # their homes may be among those that are away
+        except REMOTE_ERRORS as e:  # their replicas may be among the nodes that are down
             if self._known is None:
                 raise
             log.info("the settings of the cluster cannot be read now: %s", e)
@@ -183,7 +182,7 @@ class Redundancy(Worker):
     # --------------------------------------------------------------------------------- the next map
 
     async def _change(self, current: ClusterMap, decision: MarkOutDecision) -> int:
-        """Propose the map in which those are out who shall be; 0 if that changes nothing."""
+        """Propose the map for a decision, and return the number of proposed maps."""
         if self._idle == (current.epoch, decision):
             return 0
         made = await self._env.processes.run(
@@ -193,10 +192,10 @@ class Redundancy(Worker):
             self._idle = (current.epoch, decision)
             return 0
         new = ClusterMap.decode(made)
-        words = _words(current, decision)
-        problem = await self._without_room(current, new)
+        words = _describe(current, decision)
+        problem = await self._space_problem(current, new)
         if problem and any(out.difference(current.out(r)) for r, out in _by_role(decision)):
-            self._told["waits"] += (problem,)
+            self._report["waits"] += (problem,)
             self.progress = problem
             return 0
         await self._maps.propose(new, words)
@@ -205,8 +204,8 @@ class Redundancy(Worker):
         log.warning("epoch %d: %s", new.epoch, words)
         return 1
 
-    async def _without_room(self, current: ClusterMap, new: ClusterMap) -> str:
-        """Which nodes could not take what would come; "" if all can."""
+    async def _space_problem(self, current: ClusterMap, new: ClusterMap) -> str:
+        """A message that names the nodes which would become too full, or ""."""
         full: list[str] = []
         for role, before, after in zip(ROLES, current.tables, new.tables, strict=True):
             held = Counter(number for row in before for number in row)
@@ -249,10 +248,10 @@ class Redundancy(Worker):
                 nursery.start_soon(ask, number)
         return found
 
-    def _tell(
+    def _update_report(
         self, current: ClusterMap, after: float, away: dict[Member, float], waits: tuple[str, ...]
     ) -> None:
-        self._told = {
+        self._report = {
             "out_after": after,
             "away": tuple((number, role, seconds) for (number, role), seconds in away.items()),
             "back": (),
@@ -266,7 +265,7 @@ def _by_role(decision: MarkOutDecision) -> Iterable[tuple[str, frozenset[int]]]:
     return zip(ROLES, decision.out, strict=True)
 
 
-def _words(current: ClusterMap, decision: MarkOutDecision) -> str:
+def _describe(current: ClusterMap, decision: MarkOutDecision) -> str:
     """What a decision changes, for the history of maps."""
     parts = []
     for role, out in _by_role(decision):

@@ -1,9 +1,9 @@
-"""Which cluster map may follow which: the rules that every voter checks before a map is proposed.
+"""The rules for which cluster map may follow which. A voter checks them before it proposes.
 
-The tables are not computed again: they were validated (every row names N usable nodes), two
-machines may disagree in the last bit of a logarithm, and single partitions may be pinned.  What is
-checked is what safety rests on: the chain, one transition at a time, its steps in order, the epoch
-in which each row changed, voters that change one at a time, removed ids banned for ever.
+Placement is not recomputed: the tables are already validated, machines may round a logarithm
+differently, and partitions may be pinned. The checks cover what safety needs: the hash chain, one
+transition at a time with its steps in order, the epoch of each row's last change, one voter change
+at a time, and a permanent ban of removed IDs.
 """
 
 from dfs.cluster.map import ClusterMap

@@ -1,8 +1,8 @@
-"""Cache of decoded blocks with a byte budget.
+"""A cache of decoded blocks with a byte budget.
 
-Two generations: a hit in the young one writes nothing, a hit in the old one moves the block up.
-When the young generation has filled half of the budget it becomes the old one, and the old one is
-dropped whole.  That approximates LRU without touching an order on every hit.
+It has two generations. A hit in the young one changes nothing, and a hit in the old one promotes
+the block. When the young generation fills half of the budget, it replaces the old one. This
+approximates LRU without reordering on every hit.
 """
 
 from typing import Any
@@ -14,7 +14,6 @@ class BlockCache:
     __slots__ = ("_half", "_old", "_old_bytes", "_young", "_young_bytes", "hits", "misses")
 
     def __init__(self, budget: int) -> None:
-        """Hold at most `budget` bytes, as told to `put`."""
         self._half = budget // 2
         self._young: dict[int, tuple[int, Any]] = {}
         self._old: dict[int, tuple[int, Any]] = {}

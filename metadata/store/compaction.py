@@ -1,8 +1,8 @@
-"""Jobs on immutable files, run in another process: flush, merge, salvage.
+"""The flush, merge and salvage jobs, which run on immutable files in a worker process.
 
-They are given a directory (`dfs.disk.real.disk_at`), names and numbers, and return `TableMeta` tuples, so
-that nothing but names crosses the process border.  A job writes only files that the manifest does
-not know yet; one that dies leaves garbage, no damage.
+A job receives a directory, file names and numbers, and returns `TableMeta` tuples, so no data
+crosses the process boundary. It writes only files that the manifest does not list yet. A job that
+dies therefore leaves garbage but no damage.
 """
 
 from bisect import bisect_right
@@ -22,7 +22,7 @@ Result = tuple[tuple[Any, ...] | None, bytes | None]  # a table's Meta; the firs
 
 
 class TableSpec(NamedTuple):
-    """How a job writes its table."""
+    """The name and options of the table that a job writes."""
 
     output: str  # name of the new file
     block_bytes: int
@@ -44,7 +44,7 @@ def flush_segments(
 
 
 def flush_memtable(disk: Disk, prefix: str, memtable: Memtable, target: tuple[Any, ...]) -> Result:
-    """Make a table of a memtable that nobody writes to."""
+    """Write a frozen memtable as a table."""
     data = memtable.data
     items = ((k, data[k]) for k in memtable.sorted_keys())
     wanted = TableSpec(*target)
@@ -77,7 +77,7 @@ def _write(
 
 
 def bury(items: Iterator[tuple[bytes, Value]], expired: int) -> Iterator[tuple[bytes, Value]]:
-    """Make deletions of what has expired: it must go on hiding older values of its key."""
+    """Turn expired values into deletions, which must still hide older values of their keys."""
     for key, value in items:
         if value.__class__ is tuple and value[1] <= expired:
             yield key, None
@@ -110,7 +110,7 @@ def merge_tables(
 
 
 class _Cursor:
-    """A place in one run, with the block at hand."""
+    """A position in one run, with its current block."""
 
     def __init__(self, disk: Disk, prefix: str, metas: list[TableMeta], start: bytes) -> None:
         self.skip: list[Loss] = []

@@ -1,12 +1,11 @@
-"""The store: an ordered map of bytes to bytes on one disk, durable and checked.
+"""The store: a durable, checksummed, ordered map from bytes to bytes on one disk.
 
-A log-structured merge tree (O'Neil et al. 1996).  `batch` is the only mutation: it appends one log
-record, applies it to the memtable and waits for the group commit.  Reads are synchronous and never
-wait for a write: they see a batch from the moment it is logged, which may be shortly before it is
-durable; who must not act on what a power loss could undo awaits `sync` first.
+It is a log-structured merge tree (O'Neil et al. 1996). `batch` is the only mutation: it appends a
+log record, updates the memtable and waits for the group commit. Reads are synchronous and see a
+batch as soon as it is logged. A caller that needs what it read to be durable awaits `sync`.
 
-Concurrency: everything runs on one loop; between awaits there is mutual exclusion.  In `batch` no
-await may come between the log append and the memtable: their order must be the same.
+Everything runs on one loop. `batch` must not await between the log append and the memtable update,
+because both must have the same order.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -33,15 +32,13 @@ FREED = 4  # times that deletes wait for a merge to give space back
 
 
 class Store:
-    """An open store; made by `Store.open`."""
+    """An open store. `Store.open` creates it."""
 
     def __init__(self, state: StoreState, tail_cut: int) -> None:
-        """Use `Store.open`."""
         self._state = state
         self._maintenance = Maintenance(state)
         self._rotating = trio.Lock()
         self._counts = report.StoreCounters(tail_cut)
-        self.refuse_puts: Callable[[], bool] | None = None
 
     @classmethod
     async def open(cls, env: Env, prefix: str = "lsm", options: LsmOptions = DEFAULTS) -> Self:
@@ -71,8 +68,8 @@ class Store:
     async def run(self) -> None:
         """Flush and merge in the background until cancelled.
 
-        Raises `StoreFailed` as soon as the store takes no more writes: whoever runs it ends, and
-        the next start finds out what is on the disk.
+        Raises `StoreFailed` as soon as the store accepts no more writes. The process must then
+        exit, and the next start recovers from the disk.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._maintenance.run)
@@ -98,13 +95,12 @@ class Store:
         it is durable is unknown; the store takes no more writes).  A cancelled batch may have been
         applied.
 
-        While `refuse_puts()` is true (a node sets it, to stop before its disk is full), or the
-        disk has been full and the reserve is not restored yet, batches with puts are refused with
-        `DiskFull`; deletes pass, and may use the reserve.
+        After a full disk, batches with puts raise `DiskFull` until the reserve is restored.
+        Deletes are accepted, and may use the reserve.
         """
         pairs, size, puts = measure(ops)
         state = self._state
-        if puts and (state.reserve.missing or (self.refuse_puts and self.refuse_puts())):
+        if puts and state.reserve.missing:
             raise DiskFull(
                 f"{state.env.disk.path(state.prefix)}: the disk is nearly full, so only deletes"
                 " are accepted; delete data or add capacity"
@@ -173,10 +169,10 @@ class Store:
                     await s.freeze()
 
     async def _merged(self) -> bool:
-        """Merge some of too many runs; whether that changed anything.
+        """Do one merge if there are too many runs, and return whether anything changed.
 
-        Damage that this meets is told of, and salvaged by the next step: no reason to refuse a
-        batch.  Many runs of different levels may leave nothing to merge.
+        Damage is reported and salvaged by the next step, so it does not fail the batch. Many runs
+        of different levels may leave nothing to merge.
         """
         s = self._state
         if not s.options.background or len(s.runs) < s.options.max_runs:
@@ -292,10 +288,10 @@ class Store:
         return sorted(union(clip((x for r in self._state.runs for x in r.lost), first, last)))
 
     async def accept_losses(self, first: bytes = b"", last: bytes | None = None) -> int:
-        """Let lost keys in [first, last) read as absent or older; returns how many ranges.
+        """Durably let lost keys in [first, last) read as absent or older; return the range count.
 
-        For whoever has restored the data from replicas, or gives it up.  Takes damaged tables out
-        of use first; durable on return.
+        Call it when the data will be restored from replicas or is abandoned. It salvages damaged
+        tables first.
         """
         return await self._maintenance.accept_losses(first, last)
 

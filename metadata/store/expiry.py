@@ -1,8 +1,8 @@
-"""When values expire: wall-clock seconds, and how far they are trusted.
+"""The expiry times of values, in wall-clock seconds.
 
-A value with an expiry reads as absent from that second on, by the clock of the node that reads.  A
-merge may destroy it only `LsmOptions.expiry_grace` seconds later: a clock that is fast by less
-than that hides values too early, but when it is set right they are there again.
+A value reads as absent from its expiry on, by the local clock. A merge may destroy it only
+`LsmOptions.expiry_grace` seconds later. If the clock is ahead by less than that, values are hidden
+early but reappear when the clock is corrected.
 """
 
 from math import ceil

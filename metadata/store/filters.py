@@ -1,8 +1,8 @@
-"""How many bits per key the filter of a new table gets: Monkey (Dayan, Athanassoulis, Idreos 2017).
+"""Allocates Bloom filter bits among runs, as in Monkey (Dayan, Athanassoulis, Idreos 2017).
 
-An absent key asks every run, so the cost of a lookup is the sum of the false-positive rates.  For a
-given memory that sum is smallest when each rate is proportional to the run's size: small young runs
-get more bits per key, the largest one fewer.  With r = exp(-b ln²2) for b bits per key:
+A lookup of an absent key checks every run, so its cost is the sum of the false-positive rates. For
+a given memory, that sum is smallest when each rate is proportional to the run's size. Small runs
+thus get more bits per key. With r = exp(-b ln²2) for b bits per key:
 
     b_i = (ln C - ln n_i) / ln²2,    where C is such that the filters together have the memory
 """

@@ -1,37 +1,32 @@
-"""Ordered reads across memtables and runs, in bounded memory: the merge behind scans and iterators.
+"""The merge of memtables and runs behind scans and iterators, in bounded memory.
 
-Every source has a cursor with a little of it at hand: one block of a run, some keys of a memtable.
-Up to the smallest last key at hand everything is known; that *stretch* is put into one dict, oldest
-source first, sorted and handed out, and the cursors that are used up fill again.  So memory is one
-block per run, however long the range is.
+Each source has a cursor that buffers one block or a few memtable keys. All keys up to the smallest
+buffered last key are known. That *stretch* is merged in a dict, oldest source first, and is sorted
+and returned. Memory use is one block per run, however long the range is.
 
-Damage does not stop a cursor: the bad block becomes a lost range of its run, and the merge raises
-`Corrupt` when it gets there, or goes around it if it was told to.  Going around also leaves out the
-values of older sources in that range: they may have been replaced by what is lost.
+A damaged block becomes a lost range of its run. The merge raises `Corrupt` when it reaches the
+range, or skips it on request. Skipping also omits older values in the range, which may be outdated.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from dfs.errors import Corrupt
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.losses import in_ranges
 from dfs.metadata.store.memtable import Memtable, Value
-
-if TYPE_CHECKING:
-    from dfs.metadata.store.reader import SortedRun
-    from dfs.metadata.store.table import Block, SSTable
+from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.table import Block, SSTable
 
 CHUNK = 256  # keys of a memtable at hand
 
 Item = tuple[bytes, bytes]
-Report = Callable[["SortedRun", "SSTable", Corrupt], Corrupt]
-Fetch = Callable[["SSTable", int], "Block"]
+Report = Callable[[SortedRun, SSTable, Corrupt], Corrupt]
+Fetch = Callable[[SSTable, int], Block]
 
 
 class _MemtableCursor:
-    """A place in a memtable nobody writes to meanwhile."""
+    """A position in a memtable that does not change meanwhile."""
 
     __slots__ = ("_all", "_chunk", "_data", "_from", "_to", "at", "keys", "newer", "values")
 
@@ -61,11 +56,11 @@ class _MemtableCursor:
 
 
 class _RunCursor:
-    """A place in a run, with the block at hand; `newer` are the runs that come before it."""
+    """A position in a run, with its current block; `newer` are the runs that precede it."""
 
     __slots__ = ("_blocks", "at", "keys", "newer", "values")
 
-    def __init__(self, blocks: Iterator["Block"], newer: list["SortedRun"]) -> None:
+    def __init__(self, blocks: Iterator[Block], newer: list[SortedRun]) -> None:
         self._blocks = blocks
         self.keys: Sequence[bytes] = ()
         self.values: Sequence[Value] = ()
@@ -83,8 +78,8 @@ class _RunCursor:
 
 
 def _blocks(
-    run: "SortedRun", start: bytes, end: bytes, fetch: Fetch, report: Report
-) -> Iterator["Block"]:
+    run: SortedRun, start: bytes, end: bytes, fetch: Fetch, report: Report
+) -> Iterator[Block]:
     """Blocks of a run with keys in [start, end), the first and last cut; bad ones are reported."""
     for table in run.tables[max(0, bisect_right(run.first_keys, start) - 1) :]:
         if end and table.meta.first >= end:
@@ -122,7 +117,7 @@ def caching(cache: BlockCache) -> Fetch:
 def passing(cache: BlockCache) -> Fetch:
     """Blocks from the cache if they are there, else past it: a long walk would empty it."""
 
-    def fetch(table: "SSTable", i: int) -> "Block":
+    def fetch(table: SSTable, i: int) -> Block:
         block: Block | None = cache.peek(table.base + i)
         return table.block(i) if block is None else block
 
@@ -131,7 +126,7 @@ def passing(cache: BlockCache) -> Fetch:
 
 def stretches(
     memtables: Sequence[Memtable],
-    runs: Sequence["SortedRun"],
+    runs: Sequence[SortedRun],
     start: bytes,
     end: bytes,
     *,
@@ -149,7 +144,7 @@ def stretches(
     """
     errors: list[Corrupt] = []
 
-    def tell(run: "SortedRun", table: "SSTable", error: Corrupt) -> Corrupt:
+    def tell(run: SortedRun, table: SSTable, error: Corrupt) -> Corrupt:
         errors.append(report(run, table, error))
         return errors[-1]
 

@@ -1,15 +1,14 @@
-"""Own rows: those that nobody else has, and that no damaged table may hide.
+"""Keeps the node's own rows, which have no replica, out of reach of damaged tables.
 
-A node's own state is a few rows among many others, and belongs into their batches.  In a table it
-would share blocks with rows that other nodes have a copy of: those are made good, it would be lost.
-So keys that begin with certain bytes (`LsmOptions.own`) are kept in the log.  Whenever a memtable
-begins it begins with all of them, in the first record of its log segment, and the older segments go
-only when that is durable.  Reads of own rows look at memtables and at nothing else.  A log that
-cannot be trusted stops the node anyway, whatever it holds.  Own rows do not expire.
+These few rows must be written in the same batches as replicated rows. In a table they would share
+blocks with them, and could not be repaired. Keys with a first byte in `LsmOptions.own` therefore
+stay in the log. Each new memtable starts with all of them, in the first record of its segment, and
+older segments are removed only when that record is durable. Reads of own rows use only memtables. A
+damaged log stops the node anyway. Own rows do not expire.
 
-A row of its own, `mark`, says that a memtable began so: an older store has its own rows in tables,
-where they are read one last time.  Of memtables that were read back from the log all that are newer
-than a mark, and the one that has it, hold all own rows together.
+The row `mark` shows that a memtable started in this way. In an older store the own rows are in
+tables, and are read from there once. After recovery, the memtable with the mark and all newer ones
+together contain all own rows.
 """
 
 from collections.abc import Sequence

@@ -1,6 +1,6 @@
-"""Key ranges that damage hides, as pure functions: a loss is (start, end, table), end excluded."""
+"""Pure functions on lost key ranges. A loss is (start, end, table), with `end` excluded."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 Range = tuple[bytes, bytes]  # [start, end) of keys
 Loss = tuple[bytes, bytes, str]  # a range, and the name of the damaged table; empty: not known
@@ -34,8 +34,3 @@ def without(losses: Iterable[Loss], start: bytes, end: bytes | None) -> tuple[Lo
 def union(losses: Iterable[Loss]) -> tuple[Loss, ...]:
     """Each once, in the order of first appearance."""
     return tuple(dict.fromkeys(losses))
-
-
-def first_after(losses: Sequence[Loss], at: bytes) -> bytes | None:
-    """Where the first loss begins that ends after key `at`."""
-    return min((a for a, b, _ in losses if b > at), default=None)

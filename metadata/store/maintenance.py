@@ -1,13 +1,11 @@
-"""Background work of a store: flush, merge, salvage, verify.
+"""The background work of a store: flush, merge, salvage and verify.
 
-The heavy part runs in another process on immutable files; here is only the order of things: the
-new table is durable, then the manifest names it, then what it replaces is removed.  A job that
-fails changes nothing, leaves no file and is tried again after a pause; `StoreFailed` ends the
-store.
+The jobs run in a worker process (`compaction.py`). This module orders their results: the new table
+becomes durable, the manifest lists it, and then the replaced files are removed. A failed job
+changes nothing, leaves no file and is retried after a pause. `StoreFailed` stops the store.
 
-A merge is committed after every output table: the output holds the keys below some key, the inputs
-from then on only the rest.  So it needs disk space for a few tables, not for a copy of everything,
-and an interrupted one has lost little.
+A merge commits after each output table, and the inputs then keep only the remaining keys. It thus
+needs disk space for only a few tables, and an interruption loses little work.
 """
 
 import contextlib
@@ -25,8 +23,8 @@ from dfs.metadata.store import compaction, filters, policy
 from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
-from dfs.metadata.store.reader import SortedRun
 from dfs.metadata.store.recovery import table_number
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
@@ -61,7 +59,6 @@ class Maintenance:
     """Flushes and merges the tables of one store, one flush and one merge at a time."""
 
     def __init__(self, state: StoreState) -> None:
-        """Work on `state`."""
         self._s = state
         self._flushing = trio.Lock()
         self._merging = trio.Lock()

@@ -1,10 +1,10 @@
-"""Manifest: the small file that says which tables and log segments make up the store.
+"""The manifest, a small file that lists the tables and log segments of the store.
 
-    "dfs-man\\0" | version u32 | crc32 of the payload u32 | payload
+    "dfs-man\0" | version u32 | crc32 of the payload u32 | payload
 
-The payload is the MessagePack tuple of `Manifest`'s fields.  It is replaced atomically on every
-flush and compaction; whatever it does not name is garbage of an interrupted job.  Version 1, which
-is still read, has losses without the table's name and tables without what expires.
+The payload is the MessagePack tuple of `Manifest`'s fields. Every flush and compaction replaces the
+file atomically, and unlisted files are garbage of an interrupted job. Version 1 is still read; it
+lacks the table names of losses and the expiry fields of tables.
 """
 
 import struct

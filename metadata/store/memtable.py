@@ -1,7 +1,7 @@
-"""Memtable: the newest writes, as a dict with keys that are sorted when somebody asks.
+"""The memtable: the newest writes, in a dict whose keys are sorted on demand.
 
-A dict insert is ten times cheaper than one into a sorted container.  Sorting is left to the first
-scan or flush after a write: timsort merges the sorted old keys with the few new ones in one pass.
+A dict insert is ten times cheaper than an insert into a sorted container. The first scan or flush
+after a write sorts the keys, and timsort merges the few new ones in one pass.
 """
 
 from collections.abc import Iterable
@@ -14,12 +14,11 @@ Value = bytes | None | tuple[bytes, int]  # None: deleted; with seconds since th
 
 
 class Memtable:
-    """Keys to values, deletions included; `segments` are the log segments that hold the same."""
+    """Maps keys to values or deletions; `segments` are the log segments with the same data."""
 
     __slots__ = ("__weakref__", "_new", "_sorted", "bytes", "data", "end", "expiring", "segments")
 
     def __init__(self, segments: list[int]) -> None:
-        """Start empty."""
         self.data: dict[bytes, Value] = {}
         self.bytes = 0
         self.expiring = False  # whether any value may expire

@@ -1,4 +1,4 @@
-"""What a batch may hold: checks and sizes of its operations."""
+"""Validates and measures the operations of a batch."""
 
 from collections.abc import Sequence
 from typing import Any

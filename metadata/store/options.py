@@ -1,4 +1,4 @@
-"""What can be tuned in a store, and the limits that cannot."""
+"""The tunable options and the fixed limits of a store."""
 
 from dataclasses import dataclass
 
@@ -11,7 +11,7 @@ MAX_BATCH = 48 << 20  # bytes of keys and values; a log record is decoded in one
 
 @dataclass(frozen=True, slots=True)
 class LsmOptions:
-    """Sizes in bytes.  Together they bound the memory of a store, see `memory_bytes`."""
+    """The options of a store. Sizes are in bytes, and together they bound `memory_bytes`."""
 
     memtable_bytes: int = 8 << 20  # keys, values and overhead before a memtable is frozen
     max_frozen: int = 4  # frozen memtables that may wait for their flush before writers wait
@@ -31,7 +31,6 @@ class LsmOptions:
     background: bool = True  # False: `run` only flushes and repairs, nothing is merged
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
         if b"\xff" in self.own:
             raise ConfigError("own keys cannot begin with byte 255")
         if self.fanout < 2 or self.max_frozen < 1 or self.max_runs <= self.fanout:

@@ -1,14 +1,13 @@
-"""Which runs to merge next: tiered compaction, as a pure function.
+"""The tiered compaction policy, as a pure function that selects the next runs to merge.
 
-Runs are ordered newest first and their levels never fall along that order.  When a level has
-`fanout` runs they become one run of the next level, so a byte is rewritten about
-log_fanout(size / memtable) times.  Deletions, and what they delete, disappear when a merge includes
-the oldest run.  So everything is merged when a quarter of all bytes are dead, which writes three
-bytes for each one it frees; on a disk that has passed its first level, a tenth.
+Runs are ordered newest first, and their levels never decrease in that order. The `fanout` runs of a
+level become one run of the next, so a byte is rewritten about log_fanout(size / memtable) times.
+Deleted data disappears only in a merge that includes the oldest run. All runs are therefore merged
+when a quarter of the bytes are dead, which writes three bytes per freed byte. On a disk that has
+passed its first fill level, the threshold is a tenth.
 
-How many bytes a deletion will free is not known until it meets what it deletes.  But keys of one
-kind begin with the same byte and have values of one sort: a deletion frees what the entries of its
-kind have on average.
+The size of a deleted value is unknown before the merge. Keys with the same first byte have similar
+values, so the policy assumes that a deletion frees the average size of its kind.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,14 +29,13 @@ class KeyShare(NamedTuple):
 
 
 class Sized(Protocol):
-    """What the policy looks at."""
+    """The properties of a run that the policy uses."""
 
     level: int
 
     @property
     def shares(self) -> Sequence[KeyShare]:
         """The entries; what has expired counts as deletions."""
-        ...
 
 
 class MergePlan(NamedTuple):

@@ -1,14 +1,12 @@
-"""Reading across memtables and runs: one consistent state of a store.
+"""Point reads and scans over one consistent set of memtables and runs.
 
-A `StoreReader` holds memtables and runs, newest first, and answers from the first source that knows the
-key.  The engine makes a new one whenever the set of sources changes; a snapshot is a reader whose
-newest memtable is a copy.  Tables stay open while a reader holds them, so compaction may remove
-their files at any time.
+A `StoreReader` answers from the newest source that has the key. The engine creates a new reader
+whenever the sources change. A snapshot is a reader with a copy of the newest memtable. A reader
+keeps its tables open, so compaction may remove their files at any time.
 
-Damage: a block whose checksum is wrong makes its key range *lost* in that run.  Newer sources still
-answer; where the answer would come from the lost block or from something older, the read raises
-`Corrupt`, because an older value or "absent" would be a wrong answer.  A later write of the key
-ends the loss for that key.
+A block with a wrong checksum makes its key range *lost* in that run. Newer sources still answer. A
+read that would depend on the lost block raises `Corrupt`, because an older value or "absent" could
+be wrong. A later write of a key ends the loss for that key.
 """
 
 from bisect import bisect_right
@@ -21,32 +19,9 @@ from dfs.metadata.store import iterate
 from dfs.metadata.store.cache import BlockCache
 from dfs.metadata.store.iterate import CHUNK, Item
 from dfs.metadata.store.local_rows import is_own
-from dfs.metadata.store.losses import Loss
-from dfs.metadata.store.manifest import RunMeta
 from dfs.metadata.store.memtable import Memtable
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.table import MISSING, SSTable
-
-
-class SortedRun:
-    """A sorted run, open: tables with disjoint ranges, ascending, and the ranges that are lost."""
-
-    __slots__ = ("first_keys", "level", "lost", "tables")
-
-    def __init__(self, level: int, tables: Sequence[SSTable], lost: tuple[Loss, ...]) -> None:
-        """Of open tables."""
-        self.level = level
-        self.tables = tuple(tables)
-        self.lost = lost
-        self.first_keys = [t.meta.first for t in tables]
-
-    def meta(self) -> RunMeta:
-        """For the manifest."""
-        return RunMeta(self.level, tuple(t.meta for t in self.tables), self.lost)
-
-    def is_lost(self, start: bytes, end: bytes) -> bool:
-        """Whether a lost range touches [start, end); an empty end is the end of the key space."""
-        return any(a < end or not end for a, b, _ in self.lost if b > start)
-
 
 if TYPE_CHECKING:
     from dfs.metadata.store.bloom import KeyHash
@@ -57,9 +32,9 @@ OnDamage = Callable[
 
 
 class IndexBudget:
-    """Bounds the memory of loaded indexes and filters: the one loaded first goes first.
+    """Bounds the memory of loaded indexes and filters, evicting the oldest first.
 
-    Holds tables weakly: one that no reader holds any more takes its index along.
+    It references tables weakly, so the index of an unused table is freed with the table.
     """
 
     __slots__ = ("_budget", "_loaded", "bytes")
@@ -104,10 +79,10 @@ class StoreReader:
         now: Callable[[], int],
         own: bytes = b"",
     ) -> None:
-        """`damaged` is told of every bad block before the read raises; `now` decides what expired.
+        """`damaged` is called for every bad block before the read raises.
 
-        `now` returns seconds since the epoch and is asked only when there is an expiry to judge.
-        Rows whose keys begin with a byte of `own` are all in the memtables.
+        `now` returns seconds since the epoch, and is called only for values that expire. Rows whose
+        keys begin with a byte of `own` are all in the memtables.
         """
         self.memtables = tuple(memtables)
         self.runs = tuple(runs)

@@ -1,8 +1,8 @@
-"""Opening a store: manifest, tables, and the replay of the log.
+"""Opens a store: reads the manifest and the tables, and replays the log.
 
-Nothing is guessed.  No manifest in an empty directory is a new store; no manifest beside tables or
-segments, an unreadable one, damaged acknowledged records: `Corrupt`.  A damaged or missing table
-does not stop the store: its keys are lost, which reads of them say.
+An empty directory is a new store. A missing or unreadable manifest beside data, or damage to
+acknowledged records, raises `Corrupt`. A damaged or missing table does not stop the store; only
+reads of its keys fail.
 """
 
 from contextlib import suppress
@@ -15,7 +15,7 @@ from dfs.metadata.store import wal
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.reader import SortedRun
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.table import SSTable, open_table
 
 
@@ -85,7 +85,7 @@ def load(disk: Disk, prefix: str, options: LsmOptions) -> Loaded:
 
 
 def _clean(disk: Disk, prefix: str, manifest: Manifest) -> None:
-    """Remove what no manifest names; a quarantined table keeps its bytes for whoever looks."""
+    """Remove the files that the manifest does not list. Keep quarantined tables for inspection."""
     live = {meta.name for run in manifest.runs for meta in run.tables}
     replaced = [
         wal.segment_name(prefix, n) for n in wal.numbers(disk, prefix) if n < manifest.first_segment

@@ -1,20 +1,20 @@
-"""What an operator sees of a store: numbers, put together from its parts."""
+"""The statistics of a store, as shown to operators."""
 
 from typing import Any
 
 from dfs.metadata.store.maintenance import Maintenance
-from dfs.metadata.store.reader import SortedRun
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import FilterReads
 
 
 class StoreCounters:
-    """What the engine counts itself since the store was opened."""
+    """The engine's own counters since the store was opened."""
 
     __slots__ = ("ops", "tail_cut", "user_bytes")
 
     def __init__(self, tail_cut: int) -> None:
-        """Zeros, and the bytes of unacknowledged records dropped when the store was opened."""
+        """`tail_cut` is the number of unacknowledged bytes that recovery dropped."""
         self.ops = 0
         self.user_bytes = 0  # of keys and values
         self.tail_cut = tail_cut

@@ -1,13 +1,12 @@
-"""Disk space set aside, so that deletes and merges still work when the disk is full.
+"""Reserved disk space, which lets deletes and merges work on a full disk.
 
-A file `RESERVE` beside the tables, of bytes that no file system can store in less space: where it
-compresses, zeros would hold nothing.  Whoever meets a full disk on the way to freeing
-space (a batch of deletes, a flush, a merge) releases it and tries again.  Until it is restored the
-store refuses puts, so that the space goes to what frees space.  It is restored when there is room
-for it twice over.
+The file `RESERVE` contains incompressible bytes, because zeros would take no space on a compressing
+file system. A batch of deletes, a flush or a merge that meets a full disk releases the reserve and
+retries. The store then refuses puts until the reserve is restored, which happens when twice its
+size is free.
 
-A merge needs room for one table of each input and of its output before the first is removed:
-`(fanout + 1) * table_bytes` is enough for any size of the store.
+A merge needs space for one table of each input and of its output, so `(fanout + 1) * table_bytes`
+is enough for a store of any size.
 """
 
 from functools import cache

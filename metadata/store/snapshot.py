@@ -1,4 +1,4 @@
-"""Snapshots: the state of a store at one moment, for reads that take longer than one turn."""
+"""Snapshots of a store, for reads that span several awaits."""
 
 from collections.abc import Iterator
 from typing import Self
@@ -12,17 +12,15 @@ Item = tuple[bytes, bytes]
 
 
 class StoreSnapshot:
-    """A consistent view, also of the time: what had not expired then is there.
+    """A consistent view of the store, in which values also do not expire.
 
-    Holds memtables in memory and tables on disk, even those that merges replace meanwhile, until
-    it is closed or dropped, and its iterators are.  Their names are gone by then; the kernel frees
-    the space when the last reader goes, or the process dies.
+    It keeps its memtables in memory and its tables open until it and its iterators are closed or
+    dropped. The kernel frees the space of replaced tables when their last reader is gone.
     """
 
     __slots__ = ("_reader",)
 
     def __init__(self, reader: StoreReader) -> None:
-        """Made by `Store.snapshot`."""
         self._reader: StoreReader | None = reader
 
     def _open(self) -> StoreReader:
@@ -64,11 +62,9 @@ class StoreSnapshot:
         self._reader = None
 
     def __enter__(self) -> Self:
-        """Nothing to do."""
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """See `close`."""
         self.close()
 
 

@@ -1,6 +1,6 @@
-"""The sources of a store and their changes: what reads, writes and maintenance share.
+"""The state of an open store that reads, writes and maintenance share.
 
-All of it is changed on the loop, between awaits.  `commit` is the only writer of the manifest.
+It changes only on the event loop, between awaits. `commit` is the only writer of the manifest.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,9 +18,10 @@ from dfs.metadata.store.losses import Loss
 from dfs.metadata.store.manifest import Manifest
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.reader import IndexBudget, SortedRun, StoreReader
+from dfs.metadata.store.reader import IndexBudget, StoreReader
 from dfs.metadata.store.recovery import Loaded
 from dfs.metadata.store.reserve import Reserve
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.table import FilterReads, SSTable
 from dfs.metadata.store.wal import WriteAheadLog, pack_batch
 
@@ -34,7 +35,6 @@ class StoreState:
     """Memtables, runs, log and manifest of one open store."""
 
     def __init__(self, env: Env, prefix: str, options: LsmOptions, loaded: Loaded) -> None:
-        """Take over what recovery found."""
         self.env = env
         self.prefix = prefix
         self.options = options
@@ -181,7 +181,7 @@ class StoreState:
     # -- work for the background
 
     def wake(self) -> None:
-        """Tell those who wait for work to look again."""
+        """Wake the background tasks."""
         self._work.set()
         self._work = trio.Event()
 
@@ -217,7 +217,7 @@ class StoreState:
         self.wake()
 
     def notify_losses(self, losses: Sequence[Loss]) -> None:
-        """Tell the listeners of new losses."""
+        """Report new losses to the listeners."""
         for loss in losses:
             for listener in self.listeners:
                 listener(*loss)

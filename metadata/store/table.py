@@ -3,8 +3,8 @@
     header   "dfs-sst\\0" | version u32 | zeros u32
     blocks   each: crc32 u32 | codec u8 | payload      codec 0: plain, 1: zstd
     filter   encoded Bloom filter of all keys
-    shares   like a block's payload: what is known of keys by their first byte, see `policy.KeyShare`;
-             only where there are several, and passed over by who does not know it
+    shares   like a block's payload: the statistics of keys by first byte, see `policy.KeyShare`;
+             present only if there are several kinds; older releases skip it
     index    crc32 u32 | codec u8 | payload like a block's: (first keys, offsets, last key)
     footer   magic | version u32 | index offset, index length, filter offset, filter length u64 |
              entries, tombstones, plain bytes u64 | filter crc u32 | footer crc u32
@@ -80,7 +80,6 @@ class FilterReads:
     __slots__ = ("false_positives", "hits", "negatives")
 
     def __init__(self) -> None:
-        """Zeros."""
         self.hits = 0  # the key was in the table
         self.negatives = 0  # the filter said no: no block was looked at
         self.false_positives = 0  # the filter said maybe, the block said no
@@ -104,7 +103,8 @@ class SSTable:
         self.base = number << 32  # block i has the cache key `base + i`
         self.index: TableIndex | None = None
         self.reads = FilterReads()
-        self.on_load: Callable[[SSTable, int], None] | None = None  # told the bytes of an index
+        # called with the size of a loaded index
+        self.on_load: Callable[[SSTable, int], None] | None = None
 
     def cut(self, first: bytes) -> "SSTable":
         """The same file, without the keys below `first`."""

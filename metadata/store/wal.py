@@ -1,16 +1,16 @@
-"""Write-ahead log: segments of checksummed records, group commit, recovery that cannot be fooled.
+"""The store's write-ahead log: segments of checksummed records, with group commit and recovery.
 
 A segment starts with `magic | version u32 | number u32 | base u64 | crc32 u32`; `base` is the log
 position of its first record, so positions run through all segments.  A record is
 
     "rec1" | length u32 | durable u64 | crc32 u32 | payload
 
-`durable` is the log position that was known to be on stable storage when the record was written.
-It tells a torn tail from damage: the first bad record ends the replay (what follows was never
-acknowledged, since a sync covers everything before it), unless a later intact record says that the
-bad place had been durable.  Then acknowledged data is gone and recovery stops with `Corrupt`.
-It also tells what nobody has synced for certain, which `cut` writes again (see `dfs.disk.resync`).
-The crc covers the header and the payload and is seeded with the segment's number.
+`durable` is the log position that was known to be synced when the record was written. It
+distinguishes a torn tail from damage. The first bad record ends the replay: a sync covers all
+earlier records, so nothing after it was acknowledged. But if a later intact record shows that the
+bad position was durable, acknowledged data is lost and recovery raises `Corrupt`. `cut` rewrites
+the records that are not proven durable. The crc covers the header and the payload, and is seeded
+with the segment's number.
 """
 
 import struct
@@ -110,7 +110,7 @@ class WriteAheadLog:
         self._broken = trio.Event()
 
     def fail(self, error: StoreFailed) -> None:
-        """Take no more writes: nobody knows what is on the disk."""
+        """Refuse further writes, because the state of the disk is unknown."""
         self.failed = self.failed or error
         self._broken.set()
 
@@ -192,7 +192,7 @@ class WriteAheadLog:
 
 
 class UnprovenTail(NamedTuple):
-    """The last bytes of a segment, which nothing proves to be on the medium."""
+    """The last bytes of a segment, which no record proves to be durable."""
 
     number: int  # of the segment
     offset: int  # in its file; 0 if not even the header is proven
@@ -291,11 +291,10 @@ def numbers(disk: Disk, prefix: str) -> list[int]:
 
 
 def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered]:
-    """Read the segments from `first` on, in order; ends after the first that is cut short.
+    """Read the segments from `first`, which begins at position `base`, up to a torn one.
 
-    `base` is the log position at which `first` begins.
-    Raises `Corrupt` when acknowledged records are damaged or a segment is missing.  Whoever
-    consumes everything may then `cut` the log at the end of the last one.
+    Raises `Corrupt` if acknowledged records are damaged or a segment is missing. After the last
+    segment, the caller may `cut` the log.
     """
     tails: list[UnprovenTail] = []
     proven = 0

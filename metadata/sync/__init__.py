@@ -1,1 +1,1 @@
-"""What keeps a node equal to its peers."""
+"""Background repair and cleanup, which keep a node's data equal to that of its peers."""

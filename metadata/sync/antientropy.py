@@ -1,11 +1,11 @@
-"""Anti-entropy: two homes of a partition find where they differ, and exchange just that.
+"""Anti-entropy: two replicas of a partition find their differences and exchange only those.
 
-Push-pull, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (PODC
-1987), over the digests of `dfs.metadata.digests`: totals of all shared partitions (one call), bucket
-sums of those that differ, keys with value digests of the buckets that differ, then items both ways
-in batches.  `metadata/sync/README.md` says when, and why nothing comes back from the dead this way.
+It is push-pull, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance"
+(PODC 1987). The replicas compare the totals of all shared partitions, then the bucket sums of those
+that differ, then the keys of differing buckets, and finally exchange rows in batches. README.md
+explains when this runs, and why it cannot resurrect deleted data.
 
-Sans-IO: see `dfs.metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
+The methods yield the effects of `steps.py` and do no I/O. `now` is wall time in microseconds.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -16,7 +16,6 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import (
     BLOBS,
-    BUCKETS,
     DIGEST,
     REGISTERS,
     TABLES,
@@ -43,23 +42,21 @@ from dfs.metadata.sync.steps import Call, Item, Merge, Steps
 GROUP = 32  # partitions compared at once
 SCAN_ROWS = 2000  # looked at for one answer
 SCAN_BYTES = 8 << 20  # of values read and hashed for one answer
-FRESH = 30_000_000  # us: a younger register may be on its way to its other homes anyway
+FRESH = 30_000_000  # us: a younger register may still be on its way to the other replicas
 AHEAD = 3600_000_000  # us: a register from further in the future is not called fresh
 OLDEST = 3 * 3600_000_000  # us: a push that was sent longer ago is refused
-EVERY_BUCKET = b"\xff" * (BUCKETS // 8)
 
 
 def members(cluster: ClusterMap, partition: int) -> tuple[int, ...]:
-    """All homes of a partition that take writes now: one set, or two during a transition."""
+    """All replicas that accept a partition's writes: one set, or two during a transition."""
     sets = cluster.write_sets(METADATA, partition)
     return sets[0] if len(sets) == 1 else tuple(dict.fromkeys(x for row in sets for x in row))
 
 
 class AntiEntropy:
-    """One node's part: answers what others ask (`handle`), and drives exchanges.
+    """One node's side of anti-entropy, which answers peers (`handle`) and drives exchanges.
 
-    `newest` gives the hybrid logical time (microseconds) of the newest write in an encoded
-    register.
+    `newest` returns the timestamp, in microseconds, of the newest write in an encoded register.
     """
 
     def __init__(
@@ -71,7 +68,6 @@ class AntiEntropy:
         pull_first: PullFirst,
         newest: Callable[[bytes], int],
     ) -> None:
-        """Compare what `view` reads."""
         self.me = me
         self.get_map = get_map
         self.view = view
@@ -80,10 +76,10 @@ class AntiEntropy:
         self.newest = newest
         self._shared: tuple[bytes, dict[int, list[int]]] = (b"", {})
 
-    # ------------------------------------------------------------------------------- who with whom
+    # --------------------------------------------------------------------------------------- peers
 
     def shared(self, cluster: ClusterMap, peer: int) -> list[int]:
-        """Partitions of which both are homes; ascending."""
+        """The partitions of which both nodes are replicas, in ascending order."""
         digest, found = self._shared
         if digest != cluster.digest:
             self._shared = cluster.digest, found
@@ -101,10 +97,10 @@ class AntiEntropy:
         return sorted(node for node in self._shared[1] if node != self.me)
 
     def may_send(self, cluster: ClusterMap, table: int, partition: int, node: int) -> bool:
-        """Whether rows of `node` may go to others: registers only from homes of this map.
+        """Whether `node` may send its rows. Only current replicas may send registers.
 
-        Nothing that was acknowledged lives at a former home only, but what its successors have
-        purged since may.  Blobs never change and may come from anywhere.
+        A former replica has no acknowledged write that the others lack, but may have entries that
+        they have purged. Blobs never change, so they may come from any node.
         """
         return table == BLOBS or node in members(cluster, partition)
 
@@ -130,7 +126,7 @@ class AntiEntropy:
     def _check(
         self, cluster: ClusterMap, epoch: int, table: int, partition: int, sender: int
     ) -> None:
-        """Refuse what another map's homes must not do; raises `StaleEpoch` or `NotHome`."""
+        """Raise `StaleEpoch` or `NotHome` if the request is based on another placement."""
         if type(partition) is not int or not 0 <= partition < PARTITIONS:
             raise InvalidArgument(f"there is no partition {partition!r}")
         last = cluster.last_change(METADATA, partition)
@@ -272,7 +268,7 @@ class AntiEntropy:
         return now - FRESH < self.newest(register) < now + AHEAD
 
     def holds_back(self, table: int, row: bytes, value: bytes, now: int) -> bool:
-        """Whether a row may be the ghost of a purged register: it is neither given nor merged."""
+        """Whether a row may be a purged entry (a *ghost*), and must not be sent or merged."""
         return (
             table == REGISTERS
             and self.pull_first.waiting(partition_of_row(table, row))
@@ -346,22 +342,20 @@ class AntiEntropy:
     def push_partition(
         self, partition: int, to: int, now: int, *, tables: Sequence[int] = TABLES
     ) -> Steps[ExchangeResult]:
-        """Give a new home one partition; see `push_partitions`."""
+        """Push one partition to a new replica; see `push_partitions`."""
         return self.push_partitions((partition,), to, now, tables=tables)
 
     def push_partitions(
         self, partitions: Sequence[int], to: int, now: int, *, tables: Sequence[int] = TABLES
     ) -> Steps[ExchangeResult]:
-        """Give a new home everything this node holds of some partitions, durably.
+        """Durably push this node's rows of some partitions to the new replica `to`.
 
-        Call it after this node has learned of the transition: what it accepts from then on goes to
-        both sets of homes by itself.  When it returns, `to` holds all of each partition that is not
-        in `failed`.  After a failure call it again; what is there is not sent again.  Partitions
-        that are equal already cost four calls, however many they are.
+        Call it once this node knows the transition, because later writes reach both replica sets.
+        On return, `to` has every partition that is not in `failed`. A retry sends only what is
+        missing, and any number of equal partitions costs four calls.
 
-        A partition that waits is not pushed yet, and fails: this node may lack some of it, and
-        holds back what is old.  With others of its kind it would vouch for a new home that has
-        nothing (`dfs.cluster.joint_quorum` counts on every member of A having what was acknowledged).
+        A waiting partition fails, because this node may lack rows and holds back old ones. The
+        transition assumes that every old replica that reports a push has all acknowledged writes.
         """
         if any(not self.digests.built(table) for table in tables):
             text = "the digests of this node are not complete yet"

@@ -1,23 +1,17 @@
-"""Former homes let go of what they hold: the `discard` worker.
+"""The `discard` worker, which removes the partitions that have moved away from this node.
 
-Once a transition is complete nothing of a partition is needed at a node that is no home of it any
-more.  Its registers are discarded, never pushed: whatever was acknowledged is in quorums of the
-present homes, and what only a former home has may have been purged by the others since.  Blobs
-never change, so a former home may be the one that has a copy which repair would want: they go only
-when every present home says that it holds them, durably, and one that lacks some is given them.
+It runs after a transition is complete. KV entries are discarded and never pushed: the current
+replicas have all acknowledged writes, and may have purged what only this node has. A blob is
+discarded only when every current replica has it durably, and is sent to those that lack it.
 
-Interplay:
-
-- The removal of a register carries the epoch it was judged by, and the replica refuses it if the
-  homes of the partition changed since.  Removing blobs looks at the map in turn with their writes.
-- A partition that is regained: rows that are still here go before it takes a new one
-  (`dfs.metadata.kv.regained`), or, if this node slept meanwhile, are judged
-  (`dfs.metadata.sync.rejoin`); rows that are gone cannot be too old.  `dfs.metadata.kv.actors` mints
-  under another name from then on, so that a forgotten dot of ours is nobody's dot of today.  The
-  digests lose what is discarded in the same batch, and nobody is told of rows that are gone.
-- A partition that waits is not waited for any more once it is empty.
-- A node that is out keeps its blobs: it is in again soon, and need not be given them then.
-- Journals of former members: `dfs.metadata.maps.journalmoves`.
+- The removal of a KV entry carries its map epoch, and is refused if the partition's replicas have
+  changed since. The removal of blobs checks the map under the write lock.
+- If the node regains a partition, leftover rows are cleared (`kv/regained.py`) or validated
+  (`rejoin.py`). The node then writes as a new actor (`kv/actors.py`), so forgotten dots are
+  harmless. Digests change in the same batch, and peers are not notified of discarded rows.
+- A waiting partition stops waiting once it is empty.
+- A node that is marked out keeps its blobs, because it will probably return soon.
+- `maps/journalmoves.py` handles journals.
 """
 
 from collections.abc import Iterator, Sequence
@@ -36,42 +30,41 @@ from dfs.metadata.sync.synchronise import Synchroniser
 INTERVAL = 600.0
 FIRST = 60.0  # seconds after the start
 ROWS = 256  # looked at in one step
-ASK_TIMEOUT = 10.0  # seconds; a home reads what it says it has
+ASK_TIMEOUT = 10.0  # seconds; the replica reads each blob to verify it
 PUSH_BYTES = 4 << 20  # of blobs in one request
 RATE = 32 << 20  # bytes a second, of rows looked at
 
 
 class Discard(Worker):
-    """Removes the rows of partitions that this node is no home of; see the module's docstring."""
+    """Removes the rows of partitions of which this node is not a replica."""
 
     name = "discard"
 
     def __init__(
         self, env: Env, sync: Synchroniser, *, interval: float = INTERVAL, first: float = FIRST
     ) -> None:
-        """Over the rows that `sync` keeps equal."""
         super().__init__(env, interval, first=first)
         self.sync = sync
         self.bandwidth = BandwidthLimit(RATE)
         self.registers = 0  # removed since the start
         self.blobs = 0
-        self.pushed = 0  # blobs that a home lacked
+        self.pushed = 0  # blobs that a replica lacked
 
     def map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
-        """A transition may have ended: look soon; for `MapKeeper.subscribe`."""
+        """Wake the worker, because a transition may have ended."""
         if self.rule_complete(new):
             self.wake()
 
     def rule_complete(self, cluster: ClusterMap) -> bool:
-        """Nothing is discarded while homes are moving: old ones are read, and pushed from."""
+        """Nothing is discarded during a transition, while old replicas still serve and push."""
         return cluster.phase(METADATA) == 0
 
     def rule_everywhere(self, held: Sequence[bool]) -> bool:
-        """A blob goes when all present homes hold it."""
+        """A blob is discarded only when all current replicas have it."""
         return all(held)
 
     def foreign_now(self, cluster: ClusterMap, partition: int) -> bool:
-        """Whether this node is no home of a partition, neither of the old set nor of the new."""
+        """Whether this node is in neither the old nor the new replica set of a partition."""
         return self.sync.me not in members(cluster, partition)
 
     def foreign(self, cluster: ClusterMap) -> Iterator[tuple[int, int]]:
@@ -101,7 +94,7 @@ class Discard(Worker):
         for i, (table, partition) in enumerate(todo):
             self.fraction = i / len(todo)
             if sync.get_map().epoch != cluster.epoch:
-                break  # the next round, which a complete map begins at once, judges by the new one
+                break  # the next run uses the new map, and starts at once if the map is stable
             try:
                 if table == REGISTERS:
                     removed += await self._registers(cluster, partition)
@@ -150,7 +143,7 @@ class Discard(Worker):
     # -------------------------------------------------------------------------------------- blobs
 
     async def _blobs(self, cluster: ClusterMap, partition: int) -> int:
-        """Discard a partition's blobs; raises `DfsError` when a home does not answer."""
+        """Discard a partition's blobs; raises `DfsError` if a replica does not answer."""
         sync = self.sync
         removed = 0
         after, more = b"", True
@@ -173,55 +166,57 @@ class Discard(Worker):
     async def _ensure(
         self, cluster: ClusterMap, partition: int, names: Sequence[bytes]
     ) -> list[bool]:
-        """Which of these blobs all homes hold, after those that lack some were given them."""
+        """Send the blobs to the replicas that lack them; return which ones all replicas have."""
         answers: list[Sequence[bool]] = []
-        for home in cluster.replicas(METADATA, partition):
-            held = list(await self._ask(cluster, home, names))
+        for replica in cluster.replicas(METADATA, partition):
+            held = list(await self._ask(cluster, replica, names))
             lacking = [i for i, has in enumerate(held) if not has]
             if lacking:
-                await self._give(cluster, home, [names[i] for i in lacking])
-                again = await self._ask(cluster, home, [names[i] for i in lacking])
+                await self._give(cluster, replica, [names[i] for i in lacking])
+                again = await self._ask(cluster, replica, [names[i] for i in lacking])
                 for i, has in zip(lacking, again, strict=True):
                     held[i] = has
             answers.append(held)
         return [self.rule_everywhere(each) for each in zip(*answers, strict=True)]
 
-    async def _ask(self, cluster: ClusterMap, home: int, names: Sequence[bytes]) -> Sequence[bool]:
-        (held,) = await self._call(cluster, home, "blob.has", (tuple(names),), ())
+    async def _ask(
+        self, cluster: ClusterMap, replica: int, names: Sequence[bytes]
+    ) -> Sequence[bool]:
+        (held,) = await self._call(cluster, replica, "blob.has", (tuple(names),), ())
         return [bool(has) for has in held]
 
-    async def _give(self, cluster: ClusterMap, home: int, names: Sequence[bytes]) -> None:
+    async def _give(self, cluster: ClusterMap, replica: int, names: Sequence[bytes]) -> None:
         group: list[tuple[bytes, bytes]] = []
         size = 0
         for name in names:
             data = self.sync.blobs.get(name)
             if data is None:
-                continue  # our copy is bad; it stays until all homes have a good one
+                continue  # our copy is corrupt; it stays until all replicas have a good one
             if group and size + len(data) > PUSH_BYTES:
-                await self._put(cluster, home, group)
+                await self._put(cluster, replica, group)
                 group, size = [], 0
             group.append((name, data))
             size += len(data)
         if group:
-            await self._put(cluster, home, group)
+            await self._put(cluster, replica, group)
 
     async def _put(
-        self, cluster: ClusterMap, home: int, group: Sequence[tuple[bytes, bytes]]
+        self, cluster: ClusterMap, replica: int, group: Sequence[tuple[bytes, bytes]]
     ) -> None:
         wanted = tuple((name, len(data)) for name, data in group)
-        await self._call(cluster, home, "blob.put", (wanted,), [data for _, data in group])
+        await self._call(cluster, replica, "blob.put", (wanted,), [data for _, data in group])
         self.pushed += len(group)
 
     async def _call(
         self,
         cluster: ClusterMap,
-        home: int,
+        replica: int,
         method: str,
         args: tuple[object, ...],
         data: Sequence[bytes],
     ) -> tuple[Sequence[bool]]:
         result, _ = await self._env.rpc.call(
-            cluster.address(METADATA, home),
+            cluster.address(METADATA, replica),
             method,
             args,
             data,

@@ -1,9 +1,7 @@
-"""One exchange of two homes: where a few partitions differ, and the rows that go both ways.
+"""One anti-entropy exchange between two replicas, for a few partitions that differ.
 
-`dfs.metadata.sync.antientropy` begins exchanges and answers them; `dfs.metadata.sync.pull` has one of its
-own kind.
-
-Sans-IO: see `dfs.metadata.sync.steps` for the effects.  `now` is wall time in microseconds.
+`antientropy.py` starts and answers exchanges, and `pull.py` has a subclass. The methods yield the
+effects of `steps.py` and do no I/O. `now` is wall time in microseconds.
 """
 
 from collections.abc import Sequence
@@ -24,7 +22,7 @@ Want = tuple[int, bytes]  # partition, bit mask of buckets
 
 @dataclass(slots=True)
 class ExchangeResult:
-    """What an exchange did."""
+    """The counts and errors of an exchange."""
 
     partitions: int = 0  # that differed
     pulled: int = 0
@@ -44,7 +42,7 @@ class ExchangeResult:
 
 
 class ExchangeSide(Protocol):
-    """What an exchange needs of its own node; `dfs.metadata.sync.antientropy.AntiEntropy`."""
+    """The part of `AntiEntropy` that an exchange needs from its own node."""
 
     me: int
     view: OrderedRows
@@ -54,23 +52,19 @@ class ExchangeSide(Protocol):
         self, table: int, wants: Sequence[Want], after: bytes, until: bytes, now: int | None
     ) -> tuple[list[Key], bytes]:
         """Keys of some buckets, and where to go on."""
-        ...
 
     def read(self, table: int, rows: Sequence[bytes], now: int) -> tuple[list[Item], int]:
         """A batch of items, and how many of `rows` it answers."""
-        ...
 
     def may_send(self, cluster: ClusterMap, table: int, partition: int, node: int) -> bool:
         """Whether rows of `node` may go to others."""
-        ...
 
     def holds_back(self, table: int, row: bytes, value: bytes, now: int) -> bool:
         """Whether a row may be the ghost of a purged register: it is neither given nor merged."""
-        ...
 
 
 class Exchange:
-    """One table and a few partitions that differ."""
+    """Compares and exchanges the rows of one table in a few partitions."""
 
     def __init__(
         self,
@@ -202,7 +196,7 @@ class Exchange:
             self.outcome.pulled += yield Merge(table, ready)
 
     def set_aside(self, row: bytes, value: bytes) -> None:
-        """Leave out what must not be merged: the pull of the partition judges the row."""
+        """Skip a row that must not be merged yet. `Pull` keeps it for validation."""
 
     def _offer(self, offered: dict[bytes, bytes]) -> Steps[None]:
         """Push rows whose value is another than the peer's still, after what was pulled."""

@@ -1,21 +1,21 @@
-"""Hints: registers kept for a home that could not be reached, until it can (Dynamo's handoff).
+"""Hinted handoff, as in Dynamo: KV writes that are stored for an unreachable replica.
 
-Hints make a home current again quickly; they are no guarantee.  Anti-entropy is, so whatever is
-over a limit is dropped and the target is marked *dirty*: it gets no more hints until anti-entropy
-with it, which then comes first, has finished.  The limits:
+Hints only speed up a replica's recovery; anti-entropy is the guarantee. Hints over a limit are
+therefore dropped, and their target is marked *dirty*. A dirty target gets no hints until an
+anti-entropy exchange with it, which has priority, is complete. The limits are:
 
-- age: 3 h after the first undelivered hint of a target all its hints go.  Sender and receiver check
-  the age of each one too, by the time of the write it carries: a hint that outlived the purge of
-  its tombstone would bring a deleted key back;
-- 1 GiB for each target, and a twentieth of the disk in all.
+- Age: all hints of a target are dropped 3 h after its first undelivered one. Sender and receiver
+  also check the age of each write, because a hint that outlived the purge of a tombstone would
+  resurrect a deleted key.
+- Size: 1 GiB per target, and a twentieth of the disk in total.
 
 In the store a hint is the row `h` target:u16 written:u64 number:u32 -> format:u8 and a codec tuple
 (written, row key, register); `written` is wall time in microseconds.  `H` length:u16 row target
 written number finds it by its row.  The row `nhints` target:u16 -> (format, first, bytes, count,
 dirty since) goes with every change, so that nothing is scanned at the start.
 
-Sans-IO: see `dfs.metadata.sync.steps`.  Blobs have no hints: they never change, W homes acknowledge a
-put, and anti-entropy brings what is missing.
+The methods yield the effects of `steps.py`. Blobs need no hints: they never change, W replicas
+acknowledge a put, and anti-entropy does the rest.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -43,7 +43,7 @@ OVERHEAD = 64  # bytes of a hint besides row and register
 
 @dataclass(slots=True)
 class HintTarget:
-    """What is kept for one node."""
+    """The counters of the hints for one node."""
 
     first: int = 0  # us: when the oldest undelivered one was written; 0 = there is none
     bytes: int = 0
@@ -56,7 +56,7 @@ class HintTarget:
 
 @dataclass(slots=True)
 class Hint:
-    """One hint as it was read."""
+    """One decoded hint."""
 
     key: bytes
     written: int
@@ -91,10 +91,10 @@ def _index(key: bytes, row: bytes) -> bytes:
 
 
 class HintStore:
-    """The hints a node keeps for others, and its side of taking those kept for it.
+    """The hints that this node stores for others, and the receiver of hints for this node.
 
-    `budget` gives the bytes that all hints together may take now.  Operations that methods return
-    go to the store at once, in order.
+    `budget` returns the current limit for all hints, in bytes. The caller must write returned
+    operations to the store at once, in order.
     """
 
     ttl = TTL
@@ -107,7 +107,6 @@ class HintStore:
         view: OrderedRows,
         budget: Callable[[], int],
     ) -> None:
-        """Read the state of every target from `view`."""
         self.me = me
         self.get_map = get_map
         self._view = view
@@ -151,10 +150,7 @@ class HintStore:
         return [(key, encode(written, row, register)), (_index(key, row), b""), self._state(target)]
 
     def find(self, row: bytes) -> list[bytes]:
-        """Registers kept for others under this row, for reads that fallbacks answer.
-
-        A home of the row has merged them itself, and finds none.
-        """
+        """The hints for this row, for reads on a fallback. A replica of the row returns none."""
         if not any(t.count for t in self.targets.values()):
             return []
         if self.me in members(self.get_map(), partition_of_row(REGISTERS, row)):
@@ -215,10 +211,10 @@ class HintStore:
         return [self._state(target)]
 
     def deliver(self, target: int, now: int) -> Steps[int]:
-        """Hand the hints of a target over, oldest first; returns how many it took.
+        """Deliver a target's hints, oldest first, and return how many it accepted.
 
-        Hints for a partition of which the target is no home any more go to all its present homes.
-        Raises what calls raise; what was acknowledged until then is gone.
+        Hints for a partition that has left the target go to all current replicas. If a call fails,
+        the hints that were acknowledged before are already removed.
         """
         done = 0
         while batch := self._batch(target):
@@ -236,9 +232,9 @@ class HintStore:
         return done
 
     def _recount(self, target: int) -> Steps[None]:
-        """Correct the counts of a target of which no hint is seen: they were wrong after a crash.
+        """Reset the counts, which a crash can leave wrong, of a target without visible hints.
 
-        Or there is one on its way to the disk: so that is judged behind what was written before.
+        The check runs behind the pending writes, because one of them may be a hint.
         """
         state = self.targets.get(target, HintTarget())
         stored = state.stored

@@ -1,18 +1,15 @@
-"""Pulling a partition that waits (`dfs.metadata.sync.rejoin`) from its other homes, and judging what is
-old.
+"""Pulls a waiting partition (`rejoin.py`) from its other replicas, and validates its old rows.
 
-What only this node has and is old may be the ghost of something that was deleted, and whose
-tombstone the others have purged since.  A ghost shows by nobody else knowing its dot.  So while a
-partition waits, a register that is old (23 h, `holds_back`) is merged with nothing: one new value
-beside a ghost would make the whole row look young.  `dfs.metadata.kv.replica` refuses such merges
-with `Busy`, and the pull sets aside what the others have of such a row.
+An old entry that only this node has may be a *ghost*: a deleted entry whose tombstone the others
+have purged. No other replica knows a ghost's dot. While a partition waits, an entry older than 23 h
+(`holds_back`) is not merged, because one new sibling would make the row look recent. `KvReplica`
+refuses such merges with `Busy`, and the pull sets the peers' copies aside.
 
-When enough homes were asked, each of these rows becomes the merge of all answers and its own
-register; if that has a ghost (a sibling whose dot none of the answers has seen), of the answers
-alone.  Nothing is taken for a ghost as long as one of the other homes has not answered, and when
-one of them waits itself it cannot tell: then everything is kept.
+When enough replicas have answered, each such row becomes the merge of their copies and the local
+one. If the local copy contains a ghost, it is left out. Nothing counts as a ghost until all other
+replicas have answered. If one of them is waiting too, everything is kept.
 
-Sans-IO: see `dfs.metadata.sync.steps`.  `now` is wall time in microseconds.
+The functions yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
 
 from collections.abc import Collection, Sequence
@@ -34,18 +31,18 @@ BATCH = 256  # rows settled at once
 
 @dataclass(slots=True)
 class PullAnswers:
-    """What the other homes said of the old rows of a partition."""
+    """The other replicas' copies of a partition's old rows."""
 
     answered: list[int] = field(default_factory=list)
     aside: dict[bytes, list[bytes]] = field(default_factory=dict)  # row -> what others have of it
-    unknown: dict[bytes, int] = field(default_factory=dict)  # row -> homes whose copy is another
+    # row -> number of replicas with a different copy
+    unknown: dict[bytes, int] = field(default_factory=dict)
 
 
 class Pull(Exchange):
-    """An exchange that only pulls, and remembers what others have of old rows."""
+    """An exchange that only pulls, and records the peer's copies of old rows."""
 
     def __init__(self, asked: PullAnswers, *args: Any) -> None:
-        """Note it in `asked`; the rest is as for any exchange."""
         super().__init__(*args)
         self.asked = asked
 
@@ -73,15 +70,14 @@ def pull_partition(
     away: set[int] | None = None,
     gone: Collection[int] = (),
 ) -> Steps[bool]:
-    """Pull the registers of a waiting partition; returns whether it is complete.
+    """Pull the KV entries of a waiting partition, and return whether it is complete.
 
-    `told` gets what stands in the way, for people.  Nodes in `away` are not asked, and those that
-    do not answer are added: a mute node costs its deadline once, not once for every partition.
-    Those in `gone` left for ever without an answer, and nothing is expected of them any more.
+    Messages about obstacles are appended to `told`. Nodes in `away` are skipped, and unresponsive
+    ones are added, so each costs only one timeout. Nodes in `gone` were removed for good.
 
-    The caller then writes `PullFirst.finish`.  Complete means: compared with so many other homes
-    that every acknowledged write is on one of them (N - W + 1 of each set of homes), and nothing
-    is left that might be the ghost of a purged register.
+    Complete means that N - W + 1 replicas of each set were compared, which covers every
+    acknowledged write, and that no possible ghost remains. The caller then writes
+    `PullFirst.finish`.
     """
     cluster = node.get_map()
     others = [x for x in members(cluster, partition) if x != node.me and x not in gone]
@@ -116,7 +112,7 @@ def pull_partition(
     if not enough(cluster, partition, node.me, [*asked.answered, *gone]):
         return False
     certain = len(others) == len(members(cluster, partition)) - 1
-    judged = yield from _judge(node, partition, others, asked, certain)
+    judged = yield from _validate_old_rows(node, partition, others, asked, certain)
     if judged is None:
         told.append(
             f"partition {partition}: this node has old KV entries that not all replicas can"
@@ -136,7 +132,7 @@ def pull_partition(
 
 
 def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]) -> bool:
-    """Whether every acknowledged write is at one of the other homes that answered."""
+    """Whether every acknowledged write is on one of the other replicas that answered."""
     for homes in cluster.write_sets(METADATA, partition):
         others = [x for x in homes if x != me]
         needed = min(len(others), cluster.n - cluster.w + 1)
@@ -145,12 +141,12 @@ def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]
     return True
 
 
-def _judge(
+def _validate_old_rows(
     node: AntiEntropy, partition: int, others: Sequence[int], asked: PullAnswers, certain: bool
 ) -> Steps[dict[bytes, tuple[bytes, bytes, bytes]] | None]:
-    """What to put in the place of old rows: {row: item of `ReplaceRows`}; None if it cannot be said.
+    """Return the replacements of old rows as {row: item of `ReplaceRows`}, or None if undecided.
 
-    `certain`: the others are all that could know of a row; else nothing is taken for a ghost.
+    Ghosts are dropped only if `certain`, which means that `others` are all other replicas.
     """
     yield Merge(REGISTERS, ())  # what is read must be durable
     suspects: list[bytes] = []
@@ -173,8 +169,8 @@ def _judge(
     doomed = set(suspects) if drop else set()
     items: dict[bytes, tuple[bytes, bytes, bytes]] = {}
     for row, (own, known, value) in judged.items():
-        # Every acknowledged delete is known to one of those who answered, too: what they have is
-        # all there is.  The own vector must not stay, for it has seen the ghosts.
+        # The answers include every acknowledged write and delete. The local vector is dropped too,
+        # because it covers the ghosts.
         register = known if row in doomed else versions.merge(own, known)
         data = b"" if register == versions.EMPTY else versions.encode(register)
         if data != value:
@@ -183,13 +179,13 @@ def _judge(
 
 
 def _ghosts(own: versions.Register, known: versions.Register) -> bool:
-    """Whether there is something in a register of which nobody else knows."""
+    """Whether a register contains a write that no other replica knows."""
     seen = dict(known[0])
     return not seen or any(hlc > seen.get(actor, 0) for actor, hlc, _ in own[1])
 
 
 def _any_waits(node: AntiEntropy, partition: int, peers: Sequence[int]) -> Steps[bool]:
-    """Whether one of the homes cannot tell itself; asked last, for it may have come back since."""
+    """Whether a peer is waiting too. Ask this last, because it may have restarted meanwhile."""
     epoch = node.get_map().epoch
     for peer in peers:
         _, (waits,) = yield Call(peer, "sync.buckets", (REGISTERS, (partition,)), epoch)

@@ -1,19 +1,13 @@
-"""Rejoining: a node whose registers may be too old pulls before it shows anything.
+"""Tracks the partitions that a node must pull from its peers before it serves them.
 
-A node that was restored from a backup, lost its disk, or became a home again after it slept through
-a time in which it was none, lacks acknowledged writes and may hold registers whose tombstones the
-others have purged since.  (Who was seen to be no home drops its rows:
-`dfs.metadata.kv.regained`.)  Until it has compared a partition with the other homes it is
-*waiting* there: it answers no read, coordinates nothing, and gives away only registers that are
-younger than the grace of tombstones: those cannot have been purged.  So what it pushes is not all
-there is, and during a transition it vouches for nothing that it waits for
-(`AntiEntropy.push_partitions`).
+A node may have been restored from a backup, lost data, or been down while it lost and regained a
+partition. It then lacks acknowledged writes, and may hold entries whose tombstones are purged. Such
+a partition is *waiting* until `pull.py` has compared it with the other replicas.
 
-It takes merges, but none into an older register: that may be the ghost of something deleted, which
-would look young with a new value beside it.  `dfs.metadata.kv.replica` refuses such a merge with
-`Busy` until `dfs.metadata.sync.pull`, which does the comparing, has judged the row: a ghost is a
-sibling that nobody else knows of.  Ghosts are dropped if all other homes answered and none of them
-is waiting itself.  When other homes were restored too, nothing can be told apart, and it is kept.
+For a waiting partition, the node answers no reads and coordinates nothing. It sends only entries
+younger than the tombstone grace period, which cannot have been purged. Its pushes are therefore
+incomplete, and do not count in a transition (`AntiEntropy.push_partitions`). It accepts merges,
+except into older entries; `pull.py` explains why, and how those entries are validated.
 """
 
 from collections.abc import Callable, Iterable
@@ -28,10 +22,9 @@ _FORMAT = 1
 
 
 class PullFirst:
-    """Which partitions this node has to pull before it is a full home of them; persistent."""
+    """The durable set of waiting partitions."""
 
     def __init__(self, view: OrderedRows) -> None:
-        """Read the mark from the store."""
         raw = view.get(ROW) or bytes((_FORMAT, 0, 0, 0, 0))
         if raw[0] != _FORMAT:
             raise Corrupt(f"the list of waiting partitions has format {raw[0]}: upgrade dfs")
@@ -42,10 +35,10 @@ class PullFirst:
     def follow(
         self, old: ClusterMap | None, new: ClusterMap, me: int, holds: Callable[[int], bool]
     ) -> list[Op]:
-        """Let partitions wait of which `me` becomes a home, or may have been none for a while.
+        """Mark the partitions that `me` has gained, or may have lost and regained, as waiting.
 
-        `holds(partition)` says whether there are registers from before.  Whoever holds none has
-        nothing that could be too old, and becomes a home as any new one does.
+        `holds(partition)` says whether old entries exist. Without any, nothing can be outdated, and
+        the partition need not wait.
         """
         known = self._epoch
         if new.epoch <= known:
@@ -55,14 +48,14 @@ class PullFirst:
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
-            was = old is not None and next_one and _is_home(old, me, partition)
-            if not was and _is_home(new, me, partition) and holds(partition):
+            was = old is not None and next_one and _is_replica(old, me, partition)
+            if not was and _is_replica(new, me, partition) and holds(partition):
                 self._bits |= 1 << partition
                 self.begins += 1
         return self.ops()
 
     def waiting(self, partition: int) -> bool:
-        """Whether the partition was not compared with its other homes yet."""
+        """Whether the partition has not been compared with its other replicas yet."""
         return bool(self._bits >> partition & 1)
 
     def partitions(self) -> list[int]:
@@ -77,7 +70,7 @@ class PullFirst:
         return self.ops()
 
     def finish(self, partitions: Iterable[int]) -> list[Op]:
-        """End the waiting; also for operators who know better."""
+        """Return the operations that end the waiting of these partitions."""
         for partition in partitions:
             self._bits &= ~(1 << partition)
         return self.ops()
@@ -89,5 +82,5 @@ class PullFirst:
         return [(ROW, head + self._bits.to_bytes(size, "little"))]
 
 
-def _is_home(cluster: ClusterMap, node: int, partition: int) -> bool:
+def _is_replica(cluster: ClusterMap, node: int, partition: int) -> bool:
     return any(node in row for row in cluster.write_sets(METADATA, partition))

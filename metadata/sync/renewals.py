@@ -1,12 +1,11 @@
-"""One new name for each loss: a node that lost registers mints as another actor, once.
+"""Switches to a new KV actor exactly once for each damaged table.
 
-A damaged table may hold dots of this node that nobody else has.  Until the loss is accepted
-(`dfs.metadata.sync.repair`) its rows can be neither read nor minted, so a start with losses, or with
-tables that were quarantined long ago, needs no new name; each name stays in version vectors for
-ever. Before the first acceptance the node takes one.  Further losses of the same table need none: a
-table never changes, so all its dots are older than the name.
+A damaged table may contain dots of this node that no peer has. Its rows can be neither read nor
+written until the loss is accepted (`repair.py`), so the node switches just before that. It avoids
+further switches, because every actor stays in version vectors forever. Later losses in the same
+table need none: a table never changes, so all its dots are older than the new actor.
 
-Row `nrenewed` of the store: (format, names of the damaged tables that were answered with a name).
+The row `nrenewed` holds (format, names of the damaged tables that have caused a switch).
 """
 
 from collections.abc import Callable, Sequence

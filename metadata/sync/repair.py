@@ -1,14 +1,12 @@
-"""Making partitions whole again: after damage of the store, after drift.
+"""Repairs partitions after damage to the store, or after their digests have drifted.
 
-Everything here ends in the same two steps.  Digests are recomputed from the rows, and a partition
-that may lack acknowledged writes is pulled from its other homes while it waits
-(`dfs.metadata.sync.pull`).
+Every repair recomputes the digests from the rows. A partition that may lack acknowledged writes
+then waits until it is pulled from its other replicas (`pull.py`).
 
-From the moment a loss is accepted until its digests are rebuilt, rows are missing that the sums
-still count: the partition looks equal to one that has everything.  So which digests are to be
-rebuilt is durable before the acceptance, in row `nrebuild`: (format, ((table, partition), ...)).
-
-Sans-IO: see `dfs.metadata.sync.steps`.
+Between the acceptance of a loss and the rebuild, the digests still count the missing rows, so the
+partition looks complete. The list of digests to rebuild is therefore stored before the acceptance,
+in the row `nrebuild`: (format, ((table, partition), ...)). The functions yield the effects of
+`steps.py`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -31,7 +29,7 @@ from dfs.metadata.sync.antientropy import AntiEntropy
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.metadata.sync.steps import AcceptLoss, CorrectDigests, Pause, Steps, WriteLocal
 
-OWN = b"ns"  # first bytes of the rows that nobody else has; the store's option of this name
+OWN = b"ns"  # first bytes of the rows that have no replica; `LsmOptions.own`
 ROW = b"nrebuild"
 _FORMAT = 1
 
@@ -64,12 +62,11 @@ def rebuild(
     damaged: bool = False,
     prepared: bool = False,
 ) -> Steps[int]:
-    """Recompute the digests of a partition and correct them; returns how many were wrong.
+    """Recompute and correct the digests of a partition, and return how many were wrong.
 
-    `snapshot(fresh)` gives a view of the store, of this moment if `fresh`.  `damaged` says that
-    rows or sums were lost (`PartitionDigests.damaged`), `prepared` that lost sums were made readable since
-    (`CorrectDigests` with None) and that any view of `snapshot` is younger.  Raises `Corrupt` while rows
-    are.
+    `snapshot(fresh)` returns a view of the store, a new one if `fresh`. `damaged` means that rows
+    or sums were lost. `prepared` means that lost sums were made readable before any view was taken.
+    Raises `Corrupt` while rows are unreadable.
     """
     errors: dict[int, int] | None = None
     fresh = damaged

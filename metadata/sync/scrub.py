@@ -1,4 +1,4 @@
-"""Reading every table of the store now and then, so that damage is found while copies are good."""
+"""The worker that periodically reads the whole store, to find damage while replicas are intact."""
 
 from dfs.daemon.workers import Worker
 from dfs.env import Env
@@ -9,16 +9,14 @@ FIRST = 600.0  # seconds after the start
 
 
 class StoreScrub(Worker):
-    """Verifies one table after the other, with rests; a round reads all of them.
+    """Verifies the tables one at a time, with pauses.
 
-    What it finds is quarantined by the store, which tells its listeners: `storage-repair` then gets
-    the lost rows from the other homes.
+    The store quarantines a damaged table, and `storage-repair` then fetches the lost rows.
     """
 
     name = "store-scrub"
 
     def __init__(self, env: Env, store: Store, *, interval: float = WEEK) -> None:
-        """Check `store`."""
         super().__init__(env, interval, first=FIRST)
         self._store = store
 

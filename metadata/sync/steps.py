@@ -1,10 +1,9 @@
-"""What background protocols ask of the world: the effects that their generators yield.
+"""The effects that the background protocols (anti-entropy, hints, purging) yield.
 
-A protocol of the metadata node that runs behind the scenes (anti-entropy, hints, purging) is a
-generator: it yields an effect and is sent the effect's result, or has its error thrown in.  The
-node drives it with real calls and a real store, the simulator with its own scheduler, faults and
-crashes.  Local reads are synchronous and are no effect; between two yields nothing else happens on
-the node, and across a yield everything may have changed.
+Each protocol is a generator. It yields an effect and receives the result, or has the error thrown
+in. The node executes effects with real calls and a real store, and the simulator with injected
+faults. Local reads are synchronous and need no effect. Nothing else runs between two yields, but
+anything may change across one.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -20,7 +19,7 @@ Item = tuple[bytes, bytes]  # row key, value
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """Ask a node; the result is what its handler returned.  `epoch` is that of the map acted on."""
+    """Call a node and return its reply. `epoch` is that of the map on which the call is based."""
 
     node: int
     method: str
@@ -30,10 +29,10 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merge rows that came from elsewhere into a table, with its digests; durable on return.
+    """Durably merge rows from a peer into a table and its digests; return how many were taken.
 
-    Registers are merged with what is here, blobs are verified and added.  No items: a barrier, on
-    return all that reads see is durable.  The result is how many rows were taken in.
+    Registers are merged, and blobs are verified and added. Without items, it is a barrier that
+    makes everything durable that reads can see.
     """
 
     table: int
@@ -42,10 +41,10 @@ class Merge:
 
 @dataclass(frozen=True, slots=True)
 class Purge:
-    """Remove registers whose values have these digests, with their share of the digests; durable.
+    """Durably remove the registers in `items`, given as (row, value digest), that still match.
 
-    Tombstones only, unless they are `ghosts`.  The result says for each (row, value digest) whether
-    the row is absent now; False = it differs.
+    Only tombstones are removed, unless `ghosts` is set. The result says for each row whether it is
+    now absent.
     """
 
     items: Sequence[tuple[bytes, bytes]]
@@ -54,10 +53,10 @@ class Purge:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceRows:
-    """Put judged registers in the place of old ones, in a partition that waits; durable.
+    """Durably replace old registers of a waiting partition by validated ones; see `pull.py`.
 
-    Items are row, value digest of the old one, and the register (b"" = none at all).  The result
-    says for each whether the row was that and is replaced; see `dfs.metadata.sync.pull`.
+    An item is (row, digest of the old value, new register or b"" to delete). The result says for
+    each row whether it matched and was replaced.
     """
 
     items: Sequence[tuple[bytes, bytes, bytes]]
@@ -65,9 +64,9 @@ class ReplaceRows:
 
 @dataclass(frozen=True, slots=True)
 class CorrectDigests:
-    """Correct the digests of a partition by {bucket: difference}, in turn with its writes; durable.
+    """Durably add {bucket: difference} to a partition's digests, in order with its writes.
 
-    None makes lost sums readable first.  No result; see `dfs.metadata.digests.PartitionDigests`.
+    With None, it makes lost sums readable instead; see `PartitionDigests.replace_lost`.
     """
 
     table: int
@@ -77,10 +76,9 @@ class CorrectDigests:
 
 @dataclass(frozen=True, slots=True)
 class WriteLocal:
-    """Put and delete rows of the node's own state (hints, marks), which have no digests; durable.
+    """Durably write rows of the node's own state, such as hints, which have no digests.
 
-    What depends on state that others change meanwhile is a function: it makes the operations when
-    it is their turn to be written.  No result.
+    If the operations depend on shared state, pass a function; it is called just before the write.
     """
 
     ops: Ops | Callable[[], Ops]
@@ -88,10 +86,7 @@ class WriteLocal:
 
 @dataclass(frozen=True, slots=True)
 class AcceptLoss:
-    """Let rows in [first, last) that damage hides read as absent, or as older; durable.
-
-    No result; see `dfs.metadata.store.engine.Store.accept_losses`.
-    """
+    """Durably let the lost rows in [first, last) read as absent or older: `Store.accept_losses`."""
 
     first: bytes
     last: bytes
@@ -99,7 +94,7 @@ class AcceptLoss:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Let others work for a while after having moved `size` bytes with `backlog` bytes to go."""
+    """Yield to other work after moving `size` bytes, with `backlog` bytes remaining."""
 
     size: int
     backlog: int = 0

@@ -1,12 +1,11 @@
-"""Synchronisation of a metadata node with its peers: the shell that drives the generators.
+"""Executes the effects of the background protocols (`steps.py`) with real calls and the real store.
 
-`Synchroniser` carries out the effects of `dfs.metadata.sync.steps` with real calls and the real store,
-and serves `sync.*`, `tomb.*`, `hints.*`.  The loops are in `dfs.metadata.sync.workers`.
+It also serves `sync.*`, `tomb.*` and `hints.*`. The periodic workers are in `workers.py`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
@@ -37,21 +36,11 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 T = TypeVar("T")
 TIMEOUT = 60.0  # seconds for one call; what is late counts as never
-# seconds for the attempts of one call of a push, which a whole transition waits for: a lost message
-# costs the first of them; a home that is slow gets longer ones
+# Timeouts of the attempts of one push call, in seconds. A whole transition waits for it, so a lost
+# message must cost little, while a slow replica gets more time.
 ATTEMPTS = (2.0, 4.0, 8.0, 16.0, TIMEOUT)
 Resting = Callable[[int, int], Awaitable[None]]  # bytes moved, bytes to go
-
-
-class RowWriter(Protocol):
-    """The node's one way to change registers; `dfs.metadata.kv.writer.Replica`."""
-
-    async def write(self, requests: Sequence[Request]) -> list[Any]:
-        """Carry out requests of `dfs.metadata.kv.replica` by the node's own map; durable on return.
-
-        The replies, in order; a refused request's is its `DfsError`.
-        """
-        ...
+RowWriter = Callable[[Sequence[Request]], Awaitable[list[Any]]]  # `KvWriter.write`
 
 
 def newest(register: bytes) -> int:
@@ -65,7 +54,7 @@ def is_tombstone(register: bytes) -> bool:
 
 
 class HintKeeper:
-    """`HintStore` as the replica of registers wants them: with this node's clock."""
+    """Adapts `HintStore` to the `HintSink` of the KV replica, with a clock and a space check."""
 
     def __init__(
         self, hints: HintStore, now: Callable[[], int], admit: Callable[[int], None]
@@ -87,11 +76,9 @@ class HintKeeper:
 
 
 class Synchroniser:
-    """A node's digests, hints, anti-entropy and purging, over its store and network.
+    """Composes a node's digests, blobs, hints, anti-entropy and tombstone purge.
 
-    Make it after the store is open and before the registers, whose `digests` and `hints` it has;
-    set `writer` and `load` before anything is driven.  `alive` says whether a peer answers, as
-    gossip has it.
+    Create it before the KV service, which needs its `digests` and `keeper`, and call `load`.
     """
 
     def __init__(
@@ -101,31 +88,30 @@ class Synchroniser:
         get_map: Callable[[], ClusterMap],
         store: Store,
         *,
-        alive: Callable[[int], bool] = lambda _: True,
+        write: RowWriter,
+        alive: Callable[[int], bool],
+        admit_move: Callable[[int], None],
         known_round: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Reads small state only.  `known_round`: of the collector."""
+        """`alive` is gossip's view of a peer, and `known_round` returns the GC cycle.
+
+        `admit_move(bytes)` raises `DiskFull` if that much data from peers cannot be accepted.
+        """
         self._env = env
         self.me = me
         self.get_map = get_map
         self.store = store
         self.alive = alive
-        self.writer: RowWriter
-        # Raise `DiskFull` when so many bytes of values are not taken: at all, or from other nodes.
-        self.admit_write: Callable[[int], None] = lambda size: None
-        self.admit_move: Callable[[int], None] = lambda size: None
+        self._write = write
+        self.admit_move = admit_move
         self._marked = False  # a new map made partitions wait, which is not durable yet
         self.digests = PartitionDigests(store)
         self.blobs = BlobService(
-            store,
-            self.digests,
-            admit=lambda size: self.admit_write(size),
-            run=env.random.getrandbits(62),
-            known_round=known_round,
+            store, self.digests, run=env.random.getrandbits(62), known_round=known_round
         )
         self.pull_first = PullFirst(store)
         self.hints = HintStore(me, get_map, store, lambda: env.disk.usage()[0] // DISK_SHARE)
-        self.keeper = HintKeeper(self.hints, self.now, lambda size: self.admit_move(size))
+        self.keeper = HintKeeper(self.hints, self.now, admit_move)
         self.antientropy = AntiEntropy(me, get_map, store, self.digests, self.pull_first, newest)
         self.tombstones = Tombstones(
             me,
@@ -134,7 +120,7 @@ class Synchroniser:
             self.pull_first,
             newest=newest,
             is_tombstone=is_tombstone,
-            alive=lambda node: self.alive(node),
+            alive=alive,
         )
 
     def load(self) -> None:
@@ -142,7 +128,7 @@ class Synchroniser:
         self.digests.load()
 
     async def start(self) -> None:
-        """Judge the partitions by the node's map, and follow newer ones; `writer` must run."""
+        """Find the partitions that must wait, and follow newer maps. The KV writer must run."""
         self.map_changed(None, self.get_map())
         if isinstance(self.get_map, MapKeeper):
             self.get_map.subscribe(self.map_changed)
@@ -286,14 +272,14 @@ class Synchroniser:
             await self.blobs.change_digests(make)
 
     async def _submit(self, requests: Sequence[Request]) -> list[Any]:
-        replies = await self.writer.write(requests)
+        replies = await self._write(requests)
         for reply in replies:
             if isinstance(reply, DfsError):
                 raise reply
         return replies
 
     async def push(self, partitions: Sequence[int], to: int, rest: Resting) -> ExchangeResult:
-        """Give a new home all of some partitions; it has those that are not in `failed`."""
+        """Push partitions to a new replica, which then has all that are not in `failed`."""
         steps = self.antientropy.push_partitions(partitions, to, self.now())
         return await self.run(steps, rest, attempts=ATTEMPTS)
 

@@ -1,18 +1,16 @@
-"""Purging tombstones: a deleted register goes when no copy of what it deleted can come back.
+"""Purges the tombstone of a KV entry once no copy of the deleted value can return.
 
-One home does it for a partition, the first in the map, and only while every home is alive and the
-map is stable.  First it *prepares*: tombstones older than a day go to all homes, and all must have
-merged them to the same bytes.  Four hours later it *purges*: every home removes the rows that still
-are those bytes.  Both requests carry the epoch, and a home refuses another epoch than its own, a
-map in transition, and a partition that it is pulling itself.
+A partition's first replica does this, and only while all replicas are up and the map is stable. It
+first *prepares*: it sends tombstones older than a day to all replicas, which must end up with the
+same bytes. Four hours later it *purges*: each replica removes the rows that are unchanged. A
+replica refuses both requests for another epoch, during a transition, or for a waiting partition.
 
-The four hours let die whatever was read from a home before it knew of the tombstone: requests have
-deadlines of a minute, pushes are refused three hours after they were sent, and clocks may differ by
-one.  The day does the same for hints, whose age is that of the write they carry.  A crash between
-is harmless: anti-entropy brings the tombstone back to those who purged it, and the next pass
-removes it again.
+The four hours outlast any message that was sent before a replica had the tombstone. Requests time
+out in a minute, pushes are refused after three hours, and clocks may differ by one hour. The day
+does the same for hints. After a crash during a purge, anti-entropy restores the tombstone and the
+next pass removes it again.
 
-Sans-IO: see `dfs.metadata.sync.steps`.  `now` is wall time in microseconds.
+The methods yield the effects of `steps.py`. `now` is wall time in microseconds.
 """
 
 from collections.abc import Callable, Sequence
@@ -42,7 +40,7 @@ Doomed = tuple[bytes, bytes]  # row, digest of its tombstone
 
 @dataclass(slots=True)
 class PurgeBatch:
-    """Tombstones of a partition that all its homes have."""
+    """Tombstones of one partition that all its replicas have."""
 
     partition: int
     epoch: int
@@ -51,9 +49,9 @@ class PurgeBatch:
 
 
 class Tombstones:
-    """One node's part in purging: leads for the partitions it is first home of, and answers.
+    """Drives the purge where this node is the first replica, and answers other nodes' requests.
 
-    `newest` and `is_tombstone` look into encoded registers; `alive` says whether a node answers.
+    `newest` and `is_tombstone` inspect encoded registers; `alive` says whether a node is up.
     """
 
     grace = GRACE
@@ -70,7 +68,6 @@ class Tombstones:
         is_tombstone: Callable[[bytes], bool],
         alive: Callable[[int], bool],
     ) -> None:
-        """Nothing is remembered over a restart; it is prepared again."""
         self.me = me
         self.get_map = get_map
         self._view = view
@@ -81,7 +78,7 @@ class Tombstones:
         self.batches: list[PurgeBatch] = []
         self.prepared = 0
         self.purged = 0
-        self.kept = 0  # rows that some home had changed
+        self.kept = 0  # rows that a replica had changed
 
     # -- leading
 
@@ -99,7 +96,7 @@ class Tombstones:
         return sum(len(batch.rows) for batch in self.batches)
 
     def prepare(self, partition: int, now: int) -> Steps[int]:
-        """Push the old tombstones of a partition to all its homes; returns how many they have."""
+        """Send a partition's old tombstones to all replicas, and return how many all have."""
         known = {row for b in self.batches if b.partition == partition for row, _ in b.rows}
         after, more, count = b"", True, 0
         while more and self._pending() < PENDING:
@@ -145,9 +142,9 @@ class Tombstones:
         return PurgeBatch(partition, cluster.epoch, now, doomed)
 
     def purge(self, now: int) -> Steps[int]:
-        """Purge what was prepared long enough ago; returns how many rows are gone everywhere.
+        """Purge the batches that are old enough, and return how many rows are gone everywhere.
 
-        A batch whose purge fails, for example because a home went down, is prepared again later.
+        A batch that fails, for example because a replica is down, is prepared again later.
         """
         due = [b for b in self.batches if now - b.prepared >= self.settle]
         self.batches = [b for b in self.batches if now - b.prepared < self.settle]

@@ -1,15 +1,10 @@
-"""The loops that keep a metadata node equal to its peers; `metadata/sync/README.md` has the
-promises.
+"""The background workers that keep a node's data equal to that of its peers; see README.md.
 
-| worker | when |
-|---|---|
-| `anti-entropy` | every pair of homes each 10 min; at once when a peer came back, or a new map |
-| `hints` | looks every 10 s for targets that are alive and came back 0 to 10 s ago |
-| `tombstones` | every hour |
-| `digests` | builds what is missing at the start, and recomputes everything once a week |
-| `storage-repair` | at once when a read meets damage or a map is new; each 3 s while any wait |
-
-The module is longer than most because it has all of them.
+anti-entropy     each pair of replicas every 10 min; at once for a returned peer or a new map
+hints            every 10 s, for targets that are up; 0 to 10 s after a target returns
+tombstones       every hour
+digests          builds missing digests at the start, and recomputes all once a week
+storage-repair   at once after damage or a new map; every 3 s while partitions wait
 """
 
 import logging
@@ -51,12 +46,11 @@ ACCEPTANCES = 8  # of losses in one round: the first finds more, later ones what
 
 
 class SyncWorker(Worker):
-    """A worker that drives protocols and rests between their steps."""
+    """A worker that drives protocols and pauses between their steps."""
 
     def __init__(
         self, env: Env, sync: Synchroniser, interval: float, *, first: float | None = None
     ) -> None:
-        """Over `sync`."""
         super().__init__(env, interval, first=first)
         self.sync = sync
 
@@ -81,7 +75,7 @@ class SyncWorker(Worker):
 
 
 class AntiEntropyWorker(SyncWorker):
-    """Exchanges with every node that shares a partition; dirty ones and returned ones first."""
+    """Runs exchanges with all nodes that share a partition, dirty and returned ones first."""
 
     name = "anti-entropy"
 
@@ -100,11 +94,11 @@ class AntiEntropyWorker(SyncWorker):
         self.wake()
 
     def map_changed(self, _old: ClusterMap, _new: ClusterMap) -> None:
-        """Homes may have changed: exchange with everybody at once; for `MapKeeper.subscribe`."""
+        """Exchange with all peers at once, as replicas may have changed."""
         self.wake()
 
     async def run_once(self) -> int:
-        """Exchange with everybody who is alive; returns the rows moved."""
+        """Exchange with all peers that are up, and return the number of rows moved."""
         sync = self.sync
         cluster = sync.get_map()
         peers = sync.antientropy.peers(cluster)
@@ -156,12 +150,11 @@ class AntiEntropyWorker(SyncWorker):
 
 
 class HintDelivery(SyncWorker):
-    """Hands hints to nodes that are alive again, and drops those that are too old."""
+    """Delivers hints to nodes that are up again, and drops expired hints."""
 
     name = "hints"
 
     def __init__(self, env: Env, sync: Synchroniser, *, interval: float = 10.0) -> None:
-        """8 MiB/s, more as they pile up."""
         super().__init__(env, sync, interval)
         self.bandwidth = BandwidthLimit(8 * MIB, deep=64 * MIB)
         self._from: dict[int, float] = {}  # target -> when to begin
@@ -172,7 +165,7 @@ class HintDelivery(SyncWorker):
             self._from[node] = self._env.clock.monotonic() + self._env.random.uniform(0, JITTER)
 
     async def run_once(self) -> int:
-        """Deliver to everybody who is alive; returns the hints delivered."""
+        """Deliver to all targets that are up, and return the number of hints delivered."""
         sync = self.sync
         await sync.run(sync.hints.expire(sync.now()), self._rest)
         delivered = 0
@@ -192,12 +185,11 @@ class HintDelivery(SyncWorker):
 
 
 class TombstonePurge(SyncWorker):
-    """Purges what was deleted long ago, in the partitions this node is first home of."""
+    """Purges old tombstones in the partitions whose first replica is this node."""
 
     name = "tombstones"
 
     def __init__(self, env: Env, sync: Synchroniser, *, interval: float = 3600.0) -> None:
-        """Scanning is paced; a pass over everything takes what it takes."""
         super().__init__(env, sync, interval)
 
     async def run_once(self) -> int:
@@ -218,7 +210,7 @@ class TombstonePurge(SyncWorker):
 
 
 class _Snapshots:
-    """Snapshots that are used for a while."""
+    """Reuses one store snapshot for several partitions."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -244,7 +236,7 @@ class DigestCheck(SyncWorker):
     def __init__(
         self, env: Env, sync: Synchroniser, *, interval: float = 3600.0, every: float = 7 * 86400.0
     ) -> None:
-        """Looks each `interval` whether a check is due; where one is survives a restart."""
+        """A check is due after `every` seconds. Its position survives a restart."""
         super().__init__(env, sync, interval, first=0.0)
         self._every = int(every * 1e6)
         self._finished, self._table, self._next = 0, 0, 0
@@ -353,10 +345,10 @@ class StorageRepair(SyncWorker):
         return done
 
     async def _accept(self) -> None:
-        """Let go of what the store lost, so that others can give it.
+        """Accept the store's losses, so that the rows can be fetched from peers.
 
-        The first acceptance reads the damaged tables to their ends, and so finds more: nothing can
-        be rebuilt before all of that is accepted, too.
+        The first acceptance reads the damaged tables completely and may find more losses. Nothing
+        can be rebuilt until those are accepted too.
         """
         sync = self.sync
         for _ in range(ACCEPTANCES):
@@ -405,16 +397,13 @@ class StorageRepair(SyncWorker):
         return True
 
     def _ready(self) -> list[int]:
-        """Partitions that wait, and whose digests say what is here.
-
-        Others look as if they had rows that are lost: they would be taken for equal.
-        """
+        """The waiting partitions with intact digests. Damaged digests could falsely match."""
         sync = self.sync
         damaged = sync.digests.damaged
         return [p for p in sync.pull_first.partitions() if (REGISTERS, p) not in damaged]
 
     async def _pull(self) -> int:
-        """Let partitions wait no more that were compared."""
+        """Compare the waiting partitions with their peers, and release those that are complete."""
         sync = self.sync
         cluster = sync.get_map()
         away = {n.number for n in cluster.nodes if n.number != sync.me and not sync.alive(n.number)}
@@ -423,7 +412,7 @@ class StorageRepair(SyncWorker):
         gone = self._silence.lost(cluster, METADATA, now)
         done = await self._finish_equal(away, gone)
         waiting = self._ready()
-        told = [
+        problems = [
             f"{cluster.node(n).name} was removed while unresponsive: data that only this node had"
             " is lost"
             for n in gone
@@ -431,25 +420,27 @@ class StorageRepair(SyncWorker):
         for i, partition in enumerate(waiting):
             self.fraction = i / len(waiting)
             try:
-                steps = pull_partition(sync.antientropy, partition, sync.now(), told, away, gone)
+                steps = pull_partition(
+                    sync.antientropy, partition, sync.now(), problems, away, gone
+                )
                 if await sync.run(steps, self._rest):
                     await sync.run(_write(sync.pull_first.finish([partition])))
                     done += 1
             except DfsError as e:  # of this partition; the others may fare better
-                told.append(f"partition {partition}: {e}")
-        if told:
-            self.last_error = "; ".join(told[:3])
+                problems.append(f"partition {partition}: {e}")
+        if problems:
+            self.last_error = "; ".join(problems[:3])
         return done
 
     def returned(self, _node: int) -> None:
-        """A home that may be needed is alive again."""
+        """Retry the waiting partitions, because a replica is up again."""
         if self.sync.pull_first.partitions():
             self.wake()
 
     async def _finish_equal(self, away: set[int], gone: set[int]) -> int:
-        """Let partitions wait no more that are equal at enough other homes; one call for each.
+        """Release the waiting partitions that are equal on enough replicas, with one call per peer.
 
-        The usual outcome for a node that comes back: it took part in all that happened.
+        This is the usual case for a returning node that has missed nothing.
         """
         sync = self.sync
         waiting = self._ready()
@@ -458,7 +449,7 @@ class StorageRepair(SyncWorker):
         cluster = sync.get_map()
         homes = {p: members(cluster, p) for p in waiting}
         equal: dict[int, list[int]] = {p: [] for p in waiting}
-        # Nobody asks a node that is no home; becoming one again begins with empty hands.
+        # Only replicas are asked for a partition, and a node that regains one starts empty.
         strange = [p for p in waiting if sync.me not in homes[p]]
         for peer in sorted({x for row in homes.values() for x in row} - {sync.me} - away):
             shared = [p for p in waiting if peer in homes[p] and sync.me in homes[p]]
@@ -500,7 +491,7 @@ def _write(ops: Ops | Callable[[], Ops]) -> Steps[None]:
 def workers(
     env: Env, sync: Synchroniser, lost_registers: Callable[[], Steps[None]]
 ) -> tuple[AntiEntropyWorker, HintDelivery, TombstonePurge, DigestCheck, StorageRepair]:
-    """All of them."""
+    """Create all workers of this module."""
     return (
         AntiEntropyWorker(env, sync),
         HintDelivery(env, sync),

@@ -273,13 +273,13 @@ _INIT = LeaderLockTable.__init__
 async def _leave_alive(_: LockService, term: LeaderTerm, sessions: Any) -> None:
     for session in sessions:
         term.locks.table.end(session.sid)
-        term.locks._unheard.discard(session.sid)
+        term.locks._unreported.discard(session.sid)
     await trio.lowlevel.checkpoint()
 
 
 def _lend(self: LeaderLockTable, sid: int) -> bool:
     lent = _LEND(self, sid)
-    self._unheard.discard(sid)
+    self._unreported.discard(sid)
     return lent
 
 
@@ -301,7 +301,7 @@ def _keep(*_: Any) -> None:
 
 _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "forgetful": (LeaderLockTable, "__init__", _forget),
-    "unfenced": (LockService, "_end", _leave_alive),
+    "unfenced": (LockService, "_close_dead", _leave_alive),
     "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
     "blind": (LockClient, "_see", _see),

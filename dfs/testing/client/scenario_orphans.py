@@ -206,7 +206,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
         return judge(self, 0, *args)
 
     def trusting(self: OpenOrphanReports, seq: int, sessions: Any, silence: Any) -> OrphanUsage:
-        return judge(self, seq, [s for s in sessions if s.sid in self._told], silence)
+        return judge(self, seq, [s for s in sessions if s.sid in self._reports], silence)
 
     with ExitStack() as stack:
         if mutant == "deaf":

@@ -257,7 +257,7 @@ class _Round(GcCycle):
             await trio.sleep(self.pause)
         return await super()._delete(kind, rows, ready, number)
 
-    async def _look_after_users(self, *_: object) -> None:
+    async def _enforce_user_limits(self, *_: object) -> None:
         """There are none."""
 
 

@@ -75,18 +75,18 @@ class _Map:
 class _Hasty(JournalHandle):
     """A mutant that sends votes before they are durable."""
 
-    def _reply(self, to: int, message: Message) -> None:
+    def _reply_when_durable(self, to: int, message: Message) -> None:
         self._answer(to, message)
 
 
 class _OwnAck(JournalHandle):
     """A mutant that counts its own votes before they are durable."""
 
-    def _reply(self, to: int, message: Message) -> None:
+    def _reply_when_durable(self, to: int, message: Message) -> None:
         if to == self._host.number:
             self._answer(to, message)
         else:
-            super()._reply(to, message)
+            super()._reply_when_durable(to, message)
 
 
 def _host_class(mutant: str | None) -> type[JournalHost]:

@@ -73,7 +73,7 @@ class _Impatient(LeaseTimers):
 
 class _Unbiased(LeaseTimers):
     def idle_time(self, sid: SessionId, now: float) -> float:
-        return now - self._beats.get(sid, self.since - 100.0)
+        return now - self._last_seen.get(sid, self.since - 100.0)
 
 
 CORES: dict[str, type[LeaderCore]] = {

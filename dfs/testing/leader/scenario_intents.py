@@ -327,7 +327,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
         "marking": but(Mark),
         "moving": but(Configure),
         "heedless": (IntentGenerations, "inherit", lambda _self, _core: None),
-        "patient": (Witness, "_have_replayed", never),
+        "patient": (Witness, "_replay_and_discard", never),
     }
     with mock.patch.object(*patches[mutant]) if mutant else contextlib.nullcontext():
         yield

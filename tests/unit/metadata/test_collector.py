@@ -51,7 +51,7 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
-        await collector._homes.find(SYSTEM_VOLUME).take_over()
+        await collector._volumes.find(SYSTEM_VOLUME).take_over()
         assert (collector.can_free_space, collector.searched) == (True, (0, 0))
         for found, waiting, told in (
             ({}, 0, (1, 0)),  # deletes nothing yet
@@ -74,7 +74,7 @@ async def test_who_waits_for_room_has_the_next_round_begin_and_leaves_the_collec
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
-        await collector._homes.find(SYSTEM_VOLUME).take_over()
+        await collector._volumes.find(SYSTEM_VOLUME).take_over()
         report = GcReport(swept=True, took=3.0, totals={"waiting": 0}).as_dict()
         collector._collect = partial(answer, report)
         async with trio.open_nursery() as nursery:

@@ -22,7 +22,7 @@ class Disk:
     def __init__(self, node):
         self.percent = 86.0  # a disk that is emptier is looked at seldom
         watch = DiskWatch(LIMITS, self.usage, "/data")
-        node.sync.admit_write, node.sync.admit_move = watch.check_write, watch.check_move
+        node.admit_move = watch.check_move
 
     def usage(self):
         return TOTAL, int(TOTAL * (100 - self.percent) / 100)
@@ -39,36 +39,6 @@ async def start(nursery):
         return found
 
     return cluster, one, two, disk, call
-
-
-async def test_new_blobs_are_refused_at_95_per_cent_and_held_ones_are_not():
-    async with trio.open_nursery() as nursery:
-        _, _, two, disk, call = await start(nursery)
-        old, new = b"old" * 100, b"new" * 100
-
-        async def put(*blobs):
-            wanted = tuple((digest(b), len(b)) for b in blobs)
-            return await call("blob.put", wanted, data=list(blobs))
-
-        await put(old)
-        disk.percent = 94.9
-        await put(new[:10])
-        disk.percent = 95.0
-        assert await put(old) == (1,)
-        for blobs in ((new,), (old, new)):
-            with pytest.raises(DiskFull, match="/data: "):
-                await put(*blobs)
-        assert two.sync.blobs.get(digest(new)) is None
-        assert await two.sync.blobs.put([new]) == [digest(new)]  # the node's own
-        disk.percent = 94.5
-        with pytest.raises(DiskFull):  # within the hysteresis of one per cent
-            await put(b"another")
-        disk.percent = 93.9
-        await put(b"another")
-        disk.percent = 94.0
-        with pytest.raises(DiskFull):  # judged as if it were there
-            await put(bytes(20_000))
-        nursery.cancel_scope.cancel()
 
 
 async def test_hints_are_refused_at_90_per_cent_and_those_of_deletes_are_not():

@@ -46,7 +46,7 @@ def test_it_remembers_no_more_than_there_are():
     holdings = OpenOrphanReports()
     for sid in range(1000):
         holdings.report(sid, 5, (sid,), {sid})
-        assert len(holdings._told) <= SPARE + 2
+        assert len(holdings._reports) <= SPARE + 2
 
 
 def test_whoever_relies_on_being_alone_conflicts_with_who_comes():

@@ -534,7 +534,7 @@ BROKEN = {
         (
             write_lease.LeaseTimers,
             "idle_time",
-            lambda self, sid, now: now - self._beats.get(sid, 0.0),
+            lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
         lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
         "assert 15.0 < trio.current_time() - start",
@@ -543,7 +543,7 @@ BROKEN = {
         (
             write_lease.LeaseTimers,
             "idle_time",
-            lambda self, sid, now: now - self._beats.get(sid, 0.0),
+            lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
         lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
         "assert epoch == 0",

@@ -278,5 +278,5 @@ def test_beats_of_sessions_that_ended_are_forgotten():
     s.touch(1, 50.0)
     s.touch(2, 50.0)
     assert s.expired((1, 3), 40.0, 60.0) == (3,)
-    assert s._beats == {1: 50.0}
+    assert s._last_seen == {1: 50.0}
     assert s.expired((1, 3), 40.0, 91.0) == (1, 3)

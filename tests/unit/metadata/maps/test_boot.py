@@ -243,7 +243,7 @@ async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, m
         second.current = new = old.successor([*old.nodes, member(4)])
         assert new.epoch == old.epoch + 1
         boot.noted.clear()
-        failures = await boot._tell_all(old, [2])
+        failures = await boot._report_to_all(old, [2])
         assert (2 in failures) == told
         assert (first.keeper() == new) == told
         assert (2 in boot.noted) != told

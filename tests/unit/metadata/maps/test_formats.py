@@ -87,7 +87,7 @@ async def test_the_file_life_is_written_like_that():
 async def test_what_was_pushed_is_written_like_that(monkeypatch):
     monkeypatch.setattr(rebalance, "SAVE_EVERY", 0.0)
     rows = Rows()
-    worker = Rebalance(env(None), 1, MapKeeper(MOVING), rows, None)
+    worker = Rebalance(env(None), 1, MapKeeper(MOVING), rows, None, lambda _: True)
     worker._epoch = 2
     worker._pushed(4, [1, 4095])
     await worker._save(now=True)

@@ -51,7 +51,7 @@ class Peer:
 
 def worker(keeper, push, rows):
     env = Env(SystemClock(), None, None, None, random.Random(1))
-    return Rebalance(env, 1, keeper, rows, push)
+    return Rebalance(env, 1, keeper, rows, push, lambda _: True)
 
 
 async def pushed_by(push, rows, within=60.0):

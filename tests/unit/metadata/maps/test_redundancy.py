@@ -12,7 +12,7 @@ from dfs.env import Env
 from dfs.errors import NoQuorum, Unreachable
 from dfs.gossip.effects import MemberSnapshot
 from dfs.gossip.messages import member_key
-from dfs.metadata.maps.redundancy import PATIENCE, Redundancy
+from dfs.metadata.maps.redundancy import LEADER_TIMEOUT, Redundancy
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import cluster_map
 from dfs.testing.simulator.processes import SimProcesses
@@ -151,7 +151,7 @@ async def test_settings_that_cannot_be_read_are_those_that_were_known():
 async def test_the_next_in_line_acts_when_nothing_comes_of_the_one_before(number, turn):
     cluster = Cluster(number)
     cluster.lose(4)
-    await trio.sleep(60 + PATIENCE * turn - 1)
+    await trio.sleep(60 + LEADER_TIMEOUT * turn - 1)
     assert await cluster.worker.run_once() == 0
     assert cluster.worker.progress == "handled by n1"
     await trio.sleep(1)

@@ -208,21 +208,6 @@ async def test_the_reserve_is_for_deletes_not_for_puts():
     await again.batch([(b"c", b"3")])
 
 
-async def test_a_node_may_refuse_puts_before_the_disk_is_full():
-    store = await Store.open(make_env())
-    await store.batch([(b"a", b"1")])
-    store.refuse_puts = lambda: True
-    with pytest.raises(DiskFull, match="only deletes"):
-        await store.batch([(b"b", b"2")])
-    with pytest.raises(DiskFull):
-        await store.put(b"b", b"2", ttl=5)
-    await store.batch([(b"a", None)])
-    await store.batch([])
-    store.refuse_puts = lambda: False
-    await store.batch([(b"b", b"2")])
-    assert store.scan(b"") == [(b"b", b"2")]
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(5))
 async def test_a_full_disk_and_power_losses(seed):

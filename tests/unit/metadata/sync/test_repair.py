@@ -364,7 +364,7 @@ def test_a_map_that_changes_at_the_last_step_leaves_the_partition_waiting(change
         yield from ()
         return {}
 
-    monkeypatch.setattr("dfs.metadata.sync.pull._judge", judge)
+    monkeypatch.setattr("dfs.metadata.sync.pull._validate_old_rows", judge)
     steps = pull_partition(node.sync, partition, NOW)
     assert run(nodes, 1, steps, NOW) == (not changes)
 
