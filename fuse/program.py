@@ -1,30 +1,31 @@
-"""What `python -m fuse` does: mount a volume, in this process or in one of its own."""
+"""The program `python -m fuse`, which mounts a volume and serves it until it is unmounted."""
 
 import argparse
 import contextlib
 import logging
 import os
 import sys
-from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import trio
 
-from dfs.base.idmap import ANONYMOUS, IdMap, parse_anonymous
+from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict
+from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.diagnosis import reached
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
-from dfs.errors import ConfigError, DfsError, VolumeDeleted, to_wire
+from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.mount import MountOptions, check_system, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
-from dfs.fuse.transport import KERNEL, NAMES, default_transport
+from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
 from dfs.system.interrupt import is_interrupt
@@ -36,8 +37,26 @@ from dfs.system.usertext import trim_environment
 log = logging.getLogger("fuse")
 
 
+def _add_mount_options(parser: argparse.ArgumentParser) -> None:
+    # A second access mode is a usage error (status 2).  `mount` reports the other conflicts.
+    access_modes = parser.add_mutually_exclusive_group()
+    for option in MOUNT_OPTIONS:
+        settings: dict[str, Any] = {"action": "store_true"}
+        if not option.is_switch:
+            settings = {
+                "action": "append" if option.multiple else "store",
+                "default": [] if option.multiple else option.default,
+                "type": int if option.bounds else str,
+                "choices": option.choices or None,
+                "metavar": option.metavar or None,
+            }
+        group = access_modes if option.name in ("read-only", "at", "exclusive") else parser
+        group.add_argument(f"--{option.name}", help=option.help_with_default, **settings)
+    parser.set_defaults(transport=default_transport())
+
+
 def parse(argv: list[str] | None = None) -> argparse.Namespace:
-    """The command line."""
+    """Parse the command line."""
     parser = argparse.ArgumentParser(prog="python -m fuse", description="Mount a dfs volume.")
     parser.add_argument(
         "--cluster",
@@ -52,81 +71,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         metavar="PATH",
         help="mount only this directory of the volume (default: /)",
     )
-    access = parser.add_mutually_exclusive_group()
-    access.add_argument("--read-only", action="store_true", help="mount read-only")
-    access.add_argument(
-        "--at",
-        metavar="TIME",
-        help="mount a point in time or a snapshot, read-only",
-    )
-    access.add_argument(
-        "--exclusive",
-        action="store_true",
-        help=(
-            "mount as the volume's only writer and use the kernel's writeback cache; for databases"
-        ),
-    )
-    parser.add_argument(
-        "--xattrs",
-        action="store_true",
-        help="enable extended attributes",
-    )
-    parser.add_argument(
-        "--acls",
-        action="store_true",
-        help="enable and enforce POSIX access control lists; implies --xattrs",
-    )
-    parser.add_argument(
-        "--relatime",
-        action="store_true",
-        help="update access times, as with relatime (default: noatime)",
-    )
-    parser.add_argument(
-        "--require-encryption", action="store_true", help="refuse a volume that is not encrypted"
-    )
-    parser.add_argument(
-        "--noexec", action="store_true", help="do not allow programs on the mount to be executed"
-    )
-    parser.add_argument(
-        "--source", default="", help="source name in /proc/mounts (default: dfs:VOLUME)"
-    )
-    parser.add_argument(
-        "--root-squash", action="store_true", help="map requests from root to an anonymous user"
-    )
-    parser.add_argument(
-        "--anon",
-        default=ANONYMOUS,
-        metavar="UID:GID",
-        help=f"UID and GID that root is mapped to with --root-squash (default: {ANONYMOUS})",
-    )
-    for what in ("uid", "gid"):
-        parser.add_argument(
-            f"--map-{what}",
-            action="append",
-            default=[],
-            metavar="FROM:TO[:COUNT]",
-            help=f"map the local {what} FROM to TO in the volume; may be repeated",
-        )
-    parser.add_argument(
-        "--gid",
-        type=int,
-        metavar="GID",
-        help="show this group for all files, and give it the permissions of each file's owner",
-    )
-    parser.add_argument(
-        "--transport",
-        choices=NAMES,
-        default=default_transport(),
-        help="FUSE implementation: the one built into dfs, or libfuse (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--metrics",
-        metavar="[HOST:]PORT",
-        help="serve Prometheus metrics on this address",
-    )
-    parser.add_argument(
-        "--cache", type=int, default=64, metavar="MIB", help="size of the data cache (default: 64)"
-    )
+    _add_mount_options(parser)
     parser.add_argument(
         "--log", metavar="FILE", help="write the log to this file instead of stderr"
     )
@@ -137,11 +82,6 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
             "record the session in this directory, so that a mount after a crash can take it over"
             " at once"
         ),
-    )
-    parser.add_argument(
-        "--survive",
-        action="store_true",
-        help="restart the mount process if it is killed, so that programs keep running",
     )
     parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
     parser.add_argument("--verbose", action="store_true")
@@ -159,32 +99,32 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
 
 
 class ReadyNotifier:
-    """Tells whoever started us, once, that the mount is there or why it is not."""
+    """Reports to the parent process and to systemd that the mount is ready, or why it failed."""
 
     def __init__(self, fd: int | None) -> None:
-        """Tell through a file descriptor, or nobody."""
+        """`fd` is the pipe to the parent process, if there is one."""
         self._fd = fd
 
     def report(self, line: str) -> None:
-        """Write the line; later calls do nothing.  systemd is told as well, if it started us."""
+        """Send a status line.  The parent process receives only the first one."""
         notify(*([READY] if line == "ready" else []), status(line))
         fd, self._fd = self._fd, None
         if fd is not None:
-            with contextlib.suppress(OSError):  # nobody listens any more
+            with contextlib.suppress(OSError):  # the parent has stopped waiting
                 os.write(fd, os.fsencode(line.replace("\n", " ")) + b"\n")
                 os.close(fd)
 
     def close(self) -> None:
-        """Another process does that."""
+        """Close the pipe without a report, which another process will send."""
         fd, self._fd = self._fd, None
         if fd is not None:
             os.close(fd)
 
 
 async def mount(
-    arguments: argparse.Namespace, ready: ReadyNotifier, turn: SupervisorHandoff | None = None
+    arguments: argparse.Namespace, ready: ReadyNotifier, handoff: SupervisorHandoff | None = None
 ) -> None:
-    """Mount and serve until the end; `turn`: of a mount that outlives this process."""
+    """Mount the volume and serve it.  With `--survive`, `handoff` comes from the supervisor."""
     read_only = arguments.read_only or arguments.at is not None
     options = MountOptions(
         mountpoint=arguments.mountpoint,
@@ -196,7 +136,7 @@ async def mount(
         acls=arguments.acls,
         relatime=arguments.relatime,
         noexec=arguments.noexec,
-        source=arguments.source,
+        source=arguments.source or "",
         uids=IdMap.parse(arguments.map_uid),
         gids=IdMap.parse(arguments.map_gid),
         group=arguments.gid,
@@ -204,61 +144,50 @@ async def mount(
         metrics=parse_listen(arguments.metrics) if arguments.metrics else None,
         anonymous=Caller(*parse_anonymous(arguments.anon)) if arguments.root_squash else None,
     )
-    if arguments.exclusive and arguments.root_squash:
-        raise ConfigError("--root-squash and --exclusive exclude each other")
-    if arguments.gid is not None and (arguments.root_squash or arguments.map_gid or arguments.acls):
-        raise ConfigError("--gid excludes --root-squash, --map-gid and --acls")
-    if arguments.survive and arguments.at is not None:
-        raise ConfigError("--at and --survive exclude each other")
+    if conflict := find_conflict(vars(arguments)):
+        raise ConfigError(conflict)
     check_system()
     await current_poller().enable()
-    held = None if turn is None else MountRecovery(turn)
-    if held is None or held.device < 0:
+    recovery = None if handoff is None else MountRecovery(handoff)
+    if recovery is None or recovery.device < 0:
         check_mountpoint(options.mountpoint)
     make = FileSystem if arguments.at else BrowsingFileSystem
     where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
     name = f"fuse {os.uname().nodename}:{where}"
     mode = "ro" if read_only else "rwx" if arguments.exclusive else "rw"
-    remembered = arguments.sessions if arguments.at is None else None
+    sessions_dir = arguments.sessions if arguments.at is None else None
     async with (
         reached(Path(arguments.cluster), name=name) as cluster,
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)
-        trace = None if held is None else held.session_file
-        with session_files(remembered, arguments.volume, trace) as succession:
+        session_file = None if recovery is None else recovery.session_file
+        with session_files(sessions_dir, arguments.volume, session_file) as succession:
             async with open_volume(
-                *(cluster, arguments.volume),
+                cluster,
+                arguments.volume,
                 mode=mode,
                 timeout=DEADLINE,
                 at=arguments.at,
                 user=f"mount {where}",
-                succession=succession if held is None else held.succession(succession),
+                succession=succession if recovery is None else recovery.succession(succession),
                 watch=True,
                 require_encryption=arguments.require_encryption,
-                key_cache=None if held is None else LoggedKey(held.log),
+                key_cache=None if recovery is None else LoggedKey(recovery.log),
                 cache_bytes=arguments.cache << 20,
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
                 copy_writes=False,  # the transport never reuses the buffer of a write
                 warm=True,
-                make=make if held is None else held.wrap_factory(make),
+                make=make if recovery is None else recovery.wrap_factory(make),
             ) as volume:
-                await serve(volume.fs, options, lambda: ready.report("ready"), held)
+                await serve(volume.fs, options, lambda: ready.report("ready"), recovery)
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
 
 
-def _errors(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _errors(inner)
-    else:
-        yield error
-
-
 def _detach() -> ReadyNotifier:
-    """Continue in a child; the parent waits for its word and exits with it."""
+    """Continue in a child process.  The parent waits for its status line and then exits."""
     read, write = os.pipe()
     if os.fork():
         os.close(write)
@@ -278,14 +207,14 @@ def main(argv: list[str] | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line."""
     trim_environment()
     arguments = parse(argv)
-    # A daemon has another working directory.  The holder has seen to the mount point: a look at it
-    # would wait for our own answer.
+    # Resolve paths now, because `--daemon` changes the working directory.  A supervisor has already
+    # resolved the mount point, and accessing it here would wait for this very process.
     for name in ("cluster", "log", "mountpoint", "sessions"):
         if getattr(arguments, name) and not (arguments.held and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
     ready = ReadyNotifier(arguments.ready_fd)
-    turn = wait_until_called(arguments.held, ready.close) if arguments.held else None
-    if arguments.held and turn is None:
+    handoff = wait_until_called(arguments.held, ready.close) if arguments.held else None
+    if arguments.held and handoff is None:
         return 0
     if arguments.daemon:
         if arguments.ready_fd is not None:
@@ -296,13 +225,13 @@ def main(argv: list[str] | None = None) -> int:
     tune_allocator()
     timeslice.set_timeslice(timeslice.SHORT)
     try:
-        trio.run(mount, arguments, ready, turn)
+        trio.run(mount, arguments, ready, handoff)
     except BaseException as e:
-        if is_interrupt(e):  # before it could unmount in order
+        if is_interrupt(e):  # it arrived before the mount could handle signals
             raise
-        causes = list(_errors(e))
+        causes = list(leaves(e))
         if all(isinstance(cause.__cause__, VolumeDeleted) for cause in causes):
-            return 0  # whoever deleted it under the mount wanted nothing kept
+            return 0  # the volume was deleted on purpose, so no data was lost
         if not all(isinstance(cause, DfsError) for cause in causes):
             log.exception("mount failed")
         message = "; ".join(str(cause) or type(cause).__name__ for cause in causes)

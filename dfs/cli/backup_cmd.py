@@ -10,10 +10,11 @@ import click
 
 from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import TIME_SYNTAX
-from dfs.cli.completion import files, snapshot_names, volume_names
+from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
-from dfs.cli.sizes import limit_of_bytes
+from dfs.cli.suggestions import files
+from dfs.cli.units import limit_of_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -131,7 +132,8 @@ def send(
             reached(cluster_file(cluster_path)) as cluster,
             registry(cluster) as volumes,
             source(
-                *(volumes, volume),
+                volumes,
+                volume,
                 at=wanted,
                 since=base,
                 resume=resume or where.token,
@@ -234,7 +236,10 @@ def receive(
             async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
                 with ProgressMeter("receive") as meter:
                     received = await target.receive(
-                        *(volumes, volume, stream.reader(), partial(_chunks, cluster)),
+                        volumes,
+                        volume,
+                        stream.reader(),
+                        partial(_chunks, cluster),
                         by=session_name(cluster),
                         force=force,
                         expect=meter.expect,
@@ -321,5 +326,5 @@ def _chunks(cluster: "Cluster", params: "Mapping[str, Any]") -> "ChunkClient":
     from dfs.client.chunks.client import ChunkClient
 
     return ChunkClient(
-        *(cluster.rpc, cluster.get_map, cluster.clock), salt=params["salt"], random=cluster.random
+        cluster.rpc, cluster.get_map, cluster.clock, salt=params["salt"], random=cluster.random
     )

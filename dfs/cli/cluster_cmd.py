@@ -7,13 +7,14 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from dfs.base.durations import format_duration
 from dfs.base.formatting import count
 from dfs.cli.completion import node_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, quorum_timeout
 from dfs.cli.context import run as run_async
 from dfs.cli.member_cmd import node
 from dfs.cli.recover_cmd import recover
-from dfs.cli.times import duration, format_duration
+from dfs.cli.units import duration
 from dfs.errors import ConfigError
 
 DEFAULT_DIR = ".demo"

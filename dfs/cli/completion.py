@@ -1,35 +1,33 @@
-"""Completion of what a cluster knows, volumes, paths in them and nodes, and of local files.
+"""Shell completion of names that only the cluster knows: volumes, paths, nodes and users.
 
-Whoever presses Tab wants an answer at once or none: all that goes wrong, or takes over `COMPLETION_TIMEOUT`,
-is no suggestion.
+Completion must be fast and silent.  Any expected error, or a delay of more than
+`COMPLETION_TIMEOUT`, results in no suggestions.
 """
 
 import contextlib
 import io
 import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
-from dfs.base.formatting import printable
 from dfs.cli.context import cluster_file
 from dfs.cli.context import run as run_async
+from dfs.cli.suggestions import files, local_names, suggest
 from dfs.errors import DfsError, leaves
 
 if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
-    Items = list[CompletionItem]
+    from dfs.cli.suggestions import Items
 
 COMPLETION_TIMEOUT = 2.0  # seconds
 
 
 def volume_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Names of volumes."""
-    return _items(_volumes(ctx, incomplete))
+    return suggest(_volumes(ctx, incomplete))
 
 
 def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
@@ -46,7 +44,7 @@ def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "
         async with reached(file) as cluster, registry(cluster, mode="ro") as volumes:
             return [state.name for state in await list_snapshots(volumes, volume)]
 
-    return _items(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
 
 
 def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
@@ -58,7 +56,7 @@ def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
         async with reach(file) as cluster:
             return [node.name for node in cluster.get_map().nodes]
 
-    return _items(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
 
 
 def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
@@ -70,36 +68,26 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
         async with users(file, COMPLETION_TIMEOUT) as known:
             return list(await known.list())
 
-    return _items(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
 
 
 def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """`VOLUME:rw` and `VOLUME:ro`."""
     volume, colon, mode = incomplete.partition(":")
     if not colon:
-        return _items(f"{name}:" for name in _volumes(ctx, incomplete))
-    return _items(f"{volume}:{word}" for word in ("ro", "rw") if word.startswith(mode))
+        return suggest(f"{name}:" for name in _volumes(ctx, incomplete))
+    return suggest(f"{volume}:{word}" for word in ("ro", "rw") if word.startswith(mode))
 
 
 def locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """`VOLUME:/path`; with `--at` as it was then, but for what is to come."""
     at = None if param.name == "target" else ctx.params.get("at")
-    return _items(_places(ctx, incomplete, at))
+    return suggest(_places(ctx, incomplete, at))
 
 
 def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Volumes, and places once there is a colon."""
     return (locations if ":" in incomplete else volume_names)(ctx, param, incomplete)
-
-
-def files(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
-    """Local files: the shell knows best."""
-    return _items([incomplete], "file")
-
-
-def directories(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
-    """Local directories."""
-    return _items([incomplete], "dir")
 
 
 def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
@@ -121,20 +109,7 @@ def _mixed(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Item
     found = _places(ctx, incomplete, ctx.params.get("at"))
     if not found:
         return files(ctx, param, incomplete)
-    return _items([*found, *_local(incomplete)])
-
-
-def _local(incomplete: str) -> list[str]:
-    """Local files, for lists in which the shell does not add them."""
-    prefix = incomplete.rpartition("/")[2]
-    start = incomplete[: len(incomplete) - len(prefix)]
-    with contextlib.suppress(OSError), os.scandir(start or ".") as entries:
-        return sorted(
-            start + entry.name + ("/" if entry.is_dir() else "")
-            for entry in entries
-            if entry.name.startswith(prefix) and (prefix or not entry.name.startswith("."))
-        )
-    return []
+    return suggest([*found, *local_names(incomplete)])
 
 
 def _places(ctx: click.Context, incomplete: str, at: str | None = None) -> list[str]:
@@ -194,7 +169,7 @@ def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "It
         times = [local_time(state.time).replace(" ", "T") for state in past.history]
         return [*(state.name for state in past.snapshots), *times]
 
-    return _items(name for name in _asked(ctx, ask)[::-1] if name.startswith(incomplete))
+    return suggest(name for name in _asked(ctx, ask)[::-1] if name.startswith(incomplete))
 
 
 def _asked(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> list[str]:
@@ -213,10 +188,3 @@ def _asked(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> l
             if all(isinstance(leaf, DfsError | OSError) for leaf in leaves(e)):
                 return []  # the command itself will say what is wrong
             raise
-
-
-def _items(names: Iterable[str], kind: str = "plain") -> "Items":
-    """Suggestions; a name that a terminal cannot show is none."""
-    from click.shell_completion import CompletionItem  # loaded only when somebody presses Tab
-
-    return [CompletionItem(name, type=kind) for name in names if printable(name) == name]

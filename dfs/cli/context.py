@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 import click
 
 from dfs.base.formatting import printable
+from dfs.cli.suggestions import files
 from dfs.errors import ConfigError, DfsError, leaves
 
 if TYPE_CHECKING:
     import trio
-    from click.shell_completion import CompletionItem
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -37,19 +37,13 @@ class Interrupted(Exception):
         self.number = number
 
 
-def _files(ctx: click.Context, param: click.Parameter, incomplete: str) -> "list[CompletionItem]":
-    from dfs.cli.completion import files
-
-    return files(ctx, param, incomplete)
-
-
 def cluster_option(command: F) -> F:
     """Add `--cluster`, the choice of the cluster, to a command."""
     return click.option(
         "--cluster",
         "cluster_path",
         metavar="FILE|DIR",
-        shell_complete=_files,
+        shell_complete=files,
         help="The cluster file (cluster.json or a user's credential file), or the cluster "
         "directory.",
     )(command)
@@ -216,6 +210,15 @@ def explain(error: BaseException) -> list[str] | None:
 def warn(text: str) -> None:
     """Say something on stderr, above a progress bar: that stands in for `sys.stderr` meanwhile."""
     click.echo(f"dfs: {text}", file=sys.stderr, err=True)
+
+
+def confirm(question: str) -> bool:
+    """Ask a yes-or-no question.  Without a terminal, the answer is no."""
+    try:
+        return click.confirm(question, err=True)
+    except click.Abort:
+        click.echo(err=True)
+        return False
 
 
 def echo_json(value: Any, stream: TextIO | None = None) -> None:

@@ -10,9 +10,9 @@ from typing import Any
 import trio
 
 from dfs.base.formatting import printable
-from dfs.cli.client import prefix_errors, stat_location
 from dfs.cli.context import warn
 from dfs.cli.location import VolumeLocation
+from dfs.cli.lookup import prefix_errors, stat_location
 from dfs.cli.output import PIECE, OutputStream
 from dfs.cli.preserve import SET_ID, apply_locally
 from dfs.cli.problems import ErrorReporter

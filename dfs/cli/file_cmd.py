@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.base.formatting import human_size, printable
+from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import at_option
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
 from dfs.cli.location import LOCATION, VolumeLocation
-from dfs.cli.times import local_time
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -61,7 +60,8 @@ def _on_each(
 
     What is wrong with one is told, and keeps no other from its turn.
     """
-    from dfs.cli.client import prefix_errors, volume
+    from dfs.cli.client import volume
+    from dfs.cli.lookup import prefix_errors
     from dfs.cli.problems import ErrorReporter
 
     file = cluster_file(cluster_path)
@@ -114,7 +114,7 @@ def ls(
     """
     import errno
 
-    from dfs.cli.client import lstat_location, prefix_errors, stat_location
+    from dfs.cli.lookup import lstat_location, prefix_errors, stat_location
     from dfs.client.paths import list_directory
     from dfs.errors import FsError
 
@@ -162,7 +162,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, 
     Example:
       dfs cat photos:/docs/notes.txt
     """
-    from dfs.cli.client import stat_location
+    from dfs.cli.lookup import stat_location
     from dfs.cli.output import standard_output
 
     out = standard_output()
@@ -187,7 +187,7 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeL
     Example:
       dfs stat photos:/docs/report.pdf
     """
-    from dfs.cli.client import prefix_errors, stat_location
+    from dfs.cli.lookup import prefix_errors, stat_location
 
     async def work(fs: "FileSystem") -> "tuple[Attr, bytes]":
         with prefix_errors(place):
@@ -255,7 +255,7 @@ def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation)
     Example:
       dfs mv photos:/report.pdf photos:/docs/
     """
-    from dfs.cli.client import final_target, lstat_location, prefix_errors
+    from dfs.cli.lookup import final_target, lstat_location, prefix_errors
     from dfs.client.paths import resolve_parent
     from dfs.errors import InvalidArgument
 
@@ -298,7 +298,7 @@ def rm(
     """
     import errno
 
-    from dfs.cli.client import lstat_location
+    from dfs.cli.lookup import lstat_location
     from dfs.client.paths import resolve_parent
     from dfs.client.treeremoval import remove_tree
     from dfs.errors import FsError, InvalidArgument
@@ -350,7 +350,7 @@ def du(
     Example:
       dfs du photos:/docs
     """
-    from dfs.cli.client import stat_location
+    from dfs.cli.lookup import stat_location
     from dfs.client.paths import disk_usage
 
     sums = []

@@ -264,7 +264,8 @@ async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
 
 
 async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
-    from dfs.cli.client import prefix_errors, stat_location, volume
+    from dfs.cli.client import volume
+    from dfs.cli.lookup import prefix_errors, stat_location
     from dfs.client.data.contents import chunks_of
 
     async with volume(file, place.volume, mode="ro") as (fs, _):

@@ -171,7 +171,7 @@ def _is_special(path: Path) -> bool:
 
 
 def _print_history(entries: Any, *, as_json: bool) -> None:
-    from dfs.cli.times import local_time
+    from dfs.base.formatting import local_time
 
     if as_json:
         echo_json([{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries])

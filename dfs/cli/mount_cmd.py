@@ -3,62 +3,60 @@
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from dfs.admin.mount_options import MOUNT_OPTIONS, MountOptionSpec, find_conflict, to_arguments
 from dfs.base.formatting import local_time, printable
-from dfs.base.idmap import ANONYMOUS, LAST, IdMap, parse_anonymous
-from dfs.cli.at import at_option
-from dfs.cli.completion import directories, volumes_and_locations
+from dfs.cli.at import F, time_option
+from dfs.cli.completion import volumes_and_locations
 from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
 from dfs.cli.context import run as run_async
 from dfs.cli.location import LOCATION, is_location
 from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
+from dfs.cli.suggestions import directories
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
     from dfs.client.states import State
 
 
-def _checked(parse: Callable[[Any], Any]) -> Callable[..., Any]:
-    """A callback that takes what `parse` does."""
-
-    def check(_ctx: click.Context, _parameter: click.Parameter, given: Any) -> Any:
-        try:
-            if given:
-                parse(given)
-        except ConfigError as e:
-            raise click.BadParameter(str(e)) from None
-        return given
-
-    return check
+def _check(option: MountOptionSpec, _ctx: click.Context, _param: object, value: Any) -> Any:
+    try:
+        if value and option.check is not None:
+            option.check(value)
+    except ConfigError as e:
+        raise click.BadParameter(str(e)) from None
+    return value
 
 
-def _listen(text: str) -> None:
-    from dfs.daemon.metrics import parse_listen
-
-    parse_listen(text)
-
-
-def _mapping(what: str, who: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """`--map-uid` or `--map-gid`."""
+def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
+    if option.name == "at":
+        return time_option("--at", text=option.help)
+    text = option.help_with_default + (f" [env: {option.variable}]" if option.variable else "")
+    if option.is_switch:  # the negative flag overrides `dfs.toml`
+        flags = f"--{option.name}/--{option.negative or f'no-{option.name}'}"
+        return click.option(flags, help=text, envvar=option.variable)
+    kind: Any = click.Choice(option.choices) if option.choices else None
     return click.option(
-        f"--map-{what}",
-        multiple=True,
-        metavar="FROM:TO[:COUNT]",
-        callback=_checked(IdMap.parse),
-        help=f"Map {who} ID FROM on this machine to TO in the volume, for COUNT consecutive "
-        "IDs. May be repeated.",
+        f"--{option.name}",
+        type=click.IntRange(*option.bounds) if option.bounds else kind,
+        metavar=option.metavar or None,
+        multiple=option.multiple,
+        callback=partial(_check, option),
+        hidden=option.hidden,
+        help=text,
     )
 
 
-def _switch(
-    name: str, text: str, *, off: str = "", variable: str | None = None
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """An option that can also be switched off, where `dfs.toml` has it on."""
-    return click.option(f"--{name}/--{off or f'no-{name}'}", help=text, envvar=variable)
+def _mount_options(command: F) -> F:
+    """Add a flag for each option in the table."""
+    for option in reversed(MOUNT_OPTIONS):
+        command = _click_option(option)(command)
+    return command
 
 
 @click.command(cls=ConfiguredCommand)
@@ -66,67 +64,13 @@ def _switch(
 @click.option(
     "--foreground", is_flag=True, help="Serve the mount in the foreground until it is interrupted."
 )
-@_switch("read-only", "Mount read-only. Every change fails with EROFS.", off="read-write")
-@at_option
-@_switch(
-    "exclusive",
-    (
-        "Make this mount the only writer of the volume, and turn on the kernel's writeback cache. "
-        "Intended for databases."
-    ),
-)
-@_switch("xattrs", "Support extended attributes.")
-@_switch("acls", "Store and enforce POSIX ACLs. Implies --xattrs.")
-@_switch(
-    "relatime",
-    (
-        "Update access times as the relatime mount option does. By default, reads do not update "
-        "them."
-    ),
-)
-@_switch(
-    "survive",
-    (
-        "Run the mount under a supervisor process that restarts the mount process if it dies. "
-        "Programs keep their open files. [env: DFS_SURVIVE]"
-    ),
-    variable="DFS_SURVIVE",
-)
-@_switch("noexec", "Do not allow programs in the mount to be executed.", off="exec")
-@_switch("require-encryption", "Refuse to mount a volume that is not encrypted.")
+@_mount_options
 @click.option(
     "--upgrade",
     is_flag=True,
     help="Replace the process of a running --survive mount with the installed version of dfs, "
     "without unmounting.",
 )
-@_switch("root-squash", "Treat requests from root as requests from an anonymous user.")
-@click.option(
-    "--anon",
-    metavar="UID:GID",
-    callback=_checked(parse_anonymous),
-    help=f"UID and GID that root is mapped to with --root-squash.  [default: {ANONYMOUS}]",
-)
-@_mapping("uid", "user")
-@_mapping("gid", "group")
-@click.option(
-    "--gid",
-    type=click.IntRange(0, LAST),
-    help="Show this group for all files, and give it the permissions of each file's owner.",
-)
-@click.option(
-    "--transport",
-    type=click.Choice(["kernel", "pyfuse3"]),
-    help="FUSE implementation: the one built into dfs (kernel), or libfuse (pyfuse3), which "
-    "lacks locks across mounts and fallocate.  [default: kernel]",
-)
-@click.option(
-    "--metrics",
-    metavar="[HOST:]PORT",
-    callback=_checked(_listen),
-    help="Serve Prometheus metrics at this address.",
-)
-@click.option("--source", hidden=True, help="The source name shown in /proc/mounts.")
 @click.option(
     "--pid-file",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -139,27 +83,11 @@ def _switch(
 def mount(
     cluster_path: str | None,
     foreground: bool,
-    read_only: bool,
-    at: str | None,
-    exclusive: bool,
-    xattrs: bool,
-    acls: bool,
-    relatime: bool,
-    survive: bool,
-    noexec: bool,
-    require_encryption: bool,
     upgrade: bool,
-    root_squash: bool,
-    anon: str | None,
-    map_uid: tuple[str, ...],
-    map_gid: tuple[str, ...],
-    gid: int | None,
-    transport: str | None,
-    metrics: str | None,
-    source: str | None,
     pid_file: Path | None,
     volume: str,
     mountpoint: Path,
+    **values: Any,
 ) -> None:
     """Mount VOLUME on the empty directory MOUNTPOINT.
 
@@ -193,47 +121,23 @@ def mount(
         click.echo(f"a new process serves {click.format_filename(mountpoint)}")
         return
 
-    if exclusive and (read_only or at is not None):
-        which = "--read-only" if read_only else "--at"
-        raise click.UsageError(f"{which} and --exclusive cannot be used together")
-    if exclusive and root_squash:
-        raise click.UsageError("--root-squash and --exclusive cannot be used together")
-    if survive and at is not None:
-        raise click.UsageError("--at and --survive cannot be used together")
-    if gid is not None and (root_squash or map_gid or acls):
-        raise click.UsageError("--gid cannot be used with --root-squash, --map-gid or --acls")
-    if anon and not root_squash:
+    if conflict := find_conflict(values):
+        raise click.UsageError(conflict)
+    if values["anon"] and not values["root_squash"]:
         raise click.UsageError("--anon needs --root-squash")
     file = cluster_file(cluster_path)
     named, folder = volume, b"/"
     if is_location(volume):
         volume, folder, _ = LOCATION.convert(volume, None, None)
-    flags = {
-        "--read-only": read_only and at is None,
-        "--exclusive": exclusive,
-        "--xattrs": xattrs,
-        "--acls": acls,
-        "--relatime": relatime,
-        "--survive": survive,
-        "--noexec": noexec,
-        "--require-encryption": require_encryption or implies_encryption(),
-        "--root-squash": root_squash,
-    }
-    options = [name for name, given in flags.items() if given]
-    options += [f"--folder={os.fsdecode(folder)}"] if folder != b"/" else []
-    options += [f"--anon={anon}"] if anon else []
-    options += [f"--gid={gid}"] if gid is not None else []
-    options += [f"--transport={transport}"] if transport else []
-    options += [f"--metrics={metrics}"] if metrics else []
-    options += [f"--source={source}"] if source else []
-    for name, mappings in (("--map-uid", map_uid), ("--map-gid", map_gid)):
-        options += [f"{name}={mapping}" for mapping in mappings]
     where = check_mount_point(mountpoint)
-    found = run_async(_find, file, volume, at)
+    found = run_async(_find, file, volume, values["at"])
     if found is not None:
         from dfs.client.history.restore_points import reference
 
-        options += ["--at", reference(found)]
+        values.update(at=reference(found), read_only=False)  # the program takes one access mode
+    values["require_encryption"] |= implies_encryption()
+    options = to_arguments(values)
+    options += [f"--folder={os.fsdecode(folder)}"] if folder != b"/" else []
     if foreground:
         arguments = ["--cluster", str(file), "--volume", volume, "--foreground", *options]
         arguments += ["--sessions", str(sessions_dir())]

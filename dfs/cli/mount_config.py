@@ -12,6 +12,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from dfs.admin.mount_options import MOUNT_OPTIONS, excluded_by
 from dfs.cli.context import cluster_file
 from dfs.cli.location import LOCATION, is_location
 from dfs.errors import ConfigError
@@ -27,18 +28,7 @@ from dfs.system.configfile import (
 
 # Options that are variables elsewhere, as `dfs.client.encryption` knows them.
 ENVIRONMENT = {"key-file": "DFS_KEY_FILE", "key-command": "DFS_KEY_COMMAND"}
-# They are about one call of the command.
-OF_A_CALL = frozenset(("cluster", "foreground", "upgrade", "source", "pid-file", "at"))
 _KEYED = f"{__name__}.keyed"  # in `click.Context.meta`
-EXCLUDED = {  # option, if it is set -> what then is not taken from further away
-    "exclusive": ("read_only", "root_squash"),
-    "read_only": ("exclusive",),
-    "root_squash": ("exclusive", "gid"),
-    "at": ("exclusive", "survive"),
-    "gid": ("root_squash", "map_gid", "acls"),
-    "map_gid": ("gid",),
-    "acls": ("gid",),
-}
 
 
 class ConfiguredCommand(click.Command):
@@ -72,15 +62,10 @@ def _cluster_file(ctx: click.Context) -> Path | None:
         return None
 
 
-def options_of(command: click.Command) -> dict[str, click.Option]:
+def options_of(command: click.Command) -> dict[str, click.Parameter]:
     """What the file may say about a mount, without that of `ENVIRONMENT`."""
-    return {
-        name: option
-        for option in command.params
-        if isinstance(option, click.Option)
-        for name in [option.opts[0].removeprefix("--")]
-        if name not in OF_A_CALL
-    }
+    params = {param.name: param for param in command.params}
+    return {option.name: params[option.key] for option in MOUNT_OPTIONS if option.in_config}
 
 
 def find_mistakes(file: ConfigFile, command: click.Command) -> list[str]:
@@ -108,7 +93,7 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
             found[name] = value
         if table == VOLUME and found.keys() & ENVIRONMENT.values():
             ctx.meta[_KEYED] = "require_encryption" not in given | found.keys()
-        excluded = {other for name in given if ctx.params[name] for other in EXCLUDED.get(name, ())}
+        excluded = excluded_by({name: ctx.params[name] for name in given})
         if "root_squash" in given and not ctx.params["root_squash"]:
             excluded.add("anon")
         for name, value in found.items():
@@ -143,9 +128,9 @@ def _read(
             yield key, None, f"{where}: {e}"
 
 
-def _convert(ctx: click.Context, option: click.Option, value: Any) -> Any:
+def _convert(ctx: click.Context, option: click.Parameter, value: Any) -> Any:
     """The value as the command line would give it; raises `ConfigError`."""
-    if option.is_flag:
+    if isinstance(option, click.Option) and option.is_flag:
         if not isinstance(value, bool):
             raise ConfigError(f"must be true or false, not {format_value(value)}")
         return value

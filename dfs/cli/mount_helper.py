@@ -14,19 +14,16 @@ from pathlib import Path
 
 import click
 
-from dfs.admin.fstab import ALIASES, IGNORED
+from dfs.admin.fstab import to_flags
 from dfs.base.formatting import printable
 from dfs.cli.mount_cmd import mount
 from dfs.cli.runner import run
+from dfs.errors import InvalidArgument
 from dfs.system.interrupt import QuietInterrupt
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another
 PLAIN = re.compile(r"[A-Za-z0-9._:/-]+")  # what the kernel shows as it was written
-
-
-class _Wrong(Exception):
-    """The call makes no sense."""
 
 
 def mount_main(argv: list[str] | None = None) -> None:
@@ -48,7 +45,7 @@ def _mount(argv: list[str]) -> int:
         (spec, where), flags, options = _parse(argv, 2)
         options += [name for flag, name in (("r", "ro"), ("w", "rw")) if flag in flags]
         arguments = _arguments(options, sloppy="s" in flags)
-    except _Wrong as e:
+    except InvalidArgument as e:
         sys.stderr.write(f"mount.dfs: {printable(str(e))}\n")
         return USAGE
     if "/" in spec.partition(":")[0]:
@@ -69,7 +66,7 @@ def _mount(argv: list[str]) -> int:
 def _umount(argv: list[str]) -> int:
     try:
         (where,), flags, _ = _parse(argv, 1)
-    except _Wrong as e:
+    except InvalidArgument as e:
         sys.stderr.write(f"umount.dfs: {printable(str(e))}\n")
         return USAGE
     if "f" in flags:  # whoever asks for that does not want to wait for its process
@@ -101,37 +98,24 @@ def _parse(argv: list[str], count: int) -> tuple[list[str], set[str], list[str]]
             letter, letters = letters[0], letters[1:]
             flags.add(letter)
             if letter == "N":
-                raise _Wrong("-N is not supported: call mount in that namespace")
+                raise InvalidArgument("-N is not supported: call mount in that namespace")
             if letter in "ot":
                 value = letters or next(left, "")
                 letters = ""
                 options += value.split(",") if letter == "o" else []
             elif letter not in "sfnvrwl":
-                raise _Wrong(f"there is no option -{letter}")
+                raise InvalidArgument(f"there is no option -{letter}")
     if len(names) != count:
-        raise _Wrong("usage: mount.dfs VOLUME[:/FOLDER] DIRECTORY [-sfnv] [-o OPTIONS]")
+        raise InvalidArgument("usage: mount.dfs VOLUME[:/FOLDER] DIRECTORY [-sfnv] [-o OPTIONS]")
     return names, flags, [option for option in options if option]
 
 
 def _arguments(options: list[str], *, sloppy: bool) -> list[str]:
-    """What `dfs mount` is to be called with; raises `_Wrong` for an option that nobody knows."""
-    known = {
-        name.removeprefix("--"): option
+    """Translate fstab options into flags of `dfs mount`; raises `InvalidArgument`."""
+    offered = [
+        option
         for option in mount.params
-        if isinstance(option, click.Option) and not option.hidden
-        for name in (*option.opts, *option.secondary_opts)
-    }
-    found = []
-    for option in options:
-        name, equals, value = option.partition("=")
-        name = ALIASES.get(name, name).replace("_", "-")
-        if name in known and name != "foreground":
-            if bool(equals) == known[name].is_flag:
-                raise _Wrong(f"option {name} {'takes no value' if equals else 'needs a value'}")
-            found.append(f"--{name}{equals}{value}")
-        elif not (sloppy or IGNORED.fullmatch(option)):
-            names = ", ".join(
-                sorted({option.opts[0][2:] for option in known.values()} - {"foreground"})
-            )
-            raise _Wrong(f"there is no option {option}; the options are ro, {names}")
-    return found
+        if isinstance(option, click.Option) and not option.hidden and option.name != "foreground"
+    ]
+    known = {flag[2:]: one.is_flag for one in offered for flag in one.opts + one.secondary_opts}
+    return to_flags(options, known, ["ro", *sorted(one.opts[0][2:] for one in offered)], sloppy)

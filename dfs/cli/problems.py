@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 import click
 import trio
 
-from dfs.cli.client import prefix_errors
 from dfs.cli.context import STANDARD_OUTPUT, explain, quorum_timeout, warn
 from dfs.cli.location import VolumeLocation
+from dfs.cli.lookup import prefix_errors
 from dfs.client.diagnosis import VolumeSilent
 from dfs.errors import (
     AlreadyExists,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option
+from dfs.cli.context import cluster_file, cluster_option, confirm
 from dfs.cli.context import run as run_async
 from dfs.errors import ConfigError
 
@@ -80,7 +80,8 @@ def recover(
         _report(plan)
     if dry_run:
         return
-    if plan.after != plan.before and not yes and not _confirmed():
+    question = "Exclude these daemons permanently, and recover?"
+    if plan.after != plan.before and not yes and not confirm(question):
         raise ConfigError("nothing was changed; pass --yes to recover without confirmation")
     run_async(recovery.request_recovery, plan, RESTART_TIMEOUT)
     if directory is not None:
@@ -127,11 +128,3 @@ def _report(plan: "RecoveryPlan") -> None:
                 f"WARNING: no survivor holds {lost} of {PARTITIONS} {role} partitions"
                 f" ({lost / PARTITIONS:.0%}): {consequence}"
             )
-
-
-def _confirmed() -> bool:
-    try:
-        return click.confirm("Exclude these daemons permanently, and recover?", err=True)
-    except click.Abort:  # there is no terminal to answer
-        click.echo(err=True)
-        return False

@@ -251,7 +251,8 @@ def restore(
       dfs restore photos:/docs --at "yesterday 14:00"
       dfs restore photos:/docs/report.pdf --at release --to photos:/docs/old.pdf
     """
-    from dfs.cli.client import final_target, prefix_errors, stat_location, time_of, volume
+    from dfs.cli.client import volume
+    from dfs.cli.lookup import final_target, prefix_errors, stat_location, time_of
     from dfs.cli.problems import ErrorReporter
     from dfs.client.data.replication import read_copies
     from dfs.client.history.restore import Restore, RestoreProgress

@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from dfs.base.formatting import local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
 from dfs.cli.context import run as run_async
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
-from dfs.cli.times import local_time
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

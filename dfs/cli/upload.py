@@ -9,9 +9,9 @@ from collections.abc import Callable
 import trio
 
 from dfs.base.formatting import printable
-from dfs.cli.client import prefix_errors
 from dfs.cli.context import standard_stream, warn
 from dfs.cli.location import VolumeLocation
+from dfs.cli.lookup import prefix_errors
 from dfs.cli.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter

@@ -19,7 +19,7 @@ from dfs.cli.context import (
     warn,
 )
 from dfs.cli.context import run as run_async
-from dfs.cli.times import duration
+from dfs.cli.units import duration
 
 if TYPE_CHECKING:
     from dfs.auth.grants import Grants

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dfs.base.formatting import count, human_size
+from dfs.base.formatting import count, human_size, local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import (
     cluster_file,
     cluster_option,
+    confirm,
     echo_json,
     json_option,
     quorum_timeout,
@@ -22,7 +23,6 @@ from dfs.cli.context import (
 )
 from dfs.cli.context import run as run_async
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
-from dfs.cli.times import local_time
 from dfs.cli.volumelist import (
     copies_in_words,
     copies_of,
@@ -479,21 +479,12 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
 
     if not yes:
         run_async(find)
-        if not _confirmed(f"Delete volume {name} and everything in it?"):
+        if not confirm(f"Delete volume {name} and everything in it?"):
             raise click.ClickException(
                 f"volume {name} was not deleted: pass --yes to delete it without confirmation"
             )
     run_async(work)
     click.echo(f"deleted volume {name}")
-
-
-def _confirmed(question: str) -> bool:
-    """Whether people say yes; they do not where nobody is there to answer."""
-    try:
-        return click.confirm(question, err=True)
-    except click.Abort:
-        click.echo(err=True)
-        return False
 
 
 async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:

@@ -2,8 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
-from dfs.base.formatting import count, human_size
-from dfs.cli.times import local_time
+from dfs.base.formatting import count, human_size, local_time
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import click
 
 from dfs.base.ids import MAX_COPIES
-from dfs.cli.sizes import limit_of_bytes, limit_of_files
+from dfs.cli.units import limit_of_bytes, limit_of_files, parse_value
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,13 +31,9 @@ def quota_options(command: F) -> F:
 
 
 def _policy(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
-    from dfs.errors import InvalidArgument
     from dfs.volume.retention import storable
 
-    try:
-        return None if text is None else storable(text)
-    except InvalidArgument as e:
-        raise click.BadParameter(str(e)) from e
+    return None if text is None else parse_value(storable, text)
 
 
 history_option = click.option(

@@ -1,11 +1,14 @@
 """What calls ask for, checked and as values; each raises `Refused` for what cannot be."""
 
+import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from dfs.admin.fstab import program_arguments
+from dfs.base.idmap import LAST
+from dfs.base.sizes import parse_number
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
@@ -50,7 +53,7 @@ class VolumeAccess:
     @property
     def writes(self) -> bool:
         """Whether both the access mode and the options allow writing."""
-        return not self.read_only and "--read-only" not in program_arguments([*self.options])
+        return not self.read_only and "--read-only" not in program_arguments(self.options)
 
     @classmethod
     def of(cls, capability: Any) -> "VolumeAccess":
@@ -64,7 +67,7 @@ class VolumeAccess:
         if mount.fs_type not in KINDS:
             raise invalid(f"fs_type {mount.fs_type!r} is not supported by dfs: omit it")
         group = mount.volume_mount_group
-        if group and not (group.isascii() and group.isdecimal() and int(group) < 2**32 - 1):
+        if group and not (group.isascii() and group.isdecimal() and int(group) <= LAST):
             raise invalid(f"volume_mount_group {group!r} is not a numeric group ID")
         exclusive, read_only = MODES[mode]
         options = [one for flag in mount.mount_flags for one in flag.split(",") if one]
@@ -137,9 +140,10 @@ def _flag(name: str, text: str) -> bool:
 
 
 def _number(name: str, text: str) -> int:
-    if not (text.isascii() and text.isdecimal() and 0 < int(text) < 2**62):
-        raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
-    return int(text)
+    with contextlib.suppress(InvalidArgument):  # its message suggests `none`, which is not allowed
+        if 0 < (number := parse_number(text)) < 2**62:
+            return number
+    raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
 
 
 def _policy(_name: str, text: str) -> str:

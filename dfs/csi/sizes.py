@@ -57,7 +57,11 @@ async def clone_size(
     if not least:
         shown = state or await mark_now(volumes, source)
         session = FixedSession(
-            *(volumes.cluster, source.volume_id, source.params, shown.root, shown.seq),
+            volumes.cluster,
+            source.volume_id,
+            source.params,
+            shown.root,
+            shown.seq,
             deadline=volumes.session.deadline,
         )
         least, _ = await read_usage(session)

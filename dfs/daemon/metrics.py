@@ -1,26 +1,26 @@
-"""Numbers for Prometheus: gathered in the loop when somebody asks, served at a port of their own.
+"""Prometheus metrics and the health check, served over HTTP on a separate port.
 
-Nothing counts twice: a scrape reads what `.statistics()` of every part has anyway into a `MetricsPage`,
-which takes a fraction of a millisecond in the loop; the text is made of it on a thread, by
-`prometheus_client`.  So metrics cost nothing between scrapes, and no thread ever touches state that
-belongs to the loop.
+A scrape copies the existing `.statistics()` of each component into a `MetricsPage`, which takes a
+fraction of a millisecond in the event loop.  `prometheus_client` then formats the page on a thread.
+Metrics therefore cost nothing between scrapes, and no thread touches the event loop's state.
 
-The HTTP server knows `GET /metrics` and `GET /healthz`: 200 when the daemon can do its work, 503
-with the reason when it cannot, no answer when its loop hangs.  It closes after each answer.
+`GET /healthz` returns 200 if the daemon can do its work, and 503 with the reason if it cannot.  If
+the event loop hangs, the request gets no response.
 """
 
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
 from dfs.daemon.workers import ListedWorker
 from dfs.errors import ConfigError
 
-log = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from dfs.system.http_server import HttpRequest
 
 LOOPBACK = "127.0.0.1"
+PLAIN_TEXT = "text/plain; charset=utf-8"
 HEAD_LIMIT = 8192  # bytes of a request's head
 REQUEST_TIMEOUT = 10.0  # seconds for a request
 MAX_CONNECTIONS = 8  # connections at once
@@ -173,7 +173,6 @@ class MetricsServer:
         """
         self._fill = fill
         self._health = health
-        self._clients: dict[trio.CancelScope, None] = {}  # oldest first
         self._thread = trio.CapacityLimiter(1)
         self.address = ""
 
@@ -181,6 +180,8 @@ class MetricsServer:
         self, host: str, port: int, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Serve until cancelled; port 0 takes a free one.  Raises `ConfigError`."""
+        from dfs.system.http_server import HttpServer  # without --metrics, h11 is never loaded
+
         try:
             listeners = await trio.open_tcp_listeners(port, host=host)
         except OSError as e:
@@ -190,64 +191,27 @@ class MetricsServer:
             ) from e
         bound = listeners[0].socket.getsockname()
         self.address = f"[{bound[0]}]:{bound[1]}" if ":" in bound[0] else f"{bound[0]}:{bound[1]}"
-        async with trio.open_nursery() as nursery:
-            task_status.started(self.address)
-            await trio.serve_listeners(self._serve, listeners, handler_nursery=nursery)
+        server = HttpServer(
+            self._answer, HEAD_LIMIT, total_timeout=REQUEST_TIMEOUT, max_connections=MAX_CONNECTIONS
+        )
+        task_status.started(self.address)
+        await server.serve(listeners)
 
-    async def _serve(self, stream: trio.SocketStream) -> None:
-        clients = self._clients
-        if len(clients) >= MAX_CONNECTIONS:
-            # Not this one: whoever keeps silent would keep out those who watch over the daemon.
-            oldest = next(iter(clients))
-            del clients[oldest]
-            oldest.cancel()
-        scope = trio.CancelScope(deadline=trio.current_time() + REQUEST_TIMEOUT)
-        clients[scope] = None
-        try:
-            with scope:
-                async with stream:
-                    head = await _head(stream)
-                    await stream.send_all(await self._answer(head))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            log.debug("a metrics client disconnected")
-        finally:
-            clients.pop(scope, None)
-
-    async def _answer(self, head: bytes) -> bytes:
-        method, _, rest = head.partition(b" ")
-        target = rest.partition(b" ")[0].partition(b"?")[0]
-        kind = "text/plain; charset=utf-8"
-        if method not in (b"GET", b"HEAD"):
-            status, body = "405 Method Not Allowed", b"only GET\n"
-        elif target == b"/metrics":
+    async def _answer(self, request: "HttpRequest") -> tuple[int, str, bytes]:
+        # `request.error` is ignored, because simple probes often omit the Host header.
+        if request.method not in ("GET", "HEAD"):
+            return 405, PLAIN_TEXT, b"only GET\n"
+        if request.path == "/metrics":
             page = MetricsPage()
             self._fill(page)
-            status = "200 OK"
-            body, kind = await trio.to_thread.run_sync(
+            body, content_type = await trio.to_thread.run_sync(
                 render, page.families, limiter=self._thread, abandon_on_cancel=True
             )
-        elif target == b"/healthz":
-            wrong = self._health()
-            status = "503 Service Unavailable" if wrong else "200 OK"
-            body = (wrong or "ok").encode() + b"\n"
-        else:
-            status, body = "404 Not Found", b"there are /metrics and /healthz\n"
-        lines = (
-            f"HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
-            "Connection: close\r\n\r\n"
-        )
-        return lines.encode() + (b"" if method == b"HEAD" else body)
-
-
-async def _head(stream: trio.SocketStream) -> bytes:
-    """The head of a request, or what there is of it."""
-    head = b""
-    while b"\r\n\r\n" not in head and len(head) < HEAD_LIMIT:
-        more = await stream.receive_some(HEAD_LIMIT)
-        if not more:
-            break
-        head += more
-    return head
+            return 200, content_type, body
+        if request.path == "/healthz":
+            problem = self._health()
+            return 503 if problem else 200, PLAIN_TEXT, f"{problem or 'ok'}\n".encode()
+        return 404, PLAIN_TEXT, b"there are /metrics and /healthz\n"
 
 
 # --------------------------------------------------------------------- what every daemon can tell

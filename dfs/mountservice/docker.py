@@ -1,12 +1,12 @@
-"""Docker's volume plugin: the calls of its VolumeDriver protocol, on the mounts of a `MountManager`.
+"""The Docker volume plugin, which implements the VolumeDriver protocol on a `MountManager`.
 
-The engine mounts a volume once for each container, and names each time by an id.  The set of these
-ids is on disk, so that a volume is unmounted after the last one and never before, whoever was
-killed.  Ids that the engine has forgotten, because it was killed itself, are found when it starts
-again: nobody sees their mount, while a container has it in a mount namespace of its own.
+The engine mounts a volume once for each container, each time with a new ID. The plugin stores these
+IDs on disk, so it unmounts a volume after the last container and never earlier, even if a process
+is killed.  A killed engine forgets its IDs.  The plugin detects those when the engine restarts,
+because no container's mount namespace has their mount.
 
-Get, List and Path answer from memory.  They touch neither a mount nor the cluster: the engine asks
-them when it starts, and waits.
+Get, List and Path are answered from memory, without touching a mount or the cluster, because a
+starting engine blocks on them.
 
 Protocol: https://docs.docker.com/engine/extend/plugins_volume/
 """

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dfs.admin.fstab import program_arguments
+from dfs.admin.fstab import check_conflicts, program_arguments
 from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
@@ -36,14 +36,13 @@ class DockerVolumeSpec(NamedTuple):
 
     def check(self) -> None:
         """Raise `InvalidArgument` for a volume that could be created but never mounted."""
-        arguments = program_arguments([*self.options, *({self.mode} - {"shared"})])
-        if {"--exclusive", "--read-only"} <= set(arguments):
-            raise InvalidArgument("a volume cannot be exclusive and read-only: leave one out")
+        check_conflicts([*self.options, *({self.mode} - {"shared"})])
 
     def mount(self, target: str) -> MountRequest:
         """What the mount service is asked for."""
         return MountRequest(
-            *(self.volume, target),
+            self.volume,
+            target,
             exclusive=self.mode == "exclusive",
             read_only=self.mode == "read-only",
             options=self.options,
@@ -73,12 +72,12 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     cluster = left.pop("cluster", None)
     # A flag is written as `-o noexec` or `-o noexec=true`.
     mounted = [key if _FLAG.get(value, False) else f"{key}={value}" for key, value in left.items()]
+    mount_options = tuple(one for one in mounted if not one.endswith("=false"))
     try:
-        program_arguments([one for one in mounted if not one.endswith("=false")])
+        program_arguments(mount_options)
     except InvalidArgument as e:
         own = "size, files, copies, mode, volume, cluster"
         raise InvalidArgument(f"{e}; the Docker options are {own}") from None
-    mount_options = tuple(one for one in mounted if not one.endswith("=false"))
     return DockerVolumeSpec(volume, params, mode, mount_options, cluster)
 
 

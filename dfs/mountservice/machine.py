@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 CREDENTIAL, KEY = ".dfs", ".key"  # how files with secrets end
 DEVICE = ".device"  # and one with the number of the file system that was mounted last
-SURVEY_INTERVAL = 3.0  # seconds between looks at what containers have mounted inside our mounts
+SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds in which a mount is to say how full it is
 EXIT_TIMEOUT = 60.0  # seconds in which a mount is to commit what it has
 THREADS = 64  # mounts that start or end at once
@@ -163,10 +163,12 @@ class LocalMountBackend:
             forget_dead(self._place)
             file, volume, arguments = self._call(target, mount)
             try:
-                place = self._place
                 pid = start_mount(
-                    *(file, volume, where, arguments),
-                    place=place,
+                    file,
+                    volume,
+                    where,
+                    arguments,
+                    place=self._place,
                     timeout=timeout,
                     variables=self._key(target),
                 )
@@ -182,8 +184,8 @@ class LocalMountBackend:
             await self._keyed.acquire()
         if waiting.cancelled_caught:
             raise DeadlineExceeded(
-                f"{mount.volume} is waiting for {MAX_ENCRYPTED_STARTS} other encrypted volumes to be mounted: try"
-                " again"
+                f"{mount.volume} is waiting for {MAX_ENCRYPTED_STARTS} other encrypted volumes to"
+                " be mounted: try again"
             )
         try:
             return await self._run(run)
@@ -207,11 +209,8 @@ class LocalMountBackend:
     def _call(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """(cluster file, volume, arguments) for the mount's program."""
         volume, _, folder = mount.volume.partition(":")
-        options = ["survive", *mount.options]
-        options += ["exclusive"] * mount.exclusive + ["ro"] * mount.read_only
-        arguments = program_arguments(options)
+        arguments = program_arguments(["survive", *mount.all_options])
         arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
-        arguments += [f"--gid={mount.group}"] if mount.group is not None else []
         own = self._secret(target)
         return own if own.exists() else self.cluster_file(mount.cluster), volume, arguments
 

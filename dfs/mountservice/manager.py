@@ -1,9 +1,9 @@
-"""Keeper: what mounts there are to be, and seeing to it that they are there.
+"""Reconciles the requested mounts of a machine with the mounts that are running.
 
-Everything that changes a target happens in its *turn*, one after the other: attaching, detaching,
-mounting again.  The book (`dfs.mountservice.mount_list`) says at each moment what the next service has to
-know: a target is in it before anything is mounted there, marked before it is unmounted, and struck
-off when nothing is left.  One task watches each target of the book.
+Attaching, detaching and remounting hold the target's lock, so they never overlap.  The mount list
+(`dfs.mountservice.mount_list`) always has what a restarted service needs.  A target is added before
+it is mounted, marked before it is unmounted, and removed when nothing is left.  One task watches
+each target in the list.
 """
 
 import logging
@@ -74,7 +74,7 @@ class MountManager:
             MountStatus(
                 entry.mount.volume,
                 entry.mount.target,
-                _options(entry.mount),
+                entry.mount.all_options,
                 self._problems.get(target, ""),
                 entry.since,
             )
@@ -284,9 +284,3 @@ def _refuse_another(entry: MountListEntry, mount: MountRequest) -> None:
             f"{mount.target} has another mount, {there!r}, which differs"
             f" in {', '.join(other)}: detach it first"
         )
-
-
-def _options(mount: MountRequest) -> tuple[str, ...]:
-    """As in /etc/fstab."""
-    said = ["exclusive"] * mount.exclusive + ["ro"] * mount.read_only
-    return (*said, *mount.options, *([f"gid={mount.group}"] if mount.group is not None else []))

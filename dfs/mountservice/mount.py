@@ -4,6 +4,8 @@ from dataclasses import dataclass, fields, replace
 from pathlib import PurePath
 from typing import Any
 
+from dfs.admin.mount_options import find_conflict
+from dfs.base.idmap import LAST
 from dfs.errors import InvalidArgument
 
 SECRETS = ("credential", "key")  # fields that nobody else may see
@@ -40,15 +42,23 @@ class MountRequest:
             raise InvalidArgument(
                 f"the target {self.target!r} must be an absolute path without `..`"
             )
-        if self.exclusive and self.read_only:
-            raise InvalidArgument("a mount cannot be exclusive and read-only")
-        if self.group is not None and not 0 <= self.group < 2**32 - 1:
+        if conflict := find_conflict(
+            {"read_only": self.read_only, "exclusive": self.exclusive}, ""
+        ):
+            raise InvalidArgument(conflict)
+        if self.group is not None and not 0 <= self.group <= LAST:
             raise InvalidArgument(f"{self.group} is not a valid group ID")
 
     def __repr__(self) -> str:
         """Without secrets: this is what logs show."""
         shown = {name: value for name, value in self._given().items() if name not in SECRETS}
         return f"Mount({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+
+    @property
+    def all_options(self) -> tuple[str, ...]:
+        """`options`, plus the access mode and the group in the same syntax."""
+        mode = ["exclusive"] * self.exclusive + ["ro"] * self.read_only
+        return (*mode, *self.options, *([] if self.group is None else [f"gid={self.group}"]))
 
     def _given(self) -> dict[str, Any]:
         """The fields that differ from their defaults."""

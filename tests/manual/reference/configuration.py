@@ -1,11 +1,9 @@
 """docs/reference/configuration.md: the options of dfs.toml, and the environment variables."""
 
-import re
-
 from manual.reference.markdown import fenced, table
 
+from dfs.admin.mount_options import MOUNT_OPTIONS
 from dfs.cli import mount_config
-from dfs.cli.mount_cmd import mount
 from dfs.daemon.arguments import OPTIONS, make_parser
 
 INTRODUCTION = """
@@ -70,6 +68,7 @@ VALUES = {
     "local-users": "list of strings, or `any`",
     "audit": "absolute path; the units may write to `/var/log/dfs`",
     "gid": "number",
+    "cache": "number",
 }
 KEY_OPTIONS = {
     "key-file": ("absolute path", "File that contains the key of an encrypted volume."),
@@ -115,14 +114,10 @@ VARIABLES = """
 | `DFS_COMMIT` | package and image builds | The full commit hash to record when the source tree has no git data. |
 """
 HEAD = ("Option", "Value", "Default", "Meaning")
-_STATED_DEFAULT = re.compile(r"\s*\[default: (.*?)\]")
 
 
 def row(name, text, *, is_flag, choices, metavar, default=None, multiple=False):
-    """One option.  A default that the help text states moves to its own column."""
-    text = re.sub(r"\s*\[env: \w+\]", "", text)
-    if stated := _STATED_DEFAULT.search(text):
-        text, default = text.replace(stated[0], ""), stated[1]
+    """One option."""
     if is_flag:
         value, default = "boolean", str(default is True).lower()
     else:
@@ -147,11 +142,10 @@ def daemon_options():
 
 
 def mount_options():
-    for name, o in mount_config.options_of(mount).items():
-        choices = getattr(o.type, "choices", None)
-        yield row(
-            name, o.help, is_flag=o.is_flag, choices=choices, metavar=o.metavar, multiple=o.multiple
-        )
+    for o in MOUNT_OPTIONS:
+        if o.in_config:
+            kind = {"is_flag": o.is_switch, "choices": o.choices, "multiple": o.multiple}
+            yield row(o.name, o.help, metavar=o.metavar, default=o.default, **kind)
     for name in mount_config.ENVIRONMENT:
         value, text = KEY_OPTIONS[name]
         yield f"`{name}`", value, "none", text

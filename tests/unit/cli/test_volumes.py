@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.cli.client import prefix_errors
+from dfs.cli.lookup import prefix_errors
 from dfs.cli.volume_cmd import _owner
 from dfs.cli.volumelist import table, usage_as_dict
 from dfs.client.capacity import ENOUGH, watching

@@ -1,0 +1,106 @@
+"""Looking up the `VOLUME:/PATH` operands of commands, and naming them in error messages."""
+
+import contextlib
+import errno
+import os
+import re
+import shlex
+from collections.abc import Iterator
+
+from dfs.base.formatting import local_time
+from dfs.cli.location import VolumeLocation
+from dfs.client.filesystem import FileSystem
+from dfs.client.paths import resolve
+from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.session.fixed import FixedSession
+from dfs.errors import DiskFull, FsError, caused_by
+
+_REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
+_REPR = re.compile(
+    r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)"""
+)  # a name as the client library puts it
+
+
+async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
+    """What is at a place; raises ENOTDIR if its path ends in a slash and it is no directory."""
+    attr = await _resolve(fs, place, follow=follow or place.directory)
+    if place.directory and not attr.is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return attr
+
+
+async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> Attr:
+    try:
+        return await resolve(fs, place.path, follow=follow)
+    except FsError as e:
+        from dfs.client.history.browsing import NAME as PAST  # not at every start
+
+        then = time_of(fs)
+        if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
+            raise FsError(
+                (
+                    f"{place}: the .snapshots directory exists only in mounts; list restore points "
+                    f"with `dfs history list {place.volume}` or "
+                    f"`dfs snapshot list {place.volume}`, and read them with --at"
+                ),
+                e.errno,
+            ) from e
+        if e.errno != errno.ENOENT or not then:
+            raise
+        raise FsError(
+            (
+                f"{place} does not exist in the restore point of {local_time(then)}: `dfs log "
+                f"{shlex.quote(str(place))}` shows when it existed"
+            ),
+            e.errno,
+        ) from e
+
+
+def time_of(fs: FileSystem) -> int:
+    """When a volume was as `--at` shows it, in ns; 0 for one as it is now."""
+    return fs.session.time if isinstance(fs.session, FixedSession) else 0
+
+
+async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
+    """What has a name, to move or remove it: of a link, the link; raises ENOTDIR as `found`."""
+    attr = await _resolve(fs, place, follow=False)
+    if place.directory and not attr.is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return attr
+
+
+async def final_target(
+    fs: FileSystem, moved: Attr, name: bytes, target: VolumeLocation
+) -> VolumeLocation:
+    """Where something called `name` comes to be: at `target`, or in it if that is a directory.
+
+    Raises ENOTDIR if `target` ends in a slash and neither is a directory.
+    """
+    try:
+        into = await resolve(fs, target.path)
+    except FsError as e:
+        if e.errno not in (errno.ENOENT, errno.ELOOP):
+            raise
+        into = None  # a new name, or a link that leads nowhere
+    if target.directory and not (into or moved).is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return target / name if into is not None and into.is_dir else target
+
+
+@contextlib.contextmanager
+def prefix_errors(what: object) -> Iterator[None]:
+    """Put the name of what is worked on in front of errors of the file system."""
+    try:
+        yield
+    except FsError as e:
+        text = _REPR.sub("", str(e))
+        if e.errno == errno.ENOSPC and caused_by(e, DiskFull):  # it lists every server's answer
+            text = (
+                "no space left: too few chunkservers have free space for a replica; delete data "
+                "or add capacity, `dfs cluster status` shows the disks"
+            )
+        elif e.errno == errno.ENOSPC and _REASON.search(text):
+            text = f"no space left: {_REASON.sub('', text)}"
+        if str(what) in text:
+            raise
+        raise FsError(f"{what}: {text}", e.errno) from e
