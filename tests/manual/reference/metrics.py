@@ -28,7 +28,7 @@ metric is absent while the component that it describes is not running. Every pro
 
 
 def defined_in(source):
-    """(name, type, labels, help) of each `Row(...)` and each call that adds a metric to a page."""
+    """(name, type, labels, help) of each `MetricSpec(...)` and each call that adds a metric to a page."""
     nodes = ast.walk(ast.parse((ROOT / source).read_text()))
     nodes = sorted(
         (n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno
@@ -43,7 +43,7 @@ def defined_in(source):
             variables[ast.unparse(node.targets[0])] = node.value
             continue
         called = ast.unparse(node.func).rpartition(".")[2]
-        if called == "Row":
+        if called == "MetricSpec":
             _, kind, name, text = node.args
             kind = kind.id.lower()
         elif called in ("gauge", "counter", "summary"):

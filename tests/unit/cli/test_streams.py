@@ -56,7 +56,7 @@ async def kinds(path):
     return [type(frame).__name__ for frame in found]
 
 
-WHOLE = ["Head", "Chunk", "tuple", "End", "Head", "tuple", "End"]
+WHOLE = ["StreamHead", "StreamChunk", "tuple", "PartEnd", "StreamHead", "tuple", "PartEnd"]
 
 
 async def test_a_file_has_its_name_once_it_is_complete(tmp_path):
