@@ -1,1 +1,1 @@
-"""FUSE mount: a thin adapter over `dfs.client.filesystem`."""
+"""The FUSE mount, an adapter between the Linux kernel and `dfs.client.filesystem`."""

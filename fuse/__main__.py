@@ -1,4 +1,4 @@
-"""`python -m fuse`: mount a volume."""
+"""The entry point of `python -m fuse`; it imports little, so that the supervisor stays small."""
 
 import sys
 
@@ -7,7 +7,7 @@ from dfs.system.python_gc import tune_for_startup
 
 
 def main() -> int:
-    """Run `dfs.fuse.program`, or what holds the device for it."""
+    """Run the supervisor of a `--survive` mount, or else the mount process itself."""
     arguments = sys.argv[1:]
     if "--survive" in arguments and not any(a.startswith("--held=") for a in arguments):
         from dfs.fuse.survive.supervisor import main as hold

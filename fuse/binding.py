@@ -1,7 +1,6 @@
-"""The types that handlers take and give: pyfuse3's, or the same ones where that is not installed.
+"""The types that handlers take and return: those of pyfuse3, or substitutes if it is missing.
 
-Only the transport of `dfs.fuse.pyfuse.transport` needs pyfuse3 itself.  The type checker sees both sets, and
-is told that the second ones are meant to have the names of the first.
+Only `dfs.fuse.pyfuse` needs pyfuse3 itself. The type checker sees both sets of definitions.
 """
 
 import os
@@ -13,18 +12,18 @@ try:
 except ImportError:
 
     class EntryAttributes:  # type: ignore[no-redef]
-        """An inode that is absent; those that are there have `dfs.fuse.kernel.replies`'."""
+        """The reply for an absent name; existing inodes use `kernel.replies.ReplyAttributes`."""
 
         st_ino = 0
 
     class StatvfsData:  # type: ignore[no-redef]
-        """What statvfs(3) tells, by its names."""
+        """The result of statvfs(3)."""
 
         f_bsize = f_frsize = f_blocks = f_bfree = f_bavail = 0
         f_files = f_ffree = f_favail = f_namemax = 0
 
     class FileInfo:  # type: ignore[no-redef]
-        """An open file: its handle, and how the kernel may use its cache."""
+        """The reply to an open: the handle, and how the kernel may use its page cache."""
 
         __slots__ = ("direct_io", "fh", "keep_cache", "nonseekable")
 
@@ -35,23 +34,23 @@ except ImportError:
             keep_cache: bool = True,
             nonseekable: bool = False,
         ) -> None:
-            """As pyfuse3 has it."""
+            """Take the same arguments as pyfuse3's class."""
             self.fh = fh
             self.direct_io = direct_io
             self.keep_cache = keep_cache
             self.nonseekable = nonseekable
 
     class FUSEError(Exception):  # type: ignore[no-redef]
-        """What a handler answers instead; `errno` says why."""
+        """The error that a handler raises to reply with an errno."""
 
         def __init__(self, errno: int) -> None:
-            """With that errno."""
+            """Reply with `errno`."""
             super().__init__(errno)
             self.errno = errno
 
         def __str__(self) -> str:
-            """The system's words for it."""
+            """Return the system's text for the errno."""
             return os.strerror(self.errno)
 
     class Operations:  # type: ignore[no-redef]
-        """The class that handlers belong to."""
+        """The base class of the handlers."""

@@ -1,8 +1,8 @@
-"""The caller of a request, as the request and /proc describe it.
+"""The identity of a request's caller, taken from the request and from /proc.
 
-A mount that allows idmapped mounts (Linux 6.12) gets user and group IDs only with requests that
-create an inode, whichever mount they come through. Other requests have `UNKNOWN` instead, and /proc
-has to tell. A caller that /proc does not show then counts as unprivileged.
+If a mount allows idmapped mounts (Linux 6.12), the kernel sends user and group IDs only with
+requests that create an inode. All other requests carry `UNKNOWN`, and the IDs must come from /proc.
+A caller that /proc does not show then counts as unprivileged.
 """
 
 import os
@@ -15,7 +15,7 @@ _FIRST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number, PROC_PID_INIT_INO
 
 
 class Requester(NamedTuple):
-    """Who a request is done for, with the names of pyfuse3's `RequestContext`."""
+    """The caller of a request, with the field names of pyfuse3's `RequestContext`."""
 
     uid: int
     gid: int
@@ -24,10 +24,10 @@ class Requester(NamedTuple):
 
 
 def read_proc(pid: int, name: str) -> bytes | None:
-    """A file of a caller's directory in /proc; None if the caller cannot be seen from here.
+    """Read a file in a caller's /proc directory; return None if the caller is not visible.
 
-    It may have ended, or live outside our PID namespace, and then its ID is 0. Or /proc belongs to
-    another namespace, where the same ID is another process.
+    The caller may have exited, or may be outside this PID namespace and have the ID 0. /proc may
+    also belong to another namespace, in which the same ID is another process.
     """
     try:
         if Path("/proc/self").readlink().name != str(os.getpid()):
@@ -51,7 +51,7 @@ def sees_every_process() -> bool:
 
 
 def uid_of(ctx: Any) -> int:
-    """The user ID that a caller has for files; `UNKNOWN` if neither request nor /proc has it."""
+    """Return a caller's file system UID, or `UNKNOWN` if neither request nor /proc has it."""
     if ctx.uid != UNKNOWN:
         return int(ctx.uid)
     ids = status_field(read_proc(ctx.pid, "status") or b"", b"Uid")
@@ -59,7 +59,7 @@ def uid_of(ctx: Any) -> int:
 
 
 def groups_of(ctx: Any) -> Container[int]:
-    """The groups of a caller; only the first where its process is not to be seen from here."""
+    """Return a caller's groups; only the primary group if /proc does not show the caller."""
     status = read_proc(ctx.pid, "status") or b""
     first = status_field(status, b"Gid")[-1:] if ctx.gid == UNKNOWN else [ctx.gid]
     return {*map(int, first), *map(int, status_field(status, b"Groups"))}

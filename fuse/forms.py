@@ -1,7 +1,7 @@
-"""In what form a transport takes what handlers answer with.
+"""The types and functions with which handlers build replies for a particular transport.
 
-Handlers fill attributes by the names that pyfuse3 gave them (`st_ino`, `st_mtime_ns` ...).  Whose
-object that is, is for the transport to say: it has to turn it into bytes.
+Handlers fill in attributes by pyfuse3's field names, such as `st_ino`. Each transport supplies the
+object that it can encode most cheaply.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ AddName = Callable[[Any, bytes, int, int, int], bool]
 
 
 class ReplyForms(NamedTuple):
-    """The forms of one transport."""
+    """The reply builders of one transport."""
 
     attributes: Callable[[], Any]  # a new object for the attributes of an inode
     add_entry: Callable[[Any, bytes, Any, int], bool]  # (page, name, entry, cookie): False if full

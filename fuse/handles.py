@@ -1,12 +1,8 @@
-"""Which inode an open handle belongs to: what FUSE needs beyond what `FileSystem` keeps.
-
-The kernel names a handle in `read` and `write`, an inode in `getattr` and `forget`; `fsync` of a
-directory and `release` name a handle only.
-"""
+"""The mapping from open handles to inodes, which requests that carry only a handle need."""
 
 
 class OpenInodes:
-    """Inode of each open handle."""
+    """The inode of each open file or directory handle."""
 
     __slots__ = ("_inodes",)
 
@@ -19,7 +15,7 @@ class OpenInodes:
         return len(self._inodes)
 
     def opened(self, handle: int, ino: int, _flags: int = 0) -> int:
-        """Note a new handle, opened with these flags of open(2); returns it."""
+        """Register a new handle with the flags of its open(2), and return the handle."""
         self._inodes[handle] = ino
         return handle
 
@@ -32,5 +28,5 @@ class OpenInodes:
         return set(self._inodes.values())
 
     def released(self, handle: int) -> None:
-        """The kernel closed the handle."""
+        """Unregister a handle that the kernel has released."""
         self._inodes.pop(handle, None)

@@ -1,4 +1,4 @@
-"""The numbers of a mount for Prometheus; see `dfs.daemon.metrics`."""
+"""The Prometheus metrics of a mount; `dfs.daemon.metrics` serves them."""
 
 from dfs.client.filesystem import FileSystem
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
@@ -39,7 +39,7 @@ INODES = (MetricSpec("inodes", GAUGE, "mount_inodes", "Inodes that the kernel ha
 def measure(
     fs: FileSystem, transport: FuseTransport, cache: KernelCache, page: MetricsPage
 ) -> None:
-    """Write the numbers of now into a page."""
+    """Write the mount's current metrics to a page."""
     for kind, count in transport.requests().items():
         page.counter("fuse_requests", "FUSE requests received from the kernel", count, kind=kind)
     session = fs.session.statistics()

@@ -1,4 +1,4 @@
-"""One mount: checks, options, the kernel's knobs, the main loop, a clean end."""
+"""The life cycle of a mount: assembling its parts, mounting, serving, and shutting down cleanly."""
 
 import contextlib
 import errno
@@ -46,12 +46,12 @@ log = logging.getLogger(__name__)
 
 READ_AHEAD_KB = 1024  # the kernel's default of 128 makes 128 KiB requests
 MAX_BACKGROUND, CONGESTION = 64, 48
-HAND_OVER = 2.0  # seconds for the answers to what the kernel hands over when all mounts flush
+HAND_OVER = 2.0  # seconds for the kernel's write-back when all mounts are asked to flush
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
-WARM_TIMEOUT = 0.2  # seconds that a mount is not ready yet because tree nodes are on their way
+WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
-TIDY_TIMEOUT = 10.0  # seconds for what others tidy up as well, or may be lost
+TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other clients also do
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,12 +110,10 @@ def check_system(device: str = "/dev/fuse") -> None:
 
 
 def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
-    """Raise the kernel's read-ahead and background limits; needs root, does nothing without.
+    """Raise the kernel's limits for read-ahead, background requests and optionally dirty pages.
 
-    `writeback`: its limit for dirty pages too.
-
-    libfuse offers no option for either, but both may be set once the mount is there.  The argument
-    must be resolved already: looking at the mount point now would wait for ourselves.
+    These are not mount options, so they are set in sysfs afterwards, which needs root. The path
+    must already be resolved, because accessing the mount point would wait for this process.
     """
     minors = [mount.device.split(":")[1] for mount in mounts_at(real_mountpoint)]
     if not minors:
@@ -169,15 +167,15 @@ async def _find_root(fs: FileSystem, options: MountOptions) -> int:
 
 @contextlib.asynccontextmanager
 async def mounted(
-    fs: FileSystem, options: MountOptions, held: MountRecovery | None = None
+    fs: FileSystem, options: MountOptions, recovery: MountRecovery | None = None
 ) -> AsyncIterator[tuple[FuseTransport, KernelCache]]:
-    """The file system in the kernel for the length of the block; `serve` must run inside.
+    """Keep `fs` mounted for the duration of the block, which must run the transport's `serve`.
 
-    `held`: the mount outlives this process, and may have outlived others.
+    With `recovery`, the mount outlives this process, and may be taken over from a previous one.
     """
     find = partial(_find_root, fs, options)
-    root = await (find() if held is None else held.root(fs, find))
-    transport = make_transport(options.transport) if held is None else held.transport
+    root = await (find() if recovery is None else recovery.root(fs, find))
+    transport = make_transport(options.transport) if recovery is None else recovery.transport
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
     squashed = options.anonymous is not None
@@ -185,18 +183,18 @@ async def mounted(
         fs,
         invalidator,
         root=root,
-        open_inodes=None if held is None else held.handles,
+        open_inodes=None if recovery is None else recovery.handles,
         store=transport.store,
         # A successor would not know which names to expire, so `--survive` gives no long validity.
-        can_expire=transport.can_expire if held is None else None,
+        can_expire=transport.can_expire if recovery is None else None,
         brief=squashed,  # the kernel shows its cache to root without asking
-        hooks=None if held is None else held.hooks(),
+        hooks=None if recovery is None else recovery.hooks(),
     )
     prober = StatProber(options.mountpoint)
     locks = None
     if options.transport == KERNEL and not fs.session.exclusive:
         barrier = LockBarrier(fs, invalidator, cache.sizes, cache.inodes, prober)
-        locks = MountLocks(fs, barrier) if held is None else held.locks(fs, barrier)
+        locks = MountLocks(fs, barrier) if recovery is None else recovery.locks(fs, barrier)
     operations = _handler_factory(options, root)(
         fs,
         cache,
@@ -207,27 +205,27 @@ async def mounted(
         acls=options.acls,
         atimes=atimes,
         # Root squashing awaits its permission checks first, so it would log the target too late.
-        on_target=None if held is None or squashed else held.requests.note_inode,
+        on_target=None if recovery is None or squashed else recovery.requests.note_inode,
     )
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
     try:
-        if held is not None and held.device >= 0:
-            where = held.adopt(operations, options.mountpoint)
+        if recovery is not None and recovery.device >= 0:
+            where = recovery.adopt(operations, options.mountpoint)
         else:
             async with lock_mountpoint(options.mountpoint):  # nothing is mounted there yet
                 transport.mount(operations, options.mountpoint, options.fuse_options())
                 where = mounts_at(options.mountpoint)[-1].device
-            if held is not None:
-                held.mounted(where)
-        if held is not None:
-            await held.restore(fs, operations)
+            if recovery is not None:
+                recovery.mounted(where)
+        if recovery is not None:
+            await recovery.restore(fs, operations)
     except BaseException:
         invalidator.stop()
         raise
     invalidator.device = transport.device
     try:
-        with guarded(where) if held is None else held.guarded(where):
+        with guarded(where) if recovery is None else recovery.guarded(where):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
@@ -237,13 +235,13 @@ async def mounted(
                 try:
                     yield transport, cache
                 except BaseException as e:
-                    if held is not None and not all(
+                    if recovery is not None and not all(
                         isinstance(leaf, DfsError) for leaf in leaves(e)
                     ):
-                        held.crashed()
+                        recovery.crashed()
                     raise
                 nursery.cancel_scope.cancel()
-        # Data comes after and is what an unmount must not lose: it keeps most of the time.
+        # Committing dirty data follows and matters more, so this cleanup has a short limit.
         with trio.move_on_after(TIDY_TIMEOUT) as limit:
             await cache.pins.unpin_all()
             await cache.lingering.release_all()
@@ -258,7 +256,7 @@ async def mounted(
             )
     finally:
         invalidator.stop()
-        # It unmounts whatever stands there: another mount, after ours was detached while in use.
+        # Another mount may be at this path if ours was lazily detached; leave that one alone.
         there = mounts_at(options.mountpoint)
         transport.close(unmount=bool(there) and there[-1].device == where)
         prober.close()
@@ -268,31 +266,38 @@ async def serve(
     fs: FileSystem,
     options: MountOptions,
     ready: Callable[[], None],
-    held: MountRecovery | None = None,
+    recovery: MountRecovery | None = None,
 ) -> None:
-    """Mount, call `ready`, serve until SIGTERM, SIGINT or an unmount; then commit what is dirty.
+    """Mount, call `ready`, and serve until SIGTERM, SIGINT or an unmount; then commit dirty data.
 
-    An exclusive mount also ends when its session is lost: the kernel holds what was written before,
-    and would write it over what others did since.
+    An exclusive mount also ends when it loses its session, because the kernel's cached writes would
+    overwrite the later changes of other clients.
 
-    Raises `ConfigError` when it cannot mount, `FsError` when dirty data could not be committed.
+    Raises `ConfigError` if mounting fails, and `FsError` if dirty data could not be committed.
     """
-    # From before there is a mount until all is committed: else a signal may leave a dead one.
-    expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if held is not None else [])]
+    # Catch signals from before mounting until the last commit, or one could leave a dead mount.
+    expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
     with trio.open_signal_receiver(*expected) as signals:
-        async with mounted(fs, options, held) as (transport, cache), trio.open_nursery() as nursery:
+        async with (
+            mounted(fs, options, recovery) as (transport, cache),
+            trio.open_nursery() as nursery,
+        ):
             nursery.start_soon(_until_signal, signals, fs, options, transport, cache)
-            fs.session.on_flush(partial(_hand_over, options.mountpoint, transport), first=True)
-            nursery.start_soon(_when_served, fs, options, ready)
+            fs.session.on_flush(
+                partial(_collect_dirty_pages, options.mountpoint, transport), first=True
+            )
+            nursery.start_soon(_report_ready, fs, options, ready)
             if options.exclusive:
                 nursery.start_soon(_until_lost, fs, transport)
             if options.metrics is not None:
-                numbers = MetricsServer(partial(measure, fs, transport, cache), partial(_wrong, fs))
-                await nursery.start(numbers.run, *options.metrics)
-                log.info("metrics at http://%s/metrics", numbers.address)
-            if held is not None:
-                nursery.start_soon(held.exit_with_supervisor)
-                held.serving()
+                server = MetricsServer(
+                    partial(measure, fs, transport, cache), partial(_health_problem, fs)
+                )
+                await nursery.start(server.run, *options.metrics)
+                log.info("metrics at http://%s/metrics", server.address)
+            if recovery is not None:
+                nursery.start_soon(recovery.exit_with_supervisor)
+                recovery.serving()
             await transport.serve()
             nursery.cancel_scope.cancel()
         if options.exclusive and fs.session.over:
@@ -303,13 +308,13 @@ async def serve(
             raise FsError("written data could not be committed before the unmount", errno.EIO)
 
 
-def _wrong(fs: FileSystem) -> str:
-    """What keeps the mount from its work, "" if nothing does."""
+def _health_problem(fs: FileSystem) -> str:
+    """Return why the mount is unhealthy, or an empty string."""
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 
-async def _hand_over(mountpoint: str, transport: FuseTransport) -> None:
-    """Have the kernel hand over what it keeps, while programs go on: they may leave no pause."""
+async def _collect_dirty_pages(mountpoint: str, transport: FuseTransport) -> None:
+    """Collect the kernel's dirty pages; the wait is short, because programs may keep writing."""
 
     async def wait() -> None:
         with trio.move_on_after(HAND_OVER):
@@ -333,13 +338,13 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     transport.stop()
 
 
-async def _when_served(fs: FileSystem, options: MountOptions, ready: Callable[[], None]) -> None:
-    """Wait until the kernel's first request was answered, then tune and say so.
+async def _report_ready(fs: FileSystem, options: MountOptions, ready: Callable[[], None]) -> None:
+    """Wait for the first answered request, tune the kernel, and report readiness.
 
-    Earlier would be in vain: the answer to INIT, the very first request, resets the read-ahead.
-    A moment is given to the warm-up, or whoever comes first would find it in the way.
+    Tuning earlier would have no effect, because the reply to INIT resets the read-ahead. The cache
+    warm-up gets a short head start, so that it does not slow down the first program.
     """
-    # What it says is no matter: a volume without a quorum is mounted all the same.
+    # The result is ignored: a volume without a quorum is mounted all the same.
     await run_visitor("stat", "--", options.mountpoint)
     tune(options.mountpoint, writeback=options.exclusive)
     with trio.move_on_after(WARM_TIMEOUT):
@@ -348,8 +353,8 @@ async def _when_served(fs: FileSystem, options: MountOptions, ready: Callable[[]
     ready()
 
 
-async def _give_way(fs: FileSystem) -> None:
-    """Let another process go on, perhaps of a newer version; what is left it finds on the slate."""
+async def _exit_for_upgrade(fs: FileSystem) -> None:
+    """Commit and die for an upgrade; the next process finds the rest in the handoff log."""
     log.info("handing the mount over to a new process")
     try:
         with trio.move_on_after(FLUSH_TIMEOUT):
@@ -368,10 +373,10 @@ async def _until_signal(
 ) -> None:
     number = await anext(signals)
     if number == signal.SIGUSR1:
-        await _give_way(fs)
+        await _exit_for_upgrade(fs)
     log.info("%s: unmounting", signal.Signals(number).name)
     notify(STOPPING)
-    try:  # while the mount still serves: whatever is written from now on comes after
+    try:  # the mount must still be serving to receive the kernel's dirty pages
         with trio.move_on_after(FLUSH_TIMEOUT):
             if not options.read_only:
                 await write_back(options.mountpoint, transport.wait_idle, cache.drop_open_pages)

@@ -1,10 +1,9 @@
-"""The directory that a mount covers: what it must be like, and that only one process takes it.
+"""Checks of the mount point, and the lock that keeps two processes from mounting on it.
 
-The kernel stacks mounts: a second one on the same directory hides the first, whose data is then
-neither seen nor unmounted by who believes that there is one.  So whoever mounts locks the directory
-(flock) while it looks and mounts, and finds what others have mounted before.  The lock is on the
-directory below the mount and ends with the process, whatever that dies of; a mount that stands
-needs none, since it is seen.
+The kernel stacks mounts silently, so a second mount on a directory would hide the first. A process
+therefore holds an flock on the directory while it checks and mounts. The lock is on the directory
+below the mount and ends with the process. An established mount needs no lock, because the next
+process sees it in the mount table.
 """
 
 import errno
@@ -27,10 +26,7 @@ POLL = 0.01  # seconds
 
 
 def check_mountpoint(mountpoint: str) -> None:
-    """Raise `ConfigError` that says why nothing can be mounted there.
-
-    `mountpoint` is absolute and without symbolic links.
-    """
+    """Raise `ConfigError` if an absolute path without symbolic links is unfit as a mount point."""
     path = Path(mountpoint)
     try:
         if not path.is_dir():
@@ -58,9 +54,9 @@ def _check_free(mountpoint: str) -> None:
 
 @asynccontextmanager
 async def lock_mountpoint(mountpoint: str) -> AsyncIterator[None]:
-    """Nobody else mounts there during the block, and nothing is mounted when it begins.
+    """Lock a free mount point for the duration of the block.
 
-    Raises `ConfigError` that names what is mounted, or says that somebody is about to mount.
+    Raises `ConfigError` if it is in use, or if another process holds the lock for too long.
     """
     _check_free(mountpoint)
     try:
@@ -69,7 +65,7 @@ async def lock_mountpoint(mountpoint: str) -> AsyncIterator[None]:
         raise ConfigError(f"mount point {mountpoint} is not usable: {e.strerror}") from e
     try:
         await _lock(directory, mountpoint)
-        _check_free(mountpoint)  # by who had the lock before
+        _check_free(mountpoint)  # the previous owner of the lock may have mounted
         yield
     finally:
         os.close(directory)

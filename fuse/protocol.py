@@ -1,8 +1,8 @@
-"""The kernel's FUSE protocol as `struct`s: what <linux/fuse.h> says, as far as it is used here.
+"""The constants and `struct` layouts of <linux/fuse.h> that dfs uses; this module does no I/O.
 
-A request is a header and a body, an answer likewise; numbers are the machine's own.  Nothing here
-reads or writes anything.  Structures of the kernel grow at their end, and only when both sides have
-said in INIT that they know more: so what is read here is the beginning that all versions have.
+Requests and replies consist of a header and a body, in native byte order. The kernel's structures
+grow only at their end, and only if both sides agree in INIT. The layouts here are the prefixes that
+all supported versions share.
 """
 
 from enum import IntEnum, IntFlag
@@ -18,11 +18,11 @@ OLDEST = 34  # minor version that Linux 5.15 has
 PAGE = 4096
 MAX_WRITE = 1 << 20  # bytes of a WRITE, and of the answer to a READ
 MAX_REQUEST = MAX_WRITE + PAGE  # bytes
-MAX_BACKGROUND, CONGESTION = 64, 48  # requests that nobody waits for, and when that is a lot
+MAX_BACKGROUND, CONGESTION = 64, 48  # background requests: limit, congestion threshold
 
 
 class Opcode(IntEnum):
-    """What a request asks for."""
+    """The type of a request."""
 
     LOOKUP = 1
     FORGET = 2
@@ -75,11 +75,11 @@ class Opcode(IntEnum):
     COPY_FILE_RANGE_64 = 53
 
 
-OPCODES = 64  # more than there are
+OPCODES = 64  # an upper bound
 
 
 class NotifyCode(IntEnum):
-    """What we tell the kernel unasked."""
+    """The type of a notification."""
 
     INVALIDATE_INODE = 2
     INVALIDATE_ENTRY = 3
@@ -89,7 +89,7 @@ class NotifyCode(IntEnum):
 
 
 class InitFeature(IntFlag):
-    """What a side can do, as INIT has it."""
+    """The capability flags that INIT negotiates."""
 
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
@@ -116,7 +116,7 @@ class InitFeature(IntFlag):
 
 HEAD = Struct("=IIQQIIII")  # length opcode unique node uid gid pid (length of extensions)
 INIT_IN = Struct("=IIII")  # major minor max_readahead features
-MORE_FEATURES = Struct("=I")  # behind that
+MORE_FEATURES = Struct("=I")  # follows with INIT_EXT
 FORGET_IN = Struct("=Q")  # count
 BATCH_FORGET_IN = Struct("=II")  # how many follow
 FORGET_ONE = Struct("=QQ")  # node count
@@ -144,7 +144,7 @@ FALLOCATE_IN = Struct("=QQQI4x")  # handle offset length mode
 LSEEK_IN = Struct("=QQI4x")  # handle offset whence
 COPY_IN = Struct("=QQ8xQQQ8x")  # handle offset, (node) handle offset, length (flags)
 
-OF_HANDLE = 1  # of GETATTR: somebody reads or seeks in an open file, and needs its size
+OF_HANDLE = 1  # of GETATTR: a read or seek on an open file needs the size
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME, SET_HANDLE = (1 << n for n in range(7))
 SET_CTIME = 1 << 10
 SET_KILL_PRIVILEGES = 1 << 11  # set-ID bits go with this change
@@ -156,7 +156,7 @@ LOCK_FLOCK = 1  # in the flags of a lock
 
 
 class RequestHeader(NamedTuple):
-    """The header of a request, by name: for tests and messages, since a tuple is cheaper."""
+    """A request's header with field names, for tests and logs; hot paths use a plain tuple."""
 
     length: int
     opcode: int
@@ -175,7 +175,7 @@ _ATTR = (
     "3Q3q10I"  # ino size blocks, times, their nanoseconds, mode nlink uid gid rdev blksize flags
 )
 ENTRY_OUT = Struct("=4QII" + _ATTR)  # node generation, validity of name and attributes
-ABSENT_OUT = Struct(f"=16xQ{ENTRY_OUT.size - 24}x")  # the same of no node, valid for seconds
+ABSENT_OUT = Struct(f"=16xQ{ENTRY_OUT.size - 24}x")  # for an absent name: seconds of validity
 ATTR_OUT = Struct("=QI4x" + _ATTR)  # validity
 OPEN_OUT = Struct("=QI4x")  # handle flags
 WRITE_OUT = Struct("=I4x")  # size
@@ -183,8 +183,8 @@ STATFS_OUT = Struct("=5QIII28x")  # blocks free available files free; block size
 GETXATTR_OUT = Struct("=I4x")  # size
 LOCK_OUT = Struct("=QQII")  # start end kind pid
 LSEEK_OUT = Struct("=Q")  # offset
-COPIED_OUT = Struct("=Q")  # length; that of a WRITE to who asks in the old way
-STATX_OUT = Struct("=QI20xIIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")  # see `answers.statx`
+COPIED_OUT = Struct("=Q")  # length; also valid as the WRITE_OUT that the old opcode expects
+STATX_OUT = Struct("=QI20xIIQIIIH2xQQQQqI4xqI4xqI4xqI4xIIII112x")  # see `replies.statx`
 DIRENT = Struct("=QQII")  # ino cookie, length of the name, type; the name, padded to 8 bytes
 ENTRY_DIRENT = Struct(ENTRY_OUT.format + DIRENT.format[1:])  # both, for READDIRPLUS
 INIT_OUT = Struct("=IIIIHHIIHHI4x24x")  # see `negotiate`
@@ -195,21 +195,21 @@ OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NONSEEKABLE, OPEN_CACHE_DIRECTORY = 1, 2, 4, 
 
 INVALIDATE_INODE = Struct("=Qqq")  # node, offset (negative: attributes only), length (0: all)
 INVALIDATE_ENTRY = Struct("=QII")  # parent, length of the name, flags; the name
-EXPIRE_ONLY = 1  # the kernel asks again, and keeps what it has if that is still so
-EXPIRES = 38  # minor version since which it knows that flag
+EXPIRE_ONLY = 1  # the kernel revalidates the name, and keeps it if it is unchanged
+EXPIRES = 38  # the first minor version with that flag
 DELETE = Struct("=QQI4x")  # parent, node, length of the name; the name
 STORE = Struct("=QQI4x")  # node offset size; the data
 
 
 class InitAgreement(NamedTuple):
-    """What INIT ended with."""
+    """The result of the INIT negotiation."""
 
-    minor: int  # version that both know
-    features: InitFeature  # that both have
+    minor: int  # the highest version that both sides support
+    features: InitFeature  # supported by both sides
 
 
 def negotiate(offer: Buffer, wanted: InitFeature) -> tuple[InitAgreement, bytes]:
-    """Agree to what the kernel offers and we want; returns that and the answer to INIT.
+    """Accept the offered features that are `wanted`; return the agreement and the INIT reply.
 
     Raises `ConfigError` if the kernel is too old.
     """

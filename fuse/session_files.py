@@ -1,10 +1,10 @@
-"""Lineage: how a mount finds the sessions of mounts that died here, whose place it takes.
+"""Session files, by which a new mount finds and ends the sessions of dead mounts on this machine.
 
-Each mount process has a file VOLUME@XXXXXXXX.session in a directory that it shares with others,
-and locks it for as long as it lives (flock).  The file has the boot of the machine and the nonces
-of the process's sessions, the newest last.  Who gets the lock of a file that was written in the
-present boot knows that its process is dead, also if that was in another container.  Files of
-another boot may be those of another machine, so their sessions are left to fall silent.
+Each mount process creates a file VOLUME@XXXXXXXX.session in a shared directory, and holds an flock
+on it for life. The file contains the machine's boot ID and the nonces of the process's sessions,
+the newest last. If a file of the current boot can be locked, its process is dead, even if it ran in
+another container. A file of another boot may belong to another machine, so its sessions are left to
+time out.
 """
 
 import contextlib
@@ -23,39 +23,42 @@ from dfs.client.session.recovery import LastCommit, SessionRecovery
 log = logging.getLogger(__name__)
 
 MAGIC = "dfs-session 1"
-NONCES_PER_PROCESS = 4  # of one process: it may have died while it opened the next session
-MAX_PREDECESSORS = 16  # that a home takes
-RETENTION_NS = 2 * 86400 * 10**9  # ns that a file of another boot may be of use to somebody
+NONCES_PER_PROCESS = 4  # a process may have died while it opened its next session
+MAX_PREDECESSORS = 16  # the most that a leader accepts
+RETENTION_NS = 2 * 86400 * 10**9  # for files of another boot
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 class SessionFiles(SessionRecovery):
-    """The file of this process, and those of the dead until their sessions have ended.
+    """The session file of this process, and those of dead processes until their sessions end.
 
-    A context manager: what is left after an error tells the next mount that something may be open.
+    This is a context manager. After an error it leaves the file, since a session may still be open.
     """
 
     def __init__(
-        self, directory: Path, volume: str, now: int, trace: tuple[Path, int] | None = None
+        self, directory: Path, volume: str, now: int, inherited: tuple[Path, int] | None = None
     ) -> None:
-        """Look for the dead, and leave a trace; `now` in ns.  Raises `OSError`.
+        """Claim the files of dead processes and create a new one; raise `OSError` on failure.
 
-        `trace`: the file of the process before, and a descriptor that has locked it all the time.
+        `now` is in ns. With `--survive`, `inherited` is the file of the previous process together
+        with the descriptor that has kept it locked.
         """
         self._now = now
         self._boot = _BOOT.read_text().strip()
-        self._dead: list[tuple[Path, int]] = []  # and the descriptors that lock them
+        self._dead: list[tuple[Path, int]] = []  # files and the descriptors that lock them
         directory.mkdir(parents=True, exist_ok=True)
         stem = quote(volume, safe="")
         found = [self._claim(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
         self.predecessors = tuple(
             nonce for nonces in found for nonce in nonces[-NONCES_PER_PROCESS:]
         )[-MAX_PREDECESSORS:]
-        self.own_file = trace or self._begin(directory / f"{stem}@{secrets.token_hex(4)}.session")
+        self.own_file = inherited or self._begin(
+            directory / f"{stem}@{secrets.token_hex(4)}.session"
+        )
         self._path, self._file = self.own_file
 
     def _begin(self, path: Path) -> tuple[Path, int]:
-        new = path.with_suffix(".new")  # nobody looks at it before it is locked
+        new = path.with_suffix(".new")  # other processes ignore it until it is locked
         file = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -68,7 +71,7 @@ class SessionFiles(SessionRecovery):
         return path, file
 
     def _claim(self, path: Path) -> list[bytes]:
-        """The nonces of a process, if it is dead, and nobody else was faster."""
+        """Lock the file of a dead process and return its nonces; return none for any other file."""
         with contextlib.ExitStack() as stack:
             try:
                 file = os.open(path, os.O_RDWR)
@@ -85,20 +88,20 @@ class SessionFiles(SessionRecovery):
                 if self._now - os.fstat(file).st_mtime_ns > RETENTION_NS:
                     path.unlink()
             except BlockingIOError:
-                pass  # it lives
+                pass  # its process is alive
             except (OSError, ValueError) as e:
                 log.info("%s has no usable record of the previous mount: %s", path, e)
         return []
 
     def before_open(self, nonce: bytes) -> None:
-        """Leave the nonce to whoever comes next."""
+        """Record the nonce of a session that is about to be opened."""
         try:
             os.write(self._file, f"{nonce.hex()}\n".encode())
         except OSError as e:
             log.warning("a mount after a crash will have to wait for 15 s: %s: %s", self._path, e)
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
-        """The dead have no sessions any more."""
+        """Delete the claimed files, because the leader has ended their sessions."""
         super().after_open(outcomes)
         self._release(forget=True)
 
@@ -110,13 +113,13 @@ class SessionFiles(SessionRecovery):
         self._dead.clear()
 
     def __enter__(self) -> "SessionFiles":
-        """Nothing more to do."""
+        """Return this object."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, _e: BaseException | None, _t: TracebackType | None
     ) -> None:
-        """The process has no session any more, unless an error keeps us from knowing that."""
+        """Close all files, and delete this process's file unless there was an error."""
         self._release(forget=False)
         if kind is None:
             self._path.unlink(missing_ok=True)
@@ -124,12 +127,12 @@ class SessionFiles(SessionRecovery):
 
 
 def session_files(
-    directory: str | None, volume: str, trace: tuple[Path, int] | None = None
+    directory: str | None, volume: str, inherited: tuple[Path, int] | None = None
 ) -> contextlib.AbstractContextManager[SessionRecovery]:
-    """The lineage of a volume's mounts that share a directory; none without one."""
+    """Return the volume's session files in `directory`, or a recovery that does nothing."""
     if directory is not None:
         try:
-            return SessionFiles(Path(directory), volume, SystemClock().time_ns(), trace)
+            return SessionFiles(Path(directory), volume, SystemClock().time_ns(), inherited)
         except OSError as e:
             log.warning("a mount after a crash will have to wait for 15 s: %s", e)
     return contextlib.nullcontext(SessionRecovery())

@@ -1,7 +1,7 @@
-"""The way between the kernel and the handlers of a mount: requests one way, notices the other.
+"""The interface of a transport, which carries requests, replies and notifications of a mount.
 
-There are two.  `kernel` speaks the kernel's protocol itself (`dfs.fuse.kernel`); `pyfuse3` has
-libfuse do it (`dfs.fuse.pyfuse.transport`).  Handlers do not know which one it is.
+`dfs.fuse.kernel` implements the kernel's protocol itself, and `dfs.fuse.pyfuse` uses libfuse. The
+handlers work with both.
 """
 
 import os
@@ -14,63 +14,63 @@ from dfs.fuse.handlers.operations import Operations
 
 KERNEL, PYFUSE3 = "kernel", "pyfuse3"
 NAMES = (KERNEL, PYFUSE3)
-VARIABLE = "DFS_FUSE_TRANSPORT"  # of the environment: which one, if nothing else is said
+VARIABLE = "DFS_FUSE_TRANSPORT"  # the environment variable that changes the default
 
 
 class FuseTransport(ABC):
-    """The transport of one mount; its methods are called in the order in which they stand here."""
+    """The connection of one mount to the kernel; its life cycle is `mount`, `serve`, `close`."""
 
-    forms: ReplyForms  # of what handlers answer with
-    device = -1  # the descriptor that requests come from, once it is mounted
+    forms: ReplyForms
+    device = -1  # the descriptor of /dev/fuse, once mounted
 
     @abstractmethod
     def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
-        """Mount; `options` are libfuse's.  Raises `ConfigError` that says why it cannot."""
+        """Mount with libfuse's `options`; raise `ConfigError` on failure."""
 
     @abstractmethod
     async def serve(self) -> None:
-        """Serve until the file system is unmounted, or `stop`."""
+        """Serve requests until the file system is unmounted or `stop` is called."""
 
     @abstractmethod
     def hand_over_listener(self) -> None:
-        """The handler that runs is about to wait."""
+        """Let another worker read requests, because the running handler is about to block."""
 
     @abstractmethod
     async def wait_idle(self) -> None:
-        """Wait until no request is there and none is being handled."""
+        """Wait until no request is queued or being handled."""
 
     def requests(self) -> dict[str, int]:
-        """How many requests of the kernel there were, by kind; nothing if they are not counted."""
+        """Return the number of requests by type, if the transport counts them."""
         return {}
 
     @abstractmethod
     def stop(self) -> None:
-        """Serve no longer."""
+        """Make `serve` return."""
 
     @abstractmethod
     def close(self, *, unmount: bool) -> None:
-        """Let go of the device, and of what is mounted if it is ours."""
+        """Close the device, and unmount if `unmount` is set."""
 
     # ------------------------------------------------------------------ notices
     # Each raises `OSError`, with ENOENT if the kernel does not know what it is about.
 
     @abstractmethod
     def invalidate_inode(self, ino: int, *, attr_only: bool = False) -> None:
-        """Have the kernel forget an inode's attributes, and its pages; may wait for who uses it."""
+        """Invalidate an inode's attributes and pages; this blocks while a page is in use."""
 
     @abstractmethod
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """Have the kernel forget a name; may wait for who uses the directory."""
+        """Invalidate a name; this blocks while a request in its directory is unanswered."""
 
     def can_expire(self) -> bool:
-        """Whether a name that is still so survives that, and with it what is mounted below it."""
+        """Return whether `invalidate_entry` keeps an unchanged name and the mounts below it."""
         return False
 
     @abstractmethod
     def store(self, ino: int, offset: int, data: Buffer) -> None:
-        """Hand the kernel a part of a file's content."""
+        """Put file content into the kernel's page cache."""
 
 
 def default_transport() -> str:
-    """The name of the transport that is taken if nobody says which."""
+    """Return the name of the transport for a mount that specifies none."""
     return os.environ.get(VARIABLE) or KERNEL

@@ -1,12 +1,12 @@
-"""Having the kernel hand over what it keeps of open files, before a mount ends while they are open.
+"""Collecting the kernel's dirty pages while files of the mount are still open.
 
-An unmount does that by itself, but one in use cannot be unmounted.  What programs have written to a
-mapping, or to an exclusive mount at all, is in the kernel's pages then, and would be lost.
+An unmount writes dirty pages back, but a mount that is in use cannot be unmounted. Data that
+programs wrote to a mapping, or to an exclusive mount, would then be lost with the mount.
 
-syncfs(2) has the kernel write all of them, but not wait for the answers of a FUSE file system.
-They are given once no request is there and none is being handled.  Newer kernels do not even wait
-for who is writing pages of a file already, which a busy machine may take long to go on with.  So
-the kernel is told to forget the pages of each open file, for which it has to write them first.
+syncfs(2) starts the write-back, but does not wait for the replies of a FUSE file system, so this
+module waits until the transport is idle. Newer kernels do not even wait for a write-back that is
+already running, which can be slow on a busy machine. The pages of each open file are therefore also
+invalidated, which forces the kernel to write them first.
 """
 
 import logging
@@ -19,28 +19,28 @@ from dfs.system.mountinfo import KIND, mounts_at
 
 log = logging.getLogger(__name__)
 
-IDLE_TIMEOUT = 10.0  # seconds until requests are answered; who goes on writing keeps some under way
+IDLE_TIMEOUT = 10.0  # seconds; a program that keeps writing prevents idleness
 
 
 async def write_back(
     mountpoint: str,
     wait_idle: Callable[[], Awaitable[None]],
-    forget: Callable[[], Awaitable[None]] | None = None,
+    drop_pages: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
-    """Wait until the kernel has handed over what was written before; the mount must be served.
+    """Wait until the kernel has sent all earlier writes; the mount must still be serving.
 
-    `wait_idle` returns when all requests so far are answered, `forget` when the kernel has no page
-    of an open file any more.
+    `wait_idle` returns when all requests so far are answered. `drop_pages` returns when the kernel
+    has dropped the pages of all open files.
     """
     there = mounts_at(mountpoint)
     if not there or there[-1].kind != KIND:
-        return  # detached: there is no way to its files any more
+        return  # the mount is detached, so no path leads to it
     if why := await run_visitor("sync", "--file-system", "--", mountpoint):
         log.warning("data written to open files may be lost: %s", why)
     with trio.move_on_after(IDLE_TIMEOUT):
         await wait_idle()
-        if forget is not None:
-            await forget()
+        if drop_pages is not None:
+            await drop_pages()
             await wait_idle()
         return
     log.warning("programs are still writing: their last writes may be lost")

@@ -1,12 +1,12 @@
-"""Writes to files that are open for appending on a volume that others may write to.
+"""O_APPEND writes on a volume that other clients may also write to.
 
-The kernel turns an append into a write at the end that it knows, which means nothing where others
-append as well: the commit finds its place (`FileSystem.append`).  Then the kernel has the data in
-pages where it does not belong, and they are dropped before `fsync` or `close` is answered.
+The kernel turns an append into a write at the end of file that it knows, which may be stale. So the
+commit assigns the real offset (`FileSystem.append`). If that differs, the kernel has cached the
+data at the wrong offset, and those pages are dropped before `fsync` or `close` returns.
 
-O_APPEND may be given and taken back later (fcntl).  The kernel marks each write, which pyfuse3 does
-not hand over.  There the flags of `open` count, and where the kernel may take the end to be is
-followed for these files: what goes elsewhere is no append.
+fcntl(2) can set and clear O_APPEND at any time. The kernel flags each write, but pyfuse3 does not
+pass that on, so there the flags of `open` count. The tracker also follows the sizes that the kernel
+may have for each file: a write at any other offset is not an append.
 """
 
 import os
@@ -17,16 +17,16 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.handles import OpenInodes
 
-# The kernel ends a request in the midst of what is written only where a page ends: after one that
-# it has filled in part, or when the request is long.
+# The kernel splits one write(2) into several requests only at a page boundary: after a page that it
+# has filled in part, or when the request is long.
 PAGE = 4096
 LONG_WRITE = 64 << 10  # bytes; kernels take 128 KiB at least
 MAX_SIZES = 100  # sizes that the kernel may have for a file; beyond that it may have any
-ANY = 1 << 63  # among those sizes: the kernel may have any, until the next append shows which
+ANY = 1 << 63  # stands for an unknown size, until the next append reveals it
 
 
 class AppendTracker:
-    """Handles opened with O_APPEND; true while there are any."""
+    """The handles that are in append mode; it is true while there are any."""
 
     __slots__ = ("_ends", "_fs", "_handles", "_inodes", "_invalidator", "_moved", "_sizes")
 
@@ -40,14 +40,11 @@ class AppendTracker:
         self._invalidator = invalidator
         self._handles: dict[int, int] = {}  # handle -> inode
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
-        self._moved: set[int] = set()  # inodes with pages that are not what the file has there
+        self._moved: set[int] = set()  # inodes with pages at wrong offsets
         fs.files.commits.moved = self._move
 
     def set_flags(self, handle: int, flags: int) -> None:
-        """The kernel says how the file is open that is about to be written.
-
-        Where it does not, the flags of `open` have to do.
-        """
+        """Update a handle's append mode from the open flags that come with a WRITE."""
         appends = bool(flags & os.O_APPEND) and not self._fs.session.exclusive
         if appends:
             self.opened(handle, self._inodes.inode(handle))
@@ -55,7 +52,7 @@ class AppendTracker:
             self.released(handle)
 
     def __bool__(self) -> bool:
-        """Whether writes are to go through here, and sizes to be told."""
+        """Return whether writes and reported sizes must pass through this tracker."""
         return bool(self._handles)
 
     def opened(self, handle: int, ino: int) -> None:
@@ -71,15 +68,15 @@ class AppendTracker:
             self._moved.discard(ino)
 
     def contested(self, ino: int) -> bool:
-        """Whether programs here append to an inode, and others may as well.
+        """Return whether this mount appends to a file while other clients may do so too.
 
-        While an append is under way the kernel ignores what it is told of the size: who opens the
-        file then would miss what others have appended.
+        The kernel ignores new sizes while an append is in flight, so a reader that used the page
+        cache would miss the appends of other clients.
         """
         return ino in self._ends and self._fs.session.has_peers
 
     def size_reported(self, ino: int, size: int) -> None:
-        """The kernel is given the attributes of an inode."""
+        """Note a size that is being sent to the kernel."""
         ends = self._ends.get(ino)
         if ends is not None:
             ends.add(size)
@@ -93,7 +90,7 @@ class AppendTracker:
         self._sizes.changed(ino)
 
     async def write(self, handle: int, offset: int, data: Buffer) -> int:
-        """Write to the end if that is what the kernel means, else where it says."""
+        """Append if `offset` may be the kernel's end of file; otherwise write at `offset`."""
         ino = self._inodes.inode(handle)
         ends, end = self._ends.get(ino), offset + len(data)
         if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
@@ -111,11 +108,11 @@ class AppendTracker:
         return len(data)
 
     def has_misplaced_pages(self, handle: int) -> bool:
-        """Whether `settle` has something to do."""
+        """Return whether `drop_misplaced_pages` has work to do."""
         return handle in self._handles and self._handles[handle] in self._moved
 
     async def drop_misplaced_pages(self, handle: int) -> None:
-        """What was written is committed: have the kernel drop what it has in the wrong place."""
+        """After a commit, wait until the kernel has dropped pages that it has at wrong offsets."""
         ino = self._inodes.inode(handle)
         if ino in self._moved:
             self._moved.discard(ino)

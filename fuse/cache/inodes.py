@@ -1,13 +1,12 @@
-"""What the kernel knows of our inodes: lookup counts and names, in few bytes each.
+"""A compact table of the inodes that the kernel has references to, with their counts and names.
 
-The kernel counts how often it was given an inode (lookup, create, mkdir, link, an entry of readdir)
-and takes that back with FORGET.  What it has not forgotten it may have cached, so this table says
-what to invalidate when somebody else changes something.
+The kernel counts each entry that it receives (lookup, create, mkdir, link, readdir) and returns the
+counts with FORGET. It may have cached any inode that it has not forgotten, so this table says what
+to invalidate after a change by another client.
 
-The kernel forgets when it wants memory, which on a large machine is never: a walk over a million
-files leaves a million inodes here.  So an inode costs two places in dicts and two bytes objects,
-and the table has a budget: beyond it `prune` is called with those that were first looked up
-longest ago.  Whoever serves that asks the kernel to forget those of them that nobody uses.
+The kernel forgets inodes only under memory pressure, so a walk over a million files leaves a
+million entries here. Each costs only two dict slots and two bytes objects. When the table exceeds
+its budget, it asks the kernel to evict the oldest unused inodes.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,16 +23,26 @@ KEY_SIZE = GROUP_SIZE + 8  # bytes of an ENTRY's key: parent, type, hash of the 
 
 
 class InodeTable:
-    """Inodes that the kernel holds; the root is always held.
+    """The inodes that the kernel has references to, which always include the root.
 
-    A *place* is an ENTRY's key and the name behind it, in one bytes object; it begins with the
-    parent.  Hashes of two names of a directory are hardly ever equal, so a key has one inode, and
-    any others stand aside.
+    A *place* is one bytes object with the key of a directory's ENTRY item, followed by the name.
+    The key contains the parent and the name's hash. Collisions are rare and are stored separately.
     """
 
     __slots__ = (
-        "_also", "_awaited", "_by_key", "_counts", "_on_displaced", "_on_history_inode", "_places",
-        "_prune", "_prune_at", "budget", "partial", "root", "used",
+        "_awaited",
+        "_by_key",
+        "_collisions",
+        "_counts",
+        "_on_displaced",
+        "_on_history_inode",
+        "_places",
+        "_prune",
+        "_prune_at",
+        "budget",
+        "partial",
+        "root",
+        "used",
     )  # fmt: skip
 
     def __init__(
@@ -45,14 +54,16 @@ class InodeTable:
         on_displaced: Callable[[int, bytes], None] | None = None,
         on_history_inode: Callable[[int, bool], None] | None = None,
     ) -> None:
-        """Empty; `prune(inodes)` is called, and must not block, when it takes over `budget` bytes.
+        """Start empty; none of the callbacks may block.
 
-        The inodes stay until `forget`.  Those that are refused are offered again when all others
-        were.
+        `prune` receives inodes to evict when the table exceeds `budget` bytes. They stay until
+        `forget`, and those in use are offered again after all others. `on_displaced` receives the
+        old parent and name of an inode that is found under a new name. `on_history_inode` receives
+        an inode of `.snapshots`, with True when the kernel gets it and False when it forgets it.
         """
         self.budget = budget
         self.root = root
-        self.partial = False  # whether the kernel holds others, that another process gave it
+        self.partial = False  # whether the kernel also has inodes from a previous process
         self.used = 0  # bytes, roughly
         self._on_displaced = on_displaced
         self._on_history_inode = on_history_inode
@@ -62,7 +73,7 @@ class InodeTable:
         self._places: dict[int, bytes] = {}  # inode -> its last known place
         self._counts: dict[int, int] = {}  # inode -> lookup count, if that is more than 1
         self._by_key: dict[bytes, int] = {}  # ENTRY key -> inode
-        self._also: dict[bytes, list[int]] = {}  # ENTRY key -> other inodes
+        self._collisions: dict[bytes, list[int]] = {}  # ENTRY key -> other inodes
 
     def __len__(self) -> int:
         """Number of inodes held."""
@@ -73,7 +84,7 @@ class InodeTable:
         return ino in self._places or ino == self.root or self.partial
 
     def looked_up(self, ino: int, key: bytes, name: bytes) -> None:
-        """The kernel was given an inode by name; `key` is the ENTRY's key."""
+        """Count a reference that the kernel has received by name; `key` is the ENTRY's key."""
         place = key + name
         old = self._places.get(ino)
         if old is not None:
@@ -89,7 +100,7 @@ class InodeTable:
         if ino > HISTORY_INO and self._on_history_inode:
             self._on_history_inode(ino, True)
         if self.used > self._prune_at:
-            self._crowded()
+            self._prune_oldest()
 
     def moved(self, ino: int, key: bytes, name: bytes) -> None:
         """A held inode has another name now; `key` is the new ENTRY's."""
@@ -99,7 +110,7 @@ class InodeTable:
             self._enter(ino, key, key + name)
 
     def forget(self, ino: int, count: int) -> bool:
-        """The kernel gives back references; True when it holds the inode no more."""
+        """Subtract references; return True if the kernel has none left."""
         counts = self._counts
         left = (counts.get(ino, 1) if counts else 1) - count
         if left > 0:
@@ -120,19 +131,19 @@ class InodeTable:
             elif self._awaited <= 0:
                 # Lookups alone do not bring the table back to its budget: they may have stopped,
                 # or `_prune_at` rose while the kernel lagged behind.
-                self._crowded()
+                self._prune_oldest()
         return True
 
     def _enter(self, ino: int, key: bytes, place: bytes) -> None:
         self._places[ino] = place
         self.used += PER_INODE + len(place)
         if self._by_key.setdefault(key, ino) != ino:
-            self._also.setdefault(key, []).append(ino)
+            self._collisions.setdefault(key, []).append(ino)
 
     def _leave(self, ino: int, place: bytes) -> None:
         self.used -= PER_INODE + len(place)
         key = place[:KEY_SIZE]
-        others = self._also.get(key)
+        others = self._collisions.get(key)
         if others is None:
             del self._by_key[key]
             return
@@ -141,31 +152,31 @@ class InodeTable:
         else:
             others.remove(ino)
         if not others:
-            del self._also[key]
+            del self._collisions[key]
 
-    def _crowded(self) -> None:
-        """Offer the oldest sixteenth to `prune`; they count as the youngest from now on."""
+    def _prune_oldest(self) -> None:
+        """Offer the oldest sixteenth of the inodes to `prune`, and move them to the end."""
         places = self._places
         oldest = list(islice(places, len(places) // 16 + 1))
         for ino in oldest:
             places[ino] = places.pop(ino)
-        # What is refused shall not be asked for with each lookup: some room until the next time.
+        # The kernel keeps inodes in use, so leave some slack instead of pruning at every lookup.
         self._prune_at = self.used + (self.budget >> 5)
         self._awaited = len(oldest) // 2  # the kernel keeps the inodes that are in use
         if self._prune:
             self._prune(oldest)
 
-    def _held(self, key: bytes) -> Iterator[int]:
-        """Inodes whose names have this hash."""
+    def _with_key(self, key: bytes) -> Iterator[int]:
+        """Yield the inodes whose names have this ENTRY key."""
         first = self._by_key.get(key)
         if first is not None:
             yield first
-            yield from self._also.get(key, ())
+            yield from self._collisions.get(key, ())
 
     def find(self, key: bytes, name: bytes) -> int:
         """The inode that the kernel knows by a name, 0 if none."""
         place = key + name
-        return next((ino for ino in self._held(key) if self._places[ino] == place), 0)
+        return next((ino for ino in self._with_key(key) if self._places[ino] == place), 0)
 
     def name_of(self, ino: int) -> Name | None:
         """The name by which the kernel knows an inode, None if it does not or for the root."""
@@ -174,7 +185,7 @@ class InodeTable:
 
     def names(self, key: bytes) -> list[bytes]:
         """Names that the kernel may have cached from a bucket of a directory."""
-        return [self._places[ino][KEY_SIZE:] for ino in self._held(key)]
+        return [self._places[ino][KEY_SIZE:] for ino in self._with_key(key)]
 
     def all(self) -> list[int]:
         """All inodes held."""
@@ -187,5 +198,5 @@ class InodeTable:
         ]
 
     def statistics(self) -> dict[str, int]:
-        """Counters for people."""
+        """Return the table's size and budget."""
         return {"inodes": len(self._places), "used": self.used, "budget": self.budget}

@@ -1,15 +1,13 @@
-"""Telling the kernel what other clients changed, from a thread of its own.
+"""The queue and thread that send cache invalidations to the kernel.
 
-The kernel's notification calls block: an entry cannot be invalidated while a request in its
-directory is unanswered.  So no handler ever makes one; they are queued for one thread.  The queue
-coalesces by inode and name, and is bounded: past the bound it drops the oldest names, because what
-it forgets to say of them the kernel finds out itself within a second.  Of inodes it says everything
-in the end: the kernel would keep their pages.
+Notifications block: a name cannot be invalidated while a request in its directory is unanswered.
+Handlers therefore queue them. The queue coalesces by inode and name, and is bounded. On overflow it
+drops the oldest names, which expire in the kernel within a second anyway. It only defers inodes,
+because their pages never expire.
 
-The same thread asks the kernel to forget inodes that nobody uses, when there are too many of them
-(`prune`).  FUSE_NOTIFY_PRUNE does to them what want of memory does, and leaves those in use alone;
-invalidating their names would not: an open file would count as deleted.  So where the kernel does
-not know it (before Linux 6.18) nothing is asked.
+The same thread sends FUSE_NOTIFY_PRUNE, which evicts unused inodes as memory pressure does.
+Invalidating their names is no substitute, because open files would appear deleted. Before Linux
+6.18, nothing is therefore pruned.
 """
 
 import errno
@@ -31,12 +29,12 @@ Key = tuple[int, bytes]  # (inode, b"") or (parent, name); a negative inode is a
 NAMES_VALID = 1.0  # seconds until the kernel asks again for a name that was dropped from the queue
 
 PRUNE_AT_ONCE = 512  # inodes in one notification
-PRUNE_LATER = 1 << 16  # inodes that may wait before others are asked for: two or three times' worth
+PRUNE_LATER = 1 << 16  # the most inodes that wait to be pruned: two or three batches
 MIB_PER_MILLION = 270  # what `dfs.fuse.cache.inodes` takes for inodes that are not pruned
 
 
 class Invalidator:
-    """The queue and its thread; `statistics()` for people."""
+    """The invalidation queue of a mount, and the thread that delivers it."""
 
     def __init__(
         self,
@@ -46,7 +44,7 @@ class Invalidator:
         limit: int = LIMIT,
         prune: Callable[[int, Sequence[int]], None] = notify_prune,
     ) -> None:
-        """Start the thread; the functions are those of a `FuseTransport`."""
+        """Start the thread; the two invalidation functions are those of a `FuseTransport`."""
         self.device = -1  # the mount's, once there is one; before that nothing is pruned
         self._notify_prune = prune
         self._to_prune: list[int] = []
@@ -54,13 +52,13 @@ class Invalidator:
         self._inode = invalidate_inode
         self._entry = invalidate_entry
         self._pending: dict[Key, list[Callable[[], None]]] = {}
-        self._present: Key | None = None  # what the kernel is being told
-        # Inodes that were to be forgotten, and were unknown to the kernel: it may have been about
-        # to take in an answer with their old attributes.
-        self._untold: set[int] = set()
-        self._late: set[int] = set()  # inodes that it is told of when nothing else is pending
+        self._delivering: Key | None = None  # the invalidation that is being delivered
+        # Inodes whose invalidation failed with ENOENT. The kernel may have been about to apply a
+        # reply with their old attributes.
+        self._missed: set[int] = set()
+        self._deferred: set[int] = set()  # inodes deferred by an overflow
         self._markers = 0
-        self._expired_at = 0.0  # when the kernel relies on none of the dropped names any more
+        self._expired_at = 0.0  # when all dropped names have expired in the kernel
         self._condition = threading.Condition()
         self._stopped = False
         self._sent = 0
@@ -79,14 +77,13 @@ class Invalidator:
         }
 
     def queue_inode(self, ino: int) -> None:
-        """Forget cached attributes and pages of an inode; returns at once."""
+        """Queue the invalidation of an inode's attributes and pages."""
         self._put((ino, b""), None)
 
     def expire_attributes(self, ino: int) -> bool:
-        """Have the kernel ask for an inode's attributes again; it knows when this returns.
+        """Invalidate an inode's attributes at once; return whether the kernel has the inode.
 
-        Safe in a handler: it waits for nothing, unlike everything else that is told.  Returns
-        whether the kernel holds the inode.
+        This notification never blocks, so a handler may send it.
         """
         try:
             self._inode(ino, attr_only=True)
@@ -96,18 +93,18 @@ class Invalidator:
         return True
 
     def queue_entry(self, parent: int, name: bytes) -> None:
-        """Forget a name of a directory; returns at once."""
+        """Queue the invalidation of a name."""
         self._put((parent, name), None)
 
     @property
     def can_prune(self) -> bool:
-        """Whether `prune` has an effect, as far as is known: its first use finds out."""
+        """Whether `prune` is believed to work; only its first use reveals an old kernel."""
         return self.device >= 0
 
     def prune(self, inos: list[int]) -> None:
-        """Have the kernel forget those of these inodes that nobody uses; returns at once.
+        """Queue the eviction of those inodes that are unused, at the lowest priority.
 
-        They wait until nothing else does.  When very many wait, these are not asked for.
+        The request is dropped if too many inodes are already waiting.
         """
         with self._condition:
             if self.device >= 0 and len(self._to_prune) <= PRUNE_LATER:
@@ -115,10 +112,10 @@ class Invalidator:
                 self._condition.notify()
 
     def expire(self, names: Mapping[Key, int]) -> None:
-        """Have the kernel ask again for names and attributes; waits, so it is for a thread.
+        """Expire names and attributes; this blocks, so call it from a thread.
 
-        `names`: (parent, name) and what it stands for, 0 if there was nothing; an empty name if
-        only attributes are meant.
+        `names` maps (parent, name) to the inode, or to 0 for an absent name. With an empty name,
+        only the attributes expire.
         """
         for (parent, name), ino in names.items():
             if self._stopped:
@@ -133,33 +130,33 @@ class Invalidator:
                 self.expire_attributes(ino)
 
     async def wait_inode(self, ino: int, timeout: float = 1.0) -> bool:
-        """Forget an inode and wait until the kernel did, or `timeout` seconds; whether it did.
+        """Invalidate an inode, and return whether that completed within `timeout` seconds.
 
-        Safe in a handler of `open`: dropping an inode's pages waits for reads that are being
-        answered, and for nothing that this handler holds.
+        The OPEN handler may wait here: dropping pages waits only for reads that are in flight, and
+        for no lock that an open holds.
         """
         with trio.move_on_after(timeout):
-            await self._until_told((ino, b""))
+            await self._deliver((ino, b""))
             return True
         return False
 
     def is_drained(self, ino: int) -> bool:
-        """Whether `drain` has nothing to wait for."""
+        """Return whether `drain` has nothing to wait for."""
         with self._condition:
-            busy = self._pending or self._present or self._late or ino in self._untold
+            busy = self._pending or self._delivering or self._deferred or ino in self._missed
             return not busy and time.monotonic() >= self._expired_at
 
     async def drain(self, ino: int) -> None:
-        """Wait until the kernel has dropped all that was queued so far, and `knows` the inode."""
+        """Wait until all queued invalidations have taken effect and the inode `is_current`."""
         if self.is_drained(ino):
             return
         with self._condition:
-            while self._late:
-                self._pending.setdefault((self._late.pop(), b""), [])
-            if ino in self._untold:
+            while self._deferred:
+                self._pending.setdefault((self._deferred.pop(), b""), [])
+            if ino in self._missed:
                 self._pending.setdefault((ino, b""), [])
         self._markers += 1
-        await self._until_told((-self._markers, b""))
+        await self._deliver((-self._markers, b""))
         if (left := self._expired_at - time.monotonic()) > 0:
             await trio.sleep(left)
 
@@ -172,7 +169,7 @@ class Invalidator:
         except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
             log.debug("size of inode %x: %s", ino, e)
 
-    async def _until_told(self, key: Key) -> None:
+    async def _deliver(self, key: Key) -> None:
         done = trio.Event()
         token = trio.lowlevel.current_trio_token()
 
@@ -186,10 +183,10 @@ class Invalidator:
         await done.wait()
 
     async def write_back(self, ino: int, timeout: float) -> bool:
-        """Have the kernel write and drop a file's pages; whether it did within `timeout` seconds.
+        """Make the kernel write and drop a file's pages; return False after `timeout` seconds.
 
-        This is for handlers of requests that hold the inode's lock in the kernel, so it bypasses
-        the queue: a name in the queue may wait for an unlink that waits for that lock.
+        This bypasses the queue, because the calling request may hold the inode's lock in the
+        kernel. A queued name could be waiting for an unlink that waits for that lock.
         """
         with trio.move_on_after(timeout):
             try:
@@ -200,27 +197,29 @@ class Invalidator:
         return False
 
     def is_current(self, ino: int) -> bool:
-        """Whether the kernel forgot what others changed before.
+        """Return whether all invalidations of an inode have been delivered.
 
-        Then it is not to be told again.  That would make it ignore the attributes that it is asking
-        for, and a program that reads the file meanwhile find the end where it was.
+        A needless invalidation does harm: the kernel would ignore attributes that it is just
+        fetching, and a concurrent reader would see the old end of file.
         """
         key = ino, b""
         with self._condition:
-            told = key not in self._pending and key != self._present and ino not in self._late
-            return told and ino not in self._untold
+            delivered = (
+                key not in self._pending and key != self._delivering and ino not in self._deferred
+            )
+            return delivered and ino not in self._missed
 
     async def wait_current(self, ino: int, timeout: float = 1.0) -> bool:
-        """Wait until the kernel `knows`; whether it does."""
+        """Wait until the inode `is_current`; return False after `timeout` seconds."""
         return self.is_current(ino) or await self.wait_inode(ino, timeout)
 
     def forget(self, ino: int) -> None:
-        """The kernel holds an inode no more."""
-        self._untold.discard(ino)
-        self._late.discard(ino)
+        """Drop the state of an inode that the kernel has forgotten."""
+        self._missed.discard(ino)
+        self._deferred.discard(ino)
 
     def stop(self) -> None:
-        """End the thread, which is waited for a moment: it may be inside the kernel."""
+        """Stop the thread; wait for it only briefly, since it may be blocked in the kernel."""
         with self._condition:
             self._stopped = True
             self.device = -1  # it is closed next, and the number may be another file's then
@@ -230,38 +229,38 @@ class Invalidator:
     def _put(self, key: Key, done: Callable[[], None] | None) -> None:
         with self._condition:
             if not key[1]:
-                self._late.discard(key[0])
+                self._deferred.discard(key[0])
             waiting = self._pending.setdefault(key, [])
             if done is not None:
                 waiting.append(done)
             if len(self._pending) > self._limit and key[0] >= 0:
-                # Who waits for the kernel to know relies on that.
-                oldest = next((k for k, who in self._pending.items() if not who), None)
+                # An invalidation that a task waits for must stay in the queue.
+                oldest = next((k for k, waiters in self._pending.items() if not waiters), None)
                 if oldest is not None:
                     del self._pending[oldest]
                     if oldest[1]:
                         self._expired_at = time.monotonic() + NAMES_VALID
                     else:
-                        self._late.add(oldest[0])
+                        self._deferred.add(oldest[0])
                     self._dropped += 1
             self._condition.notify()
 
     def _run(self) -> None:
         while True:
             with self._condition:
-                self._present = None
-                while not (self._pending or self._late or self._to_prune or self._stopped):
+                self._delivering = None
+                while not (self._pending or self._deferred or self._to_prune or self._stopped):
                     self._condition.wait()
                 if self._stopped:
                     return
-                if self._late and not self._pending:
-                    self._pending[self._late.pop(), b""] = []
+                if self._deferred and not self._pending:
+                    self._pending[self._deferred.pop(), b""] = []
                 if not self._pending:
                     inos = self._to_prune[:PRUNE_AT_ONCE]
                     del self._to_prune[:PRUNE_AT_ONCE]
                     key = None
                 else:
-                    self._present = key = next(iter(self._pending))
+                    self._delivering = key = next(iter(self._pending))
                     waiting = self._pending.pop(key)
             if key is None:
                 self._prune_now(inos)
@@ -270,16 +269,16 @@ class Invalidator:
                 if key[1]:
                     self._entry(*key)
                 elif key[0] >= 0:
-                    self._untold.discard(key[0])
+                    self._missed.discard(key[0])
                     self._inode(key[0])
                 self._sent += key[0] >= 0
             except OSError as e:  # ENOENT: the kernel does not know it; ENODEV: unmounted
                 log.debug("invalidation of %s: %s", key, e)
                 if e.errno == errno.ENOENT and not key[1]:
-                    self._untold.add(key[0])
+                    self._missed.add(key[0])
             except Exception:
                 log.exception("invalidation of %s", key)
-            self._present = None  # or who was told this second would have it told again
+            self._delivering = None  # before the waiters wake, or they would invalidate again
             for fn in waiting:
                 fn()
 

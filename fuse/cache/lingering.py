@@ -1,13 +1,13 @@
-"""Files without a name that the kernel still refers to: they keep their content until it stops.
+"""Removed files that the kernel still refers to, which keep their content until FORGET.
 
-A bind mount of a file and an O_PATH descriptor refer to an inode without opening it, and a program
-may open the file through them long after it was replaced or removed. The mount cannot see such a
-reference. It only sees that the kernel has not sent FORGET. So a file that loses its last name
-counts as open until FORGET, which normally follows at once, and is purged then.
+A bind mount or an O_PATH descriptor refers to an inode without opening it, and a program may open
+the file through it long after its removal. The mount sees only that the kernel has not sent FORGET.
+So a file that loses its last name is pinned as if it were open. FORGET normally follows at once,
+and the file is then purged.
 
-When another client removes the name, the kernel keeps the inode in its cache although nothing uses
-it. FUSE_NOTIFY_PRUNE makes it drop exactly such inodes. Before Linux 6.18 no notification does that
-without harm (see `dfs.fuse.cache.invalidator`), so there only this mount's own removals linger.
+After a removal by another client, the kernel keeps the inode cached even if it is unused.
+FUSE_NOTIFY_PRUNE evicts exactly such inodes. Before Linux 6.18 no notification does that safely, so
+only this mount's own removals linger there.
 """
 
 import logging
@@ -25,20 +25,20 @@ from dfs.fuse.cache.invalidator import Invalidator
 
 log = logging.getLogger(__name__)
 
-PAUSE = 0.02  # seconds between two purges, so that many removals share one turn of the task
+PAUSE = 0.02  # seconds between purges, so that one wake-up serves many removals
 PROMPT = 0.1  # seconds after a removal in which the FORGET of an unused inode is waited for
-BRIEF = 0.5  # seconds of holding a file that do not delay its purge by the client that removed it
+BRIEF = 0.5  # seconds of pinning that do not delay the purge by the removing client
 AGAIN = 1.0  # seconds between requests to the kernel to drop the inodes that it no longer uses
 
 
-class _Held(NamedTuple):
+class _Pin(NamedTuple):
     file: OpenFile
     since: float
     ours: bool  # this mount has removed it, or created it without a name
 
 
 class LingeringFiles:
-    """Holds such files open; call from the loop."""
+    """The removed files that are pinned for the kernel; use it only from the event loop."""
 
     def __init__(
         self,
@@ -47,11 +47,11 @@ class LingeringFiles:
         invalidator: Invalidator,
         on_pin: Callable[[int, OpenFile | None], None] | None = None,
     ) -> None:
-        """Nothing is held, and nothing is purged before `run`."""
+        """`on_pin` receives each pinned file, and None on release. Only `run` purges files."""
         self._fs = fs
         self._inodes = inodes
         self._invalidator = invalidator
-        self._held: dict[int, _Held] = {}
+        self._pins: dict[int, _Pin] = {}
         self._due: deque[tuple[OpenFile, bool]] = (
             deque()
         )  # to be closed, and whether to be purged here
@@ -62,45 +62,45 @@ class LingeringFiles:
         self._on_pin = on_pin
 
     def __contains__(self, ino: object) -> bool:
-        """Whether an inode is held."""
-        return ino in self._held
+        """Return whether an inode is pinned."""
+        return ino in self._pins
 
     def pin(self, ino: int) -> None:
-        """Hold an inode of the kernel that has no name, or is about to lose one on this mount."""
-        if ino and ino not in self._held:
+        """Pin an inode that has no name, or that this mount is about to remove a name of."""
+        if ino and ino not in self._pins:
             self._add(self._fs.files.open(ino), ours=True)
 
     def release_if_linked(self, ino: int) -> None:
-        """A change of its names has ended: release the inode unless it is a file without any."""
-        held = self._held.get(ino)
-        if held is not None and not held.file.orphan:
+        """After a change of its names, release an inode unless it is an orphan."""
+        pin = self._pins.get(ino)
+        if pin is not None and not pin.file.orphan:
             self.release(ino)
 
     def removed_elsewhere(self, ino: int) -> None:
         """Another client has removed the last name of a file."""
-        if ino not in self._held and self._invalidator.can_prune and self._in_kernel(ino):
+        if ino not in self._pins and self._invalidator.can_prune and self._in_kernel(ino):
             self._add(self._fs.files.open_orphan(ino), ours=False)
             self._invalidator.prune([ino])
 
     def _add(self, file: OpenFile, *, ours: bool) -> None:
-        self._held[file.ino] = _Held(file, trio.current_time(), ours)
+        self._pins[file.ino] = _Pin(file, trio.current_time(), ours)
         if self._on_pin:
             self._on_pin(file.ino, file)
         self._wake.set()
 
     def _in_kernel(self, ino: int) -> bool:
-        """Whether FORGET will come; only the kernel knows that of an earlier process's inodes."""
+        """Return whether a FORGET will come; for inherited inodes, this asks the kernel."""
         if self._inodes.name_of(ino) is not None:
             return True
         return self._inodes.partial and self._invalidator.expire_attributes(ino)
 
     def release(self, ino: int) -> None:
-        """The kernel has forgotten the inode, or it needs no holding."""
-        held = self._held.pop(ino, None)
-        if held is not None:
+        """Unpin an inode and queue its file to be closed."""
+        pin = self._pins.pop(ino, None)
+        if pin is not None:
             if self._on_pin:
                 self._on_pin(ino, None)
-            self._due.append((held.file, held.ours or trio.current_time() > held.since + BRIEF))
+            self._due.append((pin.file, pin.ours or trio.current_time() > pin.since + BRIEF))
             self._wake.set()
 
     async def run(self) -> None:
@@ -110,24 +110,24 @@ class LingeringFiles:
         ask_at = trio.current_time() + AGAIN
         try:
             while True:
-                with trio.move_on_after(AGAIN if self._held else float("inf")):
+                with trio.move_on_after(AGAIN if self._pins else float("inf")):
                     await self._wake.wait()
                 await trio.sleep(PAUSE)
                 self._wake = trio.Event()
                 if trio.current_time() >= ask_at:
                     ask_at = trio.current_time() + AGAIN
-                    self._ask()
+                    self._prune_unused()
                 await self._close()
         finally:
             quota.make_room = self._make_room
 
-    def _ask(self) -> None:
+    def _prune_unused(self) -> None:
         """Have the kernel drop the inodes that only a stale name in its cache keeps."""
         prunes = self._invalidator.can_prune
-        for ino, held in list(self._held.items()):
-            if not (held.ours or prunes) or not self._in_kernel(ino):
+        for ino, pin in list(self._pins.items()):
+            if not (pin.ours or prunes) or not self._in_kernel(ino):
                 self.release(ino)
-        if unused := [ino for ino, held in self._held.items() if held.file.handles == 1]:
+        if unused := [ino for ino, pin in self._pins.items() if pin.file.handles == 1]:
             self._invalidator.prune(unused)
 
     async def _close(self) -> None:
@@ -146,16 +146,16 @@ class LingeringFiles:
         A request that a program makes after unlink(2) can overtake the FORGET.
         """
         recent = trio.current_time() - PROMPT
-        for ino, held in list(self._held.items()):
-            if held.ours and held.since > recent and held.file.handles == 1:
-                with trio.move_on_at(held.since + PROMPT):
-                    while ino in self._held:  # noqa: ASYNC110 - rare, and an event would cost each removal
+        for ino, pin in list(self._pins.items()):
+            if pin.ours and pin.since > recent and pin.file.handles == 1:
+                with trio.move_on_at(pin.since + PROMPT):
+                    while ino in self._pins:  # noqa: ASYNC110 - rare, and an event would cost each removal
                         await trio.sleep(PAUSE / 20)
         if self._due or self._closing.locked():
             await self._close()
 
     async def _reclaim(self) -> bool:
-        """The quota is used up: whether removed files that still counted are gone now."""
+        """Purge released files because the quota is exhausted; return whether space was freed."""
         before = self._closed
         await self.catch_up()
         freed = self._closed > before
@@ -163,6 +163,6 @@ class LingeringFiles:
 
     async def release_all(self) -> None:
         """Release everything: the kernel sends no FORGET when it unmounts."""
-        for ino in list(self._held):
+        for ino in list(self._pins):
             self.release(ino)
         await self._close()

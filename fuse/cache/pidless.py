@@ -1,14 +1,13 @@
-"""Opens by callers that the mount cannot tell apart, because they all have the process ID 0.
+"""The retry rules for callers outside the mount's PID namespace, which all have process ID 0.
 
-That is every caller outside the mount's PID namespace. An `open` that finds the kernel's name or
-size outdated answers ESTALE, and the kernel then looks the path up again and retries, once
-(`dfs.fuse.cache.stale_sizes`). Without thread IDs a retry looks like another program's first attempt: a second
-ESTALE would reach the program, and letting the caller in could show it an old file.
+An OPEN that finds a stale name or size gets ESTALE, and the kernel retries once (see
+`dfs.fuse.cache.stale_sizes`). Without thread IDs, a retry looks like another program's first
+attempt. A second ESTALE would reach the program, and accepting the open could show it an old file.
 
-So for some seconds after such an ESTALE the mount does without it. The kernel may not cache names
-of files then, each lookup of a file brings the view up to date, and the file is held for its open.
-An open of a file that was looked up in this way is let in, since its own lookup has come just
-before it. Any other open cannot be a retry, and may be sent back.
+For some seconds after such an ESTALE, the mount therefore avoids the need for retries. The kernel
+may not cache file names, and each lookup of a file refreshes the view and pins the file. An OPEN of
+a file that was looked up in this way is accepted, because its lookup has just happened. Any other
+OPEN cannot be a retry, and may get ESTALE.
 """
 
 from math import inf
@@ -20,12 +19,12 @@ TRUSTED = 2.0  # seconds in which a retry is expected whose lookup another proce
 
 
 class PidlessCallers:
-    """The files that such callers may open without being sent back; call from the loop."""
+    """The files that such callers may open without ESTALE; use it only from the event loop."""
 
     __slots__ = ("_admitted", "_trusted_until", "_until")
 
     def __init__(self) -> None:
-        """No caller has been sent back."""
+        """Expect no retry."""
         self._until = self._trusted_until = -inf
         self._admitted: dict[int, int] = {}  # inode -> the last change that its lookup knew of
 
@@ -42,19 +41,19 @@ class PidlessCallers:
         return True
 
     def expect_retry(self) -> None:
-        """A caller gets ESTALE."""
+        """Note that a caller gets ESTALE."""
         self._until = trio.current_time() + CAREFUL
 
     def trust(self) -> None:
-        """Let every open in for a moment: the lookups before them are not known here."""
+        """Accept all opens for a moment, because a previous process answered their lookups."""
         self._trusted_until = trio.current_time() + TRUSTED
 
     def admit(self, ino: int, change: int = 0) -> None:
-        """Let opens of a file in; the kernel gets its size as of the change with that number."""
+        """Accept opens of a file whose size the kernel gets as of the change numbered `change`."""
         self._admitted[ino] = change
 
     def admitted(self, ino: int) -> int | None:
-        """The number that a file was admitted with; None if its open may be sent back."""
+        """Return the `change` that a file was admitted with, or None if it may get ESTALE."""
         return self._admitted.get(ino, 0 if trio.current_time() < self._trusted_until else None)
 
     def forget(self, ino: int) -> None:

@@ -1,14 +1,11 @@
-"""Names that are replaced or removed while somebody opens them.
+"""Short pins that let a retried open succeed while other clients replace or remove the name.
 
-open(2) is two requests: LOOKUP answers with an inode, OPEN opens that inode. If a rename over the
-name or an unlink comes in between, the inode is gone. The answer is ESTALE then, upon which the
-kernel looks the name up once more and opens what it finds; if that is gone, too, it hands ESTALE to
-the program, which has never heard of it.
+open(2) is two requests: LOOKUP returns an inode, and OPEN opens it. If the inode is removed in
+between, OPEN gets ESTALE and the kernel retries once. A second ESTALE would reach the program.
 
-So after an open has failed like that, what is looked up is *held* for a moment: as if it were open,
-it outlives the removal of its name, and the second attempt succeeds. So is what is looked up by who
-was sent back for another reason (`dfs.fuse.cache.stale_sizes`). Nobody else pays for that as long
-as no open fails.
+For a moment after such a failure, each file that is looked up is therefore pinned. Like an open
+file it outlives its last name, so the retry succeeds. The lookups of other retries (see
+`dfs.fuse.cache.stale_sizes`) are pinned too. While no open fails, this costs nothing.
 """
 
 import errno
@@ -25,28 +22,28 @@ from dfs.errors import DfsError, FsError
 
 log = logging.getLogger(__name__)
 
-PIN_SECONDS = 1.0  # seconds in which the kernel tries again, and for which an inode is held
-LATE = 0.25  # seconds by which this process is late if it has stood still
-MAX_PINS = 1000  # inodes at most; then those that were held first are let go
+PIN_SECONDS = 1.0  # the lifetime of a pin, within which the kernel retries
+LATE = 0.25  # seconds of timer delay that indicate a pause of this process
+MAX_PINS = 1000  # beyond this, the oldest pins are released early
 
 
 class OpenRetryPins:
-    """Holds inodes for opens that are tried again."""
+    """The files that are pinned between the LOOKUP and the OPEN of a retry."""
 
-    __slots__ = ("_fs", "_held", "_names", "_on_pin", "_until", "_wake")
+    __slots__ = ("_fs", "_names", "_on_pin", "_pins", "_until", "_wake")
 
     def __init__(self, fs: FileSystem, on_pin: Callable[[int, bool], None] | None = None) -> None:
-        """Nothing is held."""
+        """`on_pin` receives an inode with True for each pin, and with False after its last."""
         self._fs = fs
-        self._until = 0.0  # what is looked up before this (trio's clock) is held
-        self._held: deque[tuple[float, OpenFile]] = deque()  # (when to let go, file), in this order
-        self._names: dict[int, tuple[int, bytes]] = {}  # (parent, name) it was found by last
+        self._until = 0.0  # lookups pin their files until this time on trio's clock
+        self._pins: deque[tuple[float, OpenFile]] = deque()  # (expiry, file), oldest first
+        self._names: dict[int, tuple[int, bytes]] = {}  # inode -> its last (parent, name)
         self._wake = trio.Event()
         self._on_pin = on_pin
 
     @property
     def active(self) -> bool:
-        """Whether an open failed a moment ago; to be asked for each LOOKUP."""
+        """Whether an open has just failed, so that lookups must pin."""
         return self._until > 0.0 and self._still_active()
 
     def _still_active(self) -> bool:
@@ -56,36 +53,36 @@ class OpenRetryPins:
         return False
 
     def open_failed(self) -> None:
-        """An open found that what was looked up is gone: it will be tried again."""
+        """Note that an OPEN found its inode gone, and will be retried."""
         self._until = trio.current_time() + PIN_SECONDS
 
     async def look_up(self, parent: int, name: bytes) -> Attr | None:
-        """What a name stands for, which is held for a moment if it is a file; else None."""
+        """Return a name's attributes, or None if it is absent; pin it if it is a file."""
         attr, file = await self._fs.find_held(parent, name)
         if file is not None:
             self._names[file.ino] = parent, name
-            self._hold(file)
+            self._pin(file)
         return attr
 
     def pin(self, ino: int) -> None:
-        """Hold a file for a moment that may have no name any more."""
-        self._hold(self._fs.files.open(ino))
+        """Pin a file that may have no name any more."""
+        self._pin(self._fs.files.open(ino))
 
-    def _hold(self, file: OpenFile) -> None:
+    def _pin(self, file: OpenFile) -> None:
         if self._on_pin:
             self._on_pin(file.ino, True)
-        self._held.append((trio.current_time() + PIN_SECONDS, file))
-        if len(self._held) in {1, MAX_PINS + 1}:
+        self._pins.append((trio.current_time() + PIN_SECONDS, file))
+        if len(self._pins) in {1, MAX_PINS + 1}:
             self._wake.set()
 
     def pin_count(self, ino: int) -> int:
-        """How many times an inode is held."""
-        return sum(file.ino == ino for _, file in self._held)
+        """Return the number of pins on an inode."""
+        return sum(file.ino == ino for _, file in self._pins)
 
     async def name_is_gone(self, ino: int) -> bool:
-        """Whether a held inode, which somebody else removed, had a name that is nobody's now.
+        """Return whether the name by which a pinned inode was found no longer exists.
 
-        Then the kernel need not look again, which it would not: the second attempt has failed.
+        The retry can then get ENOENT instead of a second ESTALE.
         """
         place = self._names.get(ino)
         if place is None:
@@ -93,34 +90,34 @@ class OpenRetryPins:
         try:
             return await self._fs.find(*place) is None
         except FsError as e:
-            return e.errno == errno.ENOENT  # nor is there a directory any more
+            return e.errno == errno.ENOENT  # the directory is gone too
 
     async def run(self) -> None:
-        """Let go what is held; until cancelled.
+        """Release pins as they expire, until cancelled.
 
-        While this process stands still, for want of a processor or stopped, nobody can open what he
-        has looked up: he has a moment from when it goes on.
+        No OPEN is served while this process is stopped or starved of CPU, so after such a pause all
+        pins get their full time again.
         """
-        held, least = self._held, 0.0
+        pins, least = self._pins, 0.0
         while True:
-            while len(held) <= MAX_PINS:
+            while len(pins) <= MAX_PINS:
                 self._wake = trio.Event()
-                until = max(held[0][0], least) if held else math.inf
+                until = max(pins[0][0], least) if pins else math.inf
                 with trio.move_on_at(until) as scope:
                     await self._wake.wait()
                 if scope.cancelled_caught:
                     if (now := trio.current_time()) <= until + LATE:
                         break
                     least = now + PIN_SECONDS
-            await self._let_go()
+            await self._unpin_oldest()
 
     async def unpin_all(self) -> None:
-        """Let go everything, before the mount ends."""
-        while self._held:
-            await self._let_go()
+        """Release all pins before the mount ends."""
+        while self._pins:
+            await self._unpin_oldest()
 
-    async def _let_go(self) -> None:
-        _, file = self._held.popleft()
+    async def _unpin_oldest(self) -> None:
+        _, file = self._pins.popleft()
         self._names.pop(file.ino, None)
         if self._on_pin and not self.pin_count(file.ino):
             self._on_pin(file.ino, False)

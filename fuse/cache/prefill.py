@@ -1,17 +1,16 @@
-"""Small files are handed to the kernel when they are opened: that saves it the request to read.
+"""Prefilling of the kernel's page cache when a small file is opened, which saves the READ request.
 
-FUSE_NOTIFY_STORE puts bytes into the kernel's page cache, and marks whole pages as good. It is a
-fifth of what reading a small file for the first time costs. Why it is safe in a handler of `open`:
+FUSE_NOTIFY_STORE copies the content and marks the pages valid. That saves a fifth of the cost of a
+small file's first read. The notification is safe in the OPEN handler for two reasons:
 
-- The handle that is being opened is the only one (`FileSystem.read_whole_nowait`), so the kernel
-  has no read, write or mapping of the file under way: none of its pages is locked until we answer,
-  which would be a deadlock, and none is newer than what we have. Mounts whose kernel keeps writes
-  back are another matter; nothing is pushed there.
-- What is pushed is the view's content after `open` brought it up to date, and after the kernel was
-  told of older changes. It is told of later ones as of any page.
+- The new handle is the file's only one (`FileSystem.read_whole_nowait`), so no read, write or
+  mapping is in progress. No page is locked, which would deadlock, and none is newer than the stored
+  content. Mounts with the writeback cache do not prefill.
+- The open has refreshed the view, and older changes have been invalidated. Later changes invalidate
+  these pages like any others.
 
-A file is pushed once, until the kernel forgets the inode or somebody else changes it. When only its
-pages went the kernel asks, as it does for everything else.
+A file is prefilled only once, until the kernel forgets the inode or another client changes it. If
+only the pages are evicted, the kernel reads them in the ordinary way.
 """
 
 import errno
@@ -22,29 +21,29 @@ from dfs.client.filesystem import FileSystem
 
 log = logging.getLogger(__name__)
 
-LIMIT = 16 << 10  # bytes of a file: what may lie in its volume's tree
+LIMIT = 16 << 10  # bytes; the largest file whose content can be inline in the tree
 Store = Callable[..., None]  # (inode, offset, bytes)
-MAX_FILES = 100_000  # files that are remembered as pushed; then all are forgotten
+MAX_FILES = 100_000  # the set of prefilled files is cleared at this size
 
 
 class PagePrefill:
-    """What was pushed; call from the loop."""
+    """The set of files that have been prefilled; use it only from the event loop."""
 
     def __init__(self, fs: FileSystem, store: Store | None) -> None:
-        """Nothing is pushed before there is a mount: `store` is its kernel's, or None."""
+        """Prefill with the transport's `store`; None disables it."""
         self._fs = fs
         self._store = store
         self._known: set[int] = set()
 
-    def opened(self, ino: int, handle: int, held: int) -> None:
-        """A file was opened for reading; nothing may be awaited from here to the answer.
+    def opened(self, ino: int, handle: int, pins: int) -> None:
+        """Prefill a file that was opened for reading; the caller must reply without awaiting.
 
-        `held`: see `FileSystem.read_whole_nowait`.
+        `pins` is the number of pins on the file, which do not count as other handles.
         """
         store = self._store
         if store is None or ino in self._known:
             return
-        data = self._fs.read_whole_nowait(handle, LIMIT, held)
+        data = self._fs.read_whole_nowait(handle, LIMIT, pins)
         if data is None:
             return
         if len(self._known) >= MAX_FILES:
@@ -59,9 +58,9 @@ class PagePrefill:
                 log.debug("inode %x cannot be pushed: %s", ino, e)
 
     def forget(self, ino: int) -> None:
-        """The kernel has forgotten the inode, or is about to forget its pages."""
+        """Note that the kernel has forgotten an inode, or is about to drop its pages."""
         self._known.discard(ino)
 
     def forget_all(self) -> None:
-        """It is about to forget all pages."""
+        """Note that the kernel is about to drop all pages."""
         self._known.clear()

@@ -1,8 +1,8 @@
-"""What was removed and may still be asked about: attributes, until the kernel forgets the inode.
+"""The attributes of removed inodes, which are kept until the kernel sends FORGET.
 
-A regular file that is open is not gone (it is an orphan until its last handle is closed).  But the
-kernel opens FIFOs, sockets and devices by itself, and nobody tells us of working directories and of
-O_PATH: they go on to be asked for their attributes when the inode has no name and no item any more.
+An open regular file stays in the volume as an orphan. But the kernel opens FIFOs, sockets and
+devices itself, and does not report working directories or O_PATH descriptors. It can ask for the
+attributes of these inodes after the volume has deleted them.
 """
 
 import errno
@@ -13,12 +13,12 @@ from dfs.errors import FsError
 
 
 class RemovedInodes:
-    """Attributes of inodes that are gone, by inode."""
+    """The last attributes of the inodes that this mount has removed."""
 
     __slots__ = ("_attributes", "_on_change")
 
     def __init__(self, on_change: Callable[[int, Attr | None], None] | None = None) -> None:
-        """Nothing removed."""
+        """`on_change` receives attributes when they are added or changed, and None at FORGET."""
         self._attributes: dict[int, Attr] = {}
         self._on_change = on_change
 
@@ -31,7 +31,7 @@ class RemovedInodes:
         return ino in self._attributes
 
     def add(self, attr: Attr, now: int) -> None:
-        """A name of this inode was removed at `now`; it counts if that was the last."""
+        """Keep an inode's attributes if the name that was removed at `now` was its last."""
         if attr.is_dir or attr.nlink <= 1:
             attr.nlink = 0
             attr.ctime = max(now, attr.ctime)

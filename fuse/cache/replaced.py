@@ -1,8 +1,8 @@
-"""Directories that the kernel has and another client removed: is there another in their place?
+"""The choice between ESTALE and ENOENT in a directory that another client has removed.
 
-If so the names that are asked for may well be in that one: ESTALE makes the kernel look the path up
-again.  If not there is nothing to find, and who cleans up beside another client is told ENOENT, as
-on any file system, however it got there: by a path, a descriptor or its working directory.
+If another directory has taken its place, the requested name may exist there, so ESTALE makes the
+kernel resolve the path again. Otherwise the answer is ENOENT, as on any file system, whether the
+program came by a path, a descriptor or its working directory.
 """
 
 import errno
@@ -18,20 +18,20 @@ T = TypeVar("T")
 
 
 class ReplacedDirectories:
-    """Says which of the two an error of an operation on names means."""
+    """Corrects the errors of requests on inodes that another client has removed."""
 
     __slots__ = ("_fs", "_inodes", "_removed")
 
     def __init__(self, fs: FileSystem, inodes: InodeTable, removed: RemovedInodes) -> None:
-        """`inodes`: by which names the kernel knows them."""
+        """`inodes` has the names by which the kernel knows the directories."""
         self._fs = fs
         self._inodes = inodes
         self._removed = removed
 
     async def inside(self, work: Awaitable[T], *directories: int) -> T:
-        """Do something with names in directories; raises ESTALE if one of them was replaced.
+        """Await an operation on names; turn ENOENT into ESTALE if a directory was replaced.
 
-        What was removed here the kernel knows itself.
+        Directories that this mount has removed need no check, because the kernel knows of that.
         """
         try:
             return await work
@@ -43,9 +43,9 @@ class ReplacedDirectories:
             raise
 
     async def attributes(self, ino: int) -> Attr:
-        """Attributes of an inode, as they were if it was removed here; raises ENOENT, ESTALE.
+        """Return an inode's attributes, even if this mount removed it; raise ENOENT or ESTALE.
 
-        The kernel asks for a directory's before it does anything with names in it.
+        The kernel asks for a directory's attributes before it uses a name in it.
         """
         try:
             return await self._fs.getattr(ino)
@@ -70,5 +70,5 @@ class ReplacedDirectories:
             except FsError as e:
                 if e.errno != errno.ENOENT:
                     raise
-                ino = place[0]  # gone as well: does the path lead somewhere else from there?
-        return True  # who knows
+                ino = place[0]  # the parent is gone too, so check whether it was replaced
+        return True  # the path is unknown, so let the kernel resolve it again

@@ -1,15 +1,14 @@
-"""Sizes that the kernel has from before another client changed the file, and how it gets new ones.
+"""Tracking of stale file sizes in the kernel, and of the ESTALE retries that refresh them.
 
-For much of what a program does the kernel asks us nothing: an append goes to where it believes the
-end to be, and splice(2), copy_file_range(2) and mappings end there.  Invalidating an inode makes it
-ask at the next stat(2), and leaves that size in place until then.  Only an answer with attributes
-replaces it.  `open` gets it to ask: ESTALE makes the kernel look the whole path up again, for which
-it does not trust its caches, and then open once more.  So who opens a file that was changed
-elsewhere is *sent back*, once: who comes by /proc/self/fd looks nothing up, and must get in.
+Appends, mappings, splice(2) and copy_file_range(2) use the kernel's cached size without asking. An
+invalidation leaves that size in place until the next stat(2); only a reply with attributes replaces
+it. So the first OPEN of a file that another client has changed gets ESTALE. The kernel then
+resolves the path again, bypassing its caches, and retries. The retry is always accepted, even
+without a lookup, as happens for /proc/self/fd.
 
-So is who opens a file that another client has removed or replaced, and that is there still because
-somebody has it open here: the name may lead to another one by now.  Whatever he then finds is
-right, even if that is replaced in turn before he has it open.
+The same applies to a file that another client has removed or replaced but that is still open here,
+since its name may refer to another file. Whatever the retry finds is valid, even if that is
+replaced in turn before the OPEN.
 """
 
 from collections.abc import Callable
@@ -18,54 +17,51 @@ import trio
 
 from dfs.fuse.cache.pidless import PidlessCallers
 
-RETRY_WINDOW = (
-    60.0  # seconds in which who was sent back comes: this process may stand still meanwhile
-)
-ABSENT_RETRY_WINDOW = (
-    1.0  # the same, for who has found nothing: mostly he goes on to something else
-)
-LATE_REPLY_WINDOW = 10.0  # seconds after which no thread has old attributes on its way
-MAX_TRACKED = 1000  # who was sent back and is remembered
+RETRY_WINDOW = 60.0  # seconds; long, because this process may be paused
+ABSENT_RETRY_WINDOW = 1.0  # seconds, after a lookup of an absent name
+LATE_REPLY_WINDOW = 10.0  # seconds after which no thread can still apply an old reply
+MAX_TRACKED = 1000  # entries in each table of expected retries
 
 
-class _Sent:
-    """Openings of an inode by a thread that were sent back, and what became of it since."""
+class _Reopen:
+    """The opens of one inode by one thread that got ESTALE and will be retried."""
 
     __slots__ = ("change", "expected", "looked", "until")
 
     def __init__(self) -> None:
-        self.change = 0  # the last one by others when that happened
-        self.expected = 0  # of the openings have not come back
-        self.looked = False  # attributes were given since
+        self.change = 0  # `StaleSizes.last_change` at the time of the ESTALE
+        self.expected = 0  # retries that have not arrived yet
+        self.looked = False  # whether a lookup has followed
         self.until = 0.0
 
 
 class StaleSizes:
-    """Inodes of whose size the kernel is not sure; call from the loop.
+    """The inodes whose cached size may be stale, and the threads that are expected to retry.
 
-    Threads outside our PID namespace all have the number 0: `dfs.fuse.cache.pidless` has their
-    rules.
+    Use it only from the event loop. Callers with thread ID 0 follow the rules of `PidlessCallers`.
     """
 
     __slots__ = (
-        "_astray",
         "_changes",
         "_last",
         "_on_retry",
         "_pidless",
-        "_sent",
-        "_told",
+        "_refreshed",
+        "_reopens",
+        "_retries",
         "behind",
     )
 
     def __init__(self, on_retry: Callable[[int, bool], None] | None = None) -> None:
-        """The kernel is right about everything."""
+        """`on_retry` receives a thread with True when it gets ESTALE, and False when it retries."""
         self._last = 0
         self._changes: dict[int, int] = {}  # inode -> number of its last change by others
         self.behind: set[int] = set()  # changed since a lock last passed `dfs.fuse.locking.barrier`
-        self._sent: dict[tuple[int, int], _Sent] = {}  # by thread and inode
-        self._astray: dict[int, float] = {}  # thread -> until when it is expected to find another
-        self._told: dict[int, float] = {}  # inode -> when the kernel got its new size, latest last
+        self._reopens: dict[tuple[int, int], _Reopen] = {}  # by thread and inode
+        self._retries: dict[int, float] = {}  # thread -> deadline of its retry
+        self._refreshed: dict[
+            int, float
+        ] = {}  # inode -> when the kernel got its new size, latest last
         self._pidless = PidlessCallers()
         self._on_retry = on_retry
 
@@ -74,18 +70,21 @@ class StaleSizes:
         return ino in self._changes
 
     def may_be_stale(self, ino: int) -> bool:
-        """Whether the kernel may have an old size, or was given the new one only now.
+        """Return whether the kernel may have an old size, or has only just received the new one.
 
-        Threads take attributes in by themselves.  If one with old ones is late, the kernel has the
-        old size again, and ignores the new one that another thread had asked for before.
+        Each thread applies its own reply. A late thread can restore the old size, and the kernel
+        then ignores a new size that another thread had already requested.
         """
         if ino in self._changes:
             return True
-        return ino in self._told and trio.current_time() < self._told[ino] + LATE_REPLY_WINDOW
+        return (
+            ino in self._refreshed
+            and trio.current_time() < self._refreshed[ino] + LATE_REPLY_WINDOW
+        )
 
     def __bool__(self) -> bool:
-        """Whether somebody was sent back and is expected."""
-        return bool(self._sent or self._astray) or self.names_uncached
+        """Return whether any retry is expected."""
+        return bool(self._reopens or self._retries) or self.names_uncached
 
     @property
     def names_uncached(self) -> bool:
@@ -96,11 +95,11 @@ class StaleSizes:
 
     @property
     def last_change(self) -> int:
-        """The number of the last change by others that is known."""
+        """The sequence number of the latest change by another client."""
         return self._last
 
     def changed(self, *inos: int) -> None:
-        """Somebody else changed these inodes, which the kernel holds."""
+        """Note that another client has changed these cached inodes."""
         self._last += 1
         self._changes.update(dict.fromkeys(inos, self._last))
         self.behind.update(inos)
@@ -111,101 +110,101 @@ class StaleSizes:
         self._pidless.forget(ino)
 
     def forget(self, ino: int) -> None:
-        """The kernel has no old size of the inode: it has cut it to nothing itself, for one."""
+        """Note that the kernel's size of an inode is right, for example after a truncation."""
         self._changes.pop(ino, None)
         self.behind.discard(ino)
-        self._told.pop(ino, None)
+        self._refreshed.pop(ino, None)
 
     def expect_reopen(self, thread: int, ino: int) -> None:
-        """A thread that opens the inode is told to look again."""
-        if not thread:  # it may come back without a lookup, by a bind mount or /proc/self/fd
+        """Note that a thread's OPEN of an inode gets ESTALE because of a stale size."""
+        if not thread:  # the retry may have no lookup, as for a bind mount or /proc/self/fd
             self._pidless.admit(ino)
             return
-        sent = self._sent.pop((thread, ino), None) or _Sent()
-        sent.change, sent.looked = self._last, False
-        sent.expected += 1
-        sent.until = trio.current_time() + RETRY_WINDOW
-        if len(self._sent) >= MAX_TRACKED:
-            del self._sent[next(iter(self._sent))]
-        self._sent[thread, ino] = sent
+        reopen = self._reopens.pop((thread, ino), None) or _Reopen()
+        reopen.change, reopen.looked = self._last, False
+        reopen.expected += 1
+        reopen.until = trio.current_time() + RETRY_WINDOW
+        if len(self._reopens) >= MAX_TRACKED:
+            del self._reopens[next(iter(self._reopens))]
+        self._reopens[thread, ino] = reopen
 
     def expect_retry(self, thread: int) -> None:
-        """A thread came by a name that was removed or replaced, and is told to look again."""
+        """Note that a thread gets ESTALE, after which its path may lead to any inode."""
         if self._on_retry:
             self._on_retry(thread, True)
         if not thread:
             self._pidless.expect_retry()
             return
-        if len(self._astray) >= MAX_TRACKED:
-            del self._astray[next(iter(self._astray))]
-        self._astray[thread] = trio.current_time() + RETRY_WINDOW
+        if len(self._retries) >= MAX_TRACKED:
+            del self._retries[next(iter(self._retries))]
+        self._retries[thread] = trio.current_time() + RETRY_WINDOW
 
     def trust(self, thread: int) -> None:
-        """Do not send a thread back from its next open: it has looked its path up again already."""
+        """Treat a thread's next OPEN as a retry, because it has already repeated its lookup."""
         self.expect_retry(thread)
         if not thread:
             self._pidless.trust()
 
     def expects(self, thread: int) -> bool:
-        """Whether a thread was sent back and has not opened anything since, or may have been."""
+        """Return whether a thread's retry may be in progress."""
         if not thread:
             return self.names_uncached
-        return trio.current_time() < self._astray.get(thread, 0.0)
+        return trio.current_time() < self._retries.get(thread, 0.0)
 
     def looked_up(self, thread: int, ino: int, change: int = 0) -> None:
-        """A thread is about to get the inode's attributes; 0: it has found nothing.
+        """Note that a thread's lookup returns an inode's attributes; `ino` is 0 if absent.
 
-        `change`: `last_change` when its request arrived, for thread 0.
+        For thread 0, `change` is the `last_change` at the time when the request arrived.
         """
         if not thread:
             if ino and self.names_uncached:
                 self._pidless.admit(ino, change)
             return
         if self.expects(thread):
-            self._astray[thread] = trio.current_time() + (
+            self._retries[thread] = trio.current_time() + (
                 RETRY_WINDOW if ino else ABSENT_RETRY_WINDOW
             )
-        sent = self._sent.get((thread, ino))
-        if sent is not None:
-            sent.looked = True
+        reopen = self._reopens.get((thread, ino))
+        if reopen is not None:
+            reopen.looked = True
 
     def has_looked_up(self, thread: int, ino: int) -> bool:
-        """Whether a thread was sent back by this very inode, and has looked it up since."""
-        sent = self._sent.get((thread, ino))
-        return sent is not None and sent.looked
+        """Return whether a thread got ESTALE for this inode and has looked it up since."""
+        reopen = self._reopens.get((thread, ino))
+        return reopen is not None and reopen.looked
 
     def take_retry(self, thread: int, ino: int) -> bool:
-        """Whether a thread that opens the inode was just sent back; to be asked once."""
+        """Return whether a thread's request is an expected retry, and stop expecting it."""
         if not thread:
             if not (ino and self.names_uncached):
                 return self.names_uncached
             if (change := self._pidless.admitted(ino)) is not None:
                 self._learned(ino, change)
             return change is not None
-        until = self._astray.pop(thread, None)
-        astray = until is not None and trio.current_time() < until
+        until = self._retries.pop(thread, None)
+        retrying = until is not None and trio.current_time() < until
         if until is not None and self._on_retry:
             self._on_retry(thread, False)
-        sent = self._sent.get((thread, ino))
-        if sent is None:
-            return astray
-        if trio.current_time() >= sent.until:
-            del self._sent[thread, ino]
+        reopen = self._reopens.get((thread, ino))
+        if reopen is None:
+            return retrying
+        if trio.current_time() >= reopen.until:
+            del self._reopens[thread, ino]
             return False
-        if sent.looked:
-            self._learned(ino, sent.change)
-        if not sent.expected:
+        if reopen.looked:
+            self._learned(ino, reopen.change)
+        if not reopen.expected:
             return False
-        sent.expected -= 1
-        if not sent.expected:
-            del self._sent[thread, ino]
+        reopen.expected -= 1
+        if not reopen.expected:
+            del self._reopens[thread, ino]
         return True
 
     def _learned(self, ino: int, change: int) -> None:
-        """The kernel has asked for the inode's attributes after the change with that number."""
+        """Note that the kernel fetched an inode's attributes after the change numbered `change`."""
         # The kernel ignores attributes that were on their way when the inode was invalidated.
         if self._changes.get(ino, 0) <= change and self._changes.pop(ino, 0):
-            self._told.pop(ino, None)
-            self._told[ino] = trio.current_time()
-            if len(self._told) > MAX_TRACKED:
-                del self._told[next(iter(self._told))]
+            self._refreshed.pop(ino, None)
+            self._refreshed[ino] = trio.current_time()
+            if len(self._refreshed) > MAX_TRACKED:
+                del self._refreshed[next(iter(self._refreshed))]

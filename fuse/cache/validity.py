@@ -1,13 +1,13 @@
-"""Validity: for how long the kernel may answer names and attributes from its caches.
+"""The time for which the kernel may cache names and attributes.
 
-For a second, about as long as the session's view is valid.  While nobody else can change the volume
-it is until the lease of that ends, which holds even if this process is stopped.  If somebody else
-wants the volume before, the kernel is told to ask again for every name that it may still rely on,
-and only then the delegation goes.  Operations are served meanwhile: the kernel takes such a notice
-when all requests that change the same directory are answered.
+The default is one second, about as long as the session's view is valid. While the mount holds the
+write lease, replies are valid until the lease ends, which is safe even if this process is stopped.
+If the leader recalls the lease earlier, the mount expires every name with a long validity before it
+returns the lease. It keeps serving meanwhile, because the kernel accepts such a notification only
+when all requests that change the directory are answered.
 
-One notice for all names (FUSE_NOTIFY_INC_EPOCH) would be less work, and does harm: what is mounted
-below a directory of the mount is unmounted by it, and open files are shown as deleted.
+One FUSE_NOTIFY_INC_EPOCH for all names would be cheaper, but it detaches submounts and makes open
+files appear deleted.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -24,23 +24,23 @@ from dfs.client.session.write_lease import LEASE_SECONDS
 
 SHORT = 1.0  # seconds
 LONGEST = 3600.0  # for what never changes
-MAX_NAMES = 10_000  # names that the kernel is told of at once; others are valid for a second
-MARGIN = 1.0  # seconds for a listing and who looks at its entries
-LATE = 0.5  # seconds after which no thread of a program has an old answer on its way
+MAX_NAMES = 10_000  # the most names with a long validity, which bounds a recall
+MARGIN = 1.0  # seconds that a listing and the use of its entries may take
+LATE = 0.5  # seconds after which no thread can still apply an old reply
 Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Entries = Sequence[tuple[bytes, int, Attr]]  # of a directory, as `FileSystem.readdir` has them
 
 
 class ListingCache(Enum):
-    """Which listings the kernel answers from its caches."""
+    """The directory listings that the kernel may answer from its cache."""
 
     NOTHING = auto()
-    NEXT = auto()  # what is listed from now on
-    OLD = auto()  # also what it has
+    NEXT = auto()  # only the listing that follows
+    OLD = auto()  # also a listing that is already cached
 
 
-class _Told:
-    """What the kernel was told within the length of a lease."""
+class _LongLived:
+    """The names that received a long validity during one lease period."""
 
     __slots__ = ("count", "listed", "names", "pages")
 
@@ -63,7 +63,7 @@ class _Told:
 
 
 class CacheValidity:
-    """Says it for each answer, in the step in which that is given; call from the loop."""
+    """Chooses the validity of each reply; the caller must send the reply without awaiting."""
 
     def __init__(
         self,
@@ -73,102 +73,103 @@ class CacheValidity:
         *,
         brief: bool = False,
     ) -> None:
-        """`expire(names)` has the kernel ask for these again; it may wait, and runs in a thread.
+        """`expire(names)` expires names in the kernel; it may block, and runs in a thread.
 
-        `brief`: nothing is valid for more than a second.
+        Under a lease, long validity requires `can_expire()`. `brief` limits all validity to a
+        second.
         """
         self._session = session
         self._expire = expire
         self._brief = brief
-        self._alone = (
+        self._only_writer = (
             session.exclusive or session.lease_remaining == inf
-        )  # as long as there is a session
+        )  # no other writer can appear
         self._can_expire = can_expire
-        self._lasting = False  # the same, asked once in a while
-        self._told, self._before = _Told(), _Told()
-        self._late: Names = {}  # names that the kernel is being told of
+        self._lasting = False  # `can_expire()`, sampled once per lease period
+        self._current, self._previous = _LongLived(), _LongLived()
+        self._expiring: Names = {}  # names that are being expired
         self._listed: dict[int, float] = {}  # directory -> until when all its names are valid
-        self._turn = -inf  # when what was told before is not valid any more
+        self._period_end = -inf  # when the names of the previous period have expired
         self._pages = 0  # of listings that are being filled
         self._idle = trio.Event()
-        self._part: Callable[[], None] | None = None
-        self._wanted = trio.Event()
+        self._return_lease: Callable[[], None] | None = None
+        self._recalled = trio.Event()
         self._now = session.cluster.clock.monotonic
-        session.on_fenced(lambda _held, _inos: self._wanted.set())
+        session.on_fenced(lambda _held, _inos: self._recalled.set())
 
     def can_expire(self) -> bool:
         """Return whether names can be expired early without harm; long validity depends on that."""
         return self._can_expire is not None and self._can_expire()
 
     def for_entry(self, parent: int, name: bytes, ino: int) -> float:
-        """Seconds for the answer to a LOOKUP or the like; `ino` is 0 if there is no such name.
+        """Return the seconds of validity for a name; `ino` is 0 if the name is absent.
 
-        For attributes alone `parent` is the inode, and `name` empty.
+        For attributes without a name, `parent` is the inode and `name` is empty.
         """
         valid = self._seconds()
-        if valid > SHORT and not self._alone:
-            told = self._told
+        if valid > SHORT and not self._only_writer:
+            current = self._current
             if (
                 ino >= HISTORY_INO
                 or parent >= HISTORY_INO
-                or told.count + len(told.names) >= MAX_NAMES
+                or current.count + len(current.names) >= MAX_NAMES
             ):
                 return SHORT
-            told.names[parent, name] = ino
+            current.names[parent, name] = ino
         return valid
 
     def for_listing(self, parent: int, entries: Entries) -> float:
-        """The same for entries of a directory; see `filling`."""
+        """Return the seconds of validity for a page of entries; call it inside `filling`."""
         valid = self._seconds()
-        if valid > SHORT and not self._alone and entries:
-            told, count = self._told, len(entries)
+        if valid > SHORT and not self._only_writer and entries:
+            current, count = self._current, len(entries)
             page = parent, entries[0][0], count
-            if page not in told.pages:
-                if parent >= HISTORY_INO or told.count + len(told.names) + count > MAX_NAMES:
+            if page not in current.pages:
+                if parent >= HISTORY_INO or current.count + len(current.names) + count > MAX_NAMES:
                     return SHORT
-                told.count += count
-                told.listed.add(parent)
-            told.pages[page] = [(name, attr.ino) for name, _, attr in entries]
+                current.count += count
+                current.listed.add(parent)
+            current.pages[page] = [(name, attr.ino) for name, _, attr in entries]
         return valid
 
     def listing_started(self, ino: int, valid: float) -> None:
-        """A listing of a directory begins, whose names are valid for so many seconds."""
+        """Note the start of a listing whose names are valid for `valid` seconds."""
         if valid > SHORT:
             if len(self._listed) >= MAX_NAMES:
                 self._listed.clear()
             self._listed[ino] = self._now() + valid - MARGIN
 
     def listing_cache(self, ino: int) -> ListingCache:
-        """What the kernel may do about listings of a directory that is being opened.
+        """Return which listings the kernel may cache for a directory that is being opened.
 
-        Once names have to be looked up again, another listing is the cheapest way.
+        Once the names have expired, a new listing is the cheapest way to refresh them.
         """
         if self._seconds() <= SHORT or ino >= HISTORY_INO:
             return ListingCache.NOTHING
         return ListingCache.OLD if self._now() < self._listed.get(ino, -inf) else ListingCache.NEXT
 
     def renamed(self, old: tuple[int, bytes], new: tuple[int, bytes], ino: int) -> None:
-        """To the kernel a new name, (parent, name), is valid for as long as the old one was."""
-        if old in self._told or old in self._before or old in self._late:
-            self._told.names[new] = ino
+        """Track a new (parent, name), to which the kernel carries over the old name's validity."""
+        if old in self._current or old in self._previous or old in self._expiring:
+            self._current.names[new] = ino
 
     def _seconds(self) -> float:
         left = 0.0 if self._brief else self._session.lease_remaining
         if left < SHORT + 1:
-            # An answer that took long is good for its own request, but too old for later ones.
+            # A slow reply is valid for its own request, but too old for later ones.
             return SHORT if self._session.fresh else 0.0
-        if self._alone:
+        if self._only_writer:
             return min(left, LONGEST) // 1
         now = self._now()
-        if now >= self._turn:
-            self._turn = now + LEASE_SECONDS
-            self._before, self._told = self._told, _Told()
+        if now >= self._period_end:
+            self._period_end = now + LEASE_SECONDS
+            self._previous, self._current = self._current, _LongLived()
             self._lasting = self.can_expire()
         return left // 1 if self._lasting else SHORT
 
     @contextmanager
     def filling(self) -> Iterator[None]:
-        """While a page of a listing is filled, which may wait: it is not answered yet."""
+        """Delay the return of the lease while a page of a listing is filled but not yet sent."""
         self._pages += 1
         try:
             yield
@@ -178,40 +179,41 @@ class CacheValidity:
                 self._idle.set()
 
     async def run(self) -> None:
-        """See to it that the kernel asks again before others can change anything."""
-        self._session.on_lease_recall(self._parting)
+        """Expire the long-lived names whenever the lease is recalled or lost, until cancelled."""
+        self._session.on_lease_recall(self._on_recall)
         try:
             while True:
-                await self._wanted.wait()
-                self._wanted = trio.Event()
+                await self._recalled.wait()
+                self._recalled = trio.Event()
                 with trio.move_on_after(LEASE_SECONDS):  # then nothing is valid any more
-                    await self._forget()
-                self._late = {}
-                self._go()
+                    await self._expire_all()
+                self._expiring = {}
+                self._finish_recall()
         finally:
             self._session.on_lease_recall(None)
-            self._go()
+            self._finish_recall()
 
-    def _parting(self, part: Callable[[], None]) -> None:
-        self._part = part
-        self._wanted.set()
+    def _on_recall(self, return_lease: Callable[[], None]) -> None:
+        self._return_lease = return_lease
+        self._recalled.set()
 
-    def _go(self) -> None:
-        part, self._part = self._part, None
-        if part is not None:
-            part()
+    def _finish_recall(self) -> None:
+        return_lease, self._return_lease = self._return_lease, None
+        if return_lease is not None:
+            return_lease()
 
-    async def _forget(self) -> None:
+    async def _expire_all(self) -> None:
         while self._pages:
             self._idle = trio.Event()
             await self._idle.wait()
-        names = self._late = self._before.all() | self._told.all()
-        self._before, self._told = _Told(), _Told()
+        names = self._expiring = self._previous.all() | self._current.all()
+        self._previous, self._current = _LongLived(), _LongLived()
         self._listed.clear()
         if names:
             await trio.to_thread.run_sync(self._expire, names, abandon_on_cancel=True)
-            self._go()
+            self._finish_recall()
             await trio.sleep(LATE)
-            # Attributes that come late it ignores by itself.
-            late = dict.fromkeys((key for key in names | self._told.names if key[1]), 0)
+            # Expire the names again in case a thread applied its reply late. The kernel itself
+            # ignores late attributes.
+            late = dict.fromkeys((key for key in names | self._current.names if key[1]), 0)
             await trio.to_thread.run_sync(self._expire, late, abandon_on_cancel=True)

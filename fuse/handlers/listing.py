@@ -1,30 +1,30 @@
-"""Who reads a large directory: only its names, or does it look at what it is shown?
+"""The heuristic that decides whether a large directory is listed with attributes or without.
 
-Attributes make an entry ten times as expensive: they are spread over the tree, the kernel makes an
-inode of each, and it has to be forgotten later.  So a large directory is first shown as bare names.
-A reader that wants more looks each of them up; then the next page has attributes, but for its first
-entry: as long as that is looked up, the reader is still interested.  (Linux has the same rule for
-file systems that let it choose, FUSE_READDIRPLUS_AUTO; pyfuse3 does not.)
+An entry with attributes costs ten times as much as a name: the inodes are spread over the tree, and
+the kernel must create and later forget each one. A large directory therefore starts with names
+only. If the reader looks up enough of them, the next page has attributes for all entries but the
+first, the *probe*. That continues for as long as the reader looks up the probe. Linux applies a
+similar rule with FUSE_READDIRPLUS_AUTO.
 """
 
 LARGE = 50_000  # entries; about as many as are listed within the second that attributes are valid
-SHARE = 4  # of the entries of a page one in so many must be looked up
+SHARE = 4  # one in this many entries of a page must be looked up
 
 
 class LargeListing:
-    """One reader of a large directory."""
+    """The state of the heuristic for one directory handle."""
 
     __slots__ = ("_looked", "_probe", "_shown", "ino", "names_only")
 
     def __init__(self, ino: int) -> None:
-        """At its beginning."""
+        """Start with names only."""
         self.ino = ino
         self.names_only = True  # whether the page to come, or being read, has names only
         self._probe: bytes | None = None
         self._shown = self._looked = 0
 
     def next_page(self) -> bool:
-        """The next page begins; whether it has names only."""
+        """Start a page, and return whether it has names only."""
         if self._shown:
             self.names_only = self._looked * SHARE < self._shown
         self._probe = None
@@ -32,18 +32,18 @@ class LargeListing:
         return self.names_only
 
     def shown(self, count: int, probe: bytes | None = None) -> None:
-        """So many bare names were shown; `probe` is the only one if the others have attributes."""
+        """Count entries listed without attributes; `probe` is set if the others had attributes."""
         self._shown += count
         self._probe = probe
 
     def looked_up(self, name: bytes) -> None:
-        """Somebody looked up a name of this directory."""
+        """Count a lookup in this directory."""
         if self._probe is None or name == self._probe:
             self._looked += 1
 
 
 class LargeListings:
-    """The readers of large directories, by handle and by directory."""
+    """The open listings of large directories, indexed by handle and by directory."""
 
     __slots__ = ("_by_handle", "_by_ino", "large")
 
@@ -58,14 +58,14 @@ class LargeListings:
         return len(self._by_handle)
 
     def begin(self, handle: int, ino: int, size: int) -> None:
-        """A reader is at the beginning of a directory of `size` entries."""
+        """Note that a handle is at the start of a directory with `size` entries."""
         self.end(handle)
         if size > self.large:
             listing = self._by_handle[handle] = LargeListing(ino)
             self._by_ino.setdefault(ino, []).append(listing)
 
     def get(self, handle: int) -> LargeListing | None:
-        """The reader, if its directory is large."""
+        """Return the handle's listing, or None if its directory is not large."""
         return self._by_handle.get(handle)
 
     def end(self, handle: int) -> None:

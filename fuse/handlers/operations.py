@@ -1,14 +1,11 @@
-"""FUSE requests to `FileSystem` calls: decode, call, encode. No rule of the file system is here.
+"""The handlers of FUSE requests, each of which calls `FileSystem` and builds the reply.
 
-Every handler is wrapped once, in `dfs.fuse.handlers.wrapper`, so that only `FUSEError` can leave
-it: anything else would end pyfuse3's main loop and with it the mount. A cancelled handler answers
-too, or its caller would hang in the kernel for ever.
+The rules of the file system are in the client library, and the state of the kernel's caches is in
+`dfs.fuse.cache`. Both transports call these handlers, with pyfuse3's signatures.
 
-`dfs.fuse.cache.validity` says for how long the kernel may rely on attributes and entries; what
-other clients change is invalidated as soon as the watch tells (`dfs.fuse.cache.invalidator`).
-
-It is long because there is a method for each request; what those have to know of one another stands
-in modules of its own.
+After ESTALE, the kernel resolves the path again and repeats the request, but only once. The
+handlers use that to refresh stale names and sizes, and must never answer such a *retry* with a
+second ESTALE.
 """
 
 import errno
@@ -39,7 +36,7 @@ from dfs.volume import items
 
 BLOCK_SIZE = 4096  # of statfs
 REMOVED = 0  # handle of a directory that was opened after it was removed
-NO_LIMIT = 1 << 60  # bytes that statfs shows when nobody knows a limit
+NO_LIMIT = 1 << 60  # bytes that statfs shows if no limit is known
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
 
@@ -47,10 +44,10 @@ _ENOSYS = FUSEError(errno.ENOSYS)
 
 
 class Operations(binding.Operations):
-    """The handlers of one mount; `xattrs`: whether to serve extended attributes.
+    """The request handlers of one mount; `dfs.fuse.ids` has subclasses that translate IDs.
 
-    Serving them has the kernel ask for `security.capability` before a write: once a second for each
-    file, with pyfuse3 before every write(2).  Unserved, it asks once and never again.
+    Extended attributes are served only with `xattrs`, because the kernel then asks for
+    `security.capability` before writes: once a second per file, and with pyfuse3 before each write.
     """
 
     supports_dot_lookup = False
@@ -100,16 +97,16 @@ class Operations(binding.Operations):
 
     @property
     def idmappable(self) -> bool:
-        """Whether idmapped mounts of this one are allowed; see `dfs.fuse.callers` for the price.
+        """Whether the kernel may create idmapped mounts of this one; see `dfs.fuse.callers`.
 
-        Setting an access control list clears set-group-ID for a caller who is not known at all.
+        With ACLs, /proc must show all callers: setting an ACL clears set-group-ID for unknown ones.
         """
         return not self.enable_acl or sees_every_process()
 
     # ------------------------------------------------------------------ encoding
 
     def _blank(self) -> EntryAttributes:
-        """An entry with what all of them have in common."""
+        """Return a new attribute object with the fields that are the same for all inodes."""
         entry: EntryAttributes = self._new_attributes()
         entry.st_blksize = 1 << 17
         return entry
@@ -121,12 +118,12 @@ class Operations(binding.Operations):
         entry = self._blank()
         valid = self.cache.validity.for_entry(parent, name, attr.ino)
         if attr.holes and self._fs.files.is_dirty(attr.ino):
-            valid = SHORT  # what is no hole is known when it is committed
+            valid = SHORT  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
         return self._fill(entry, attr)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
-        """Put attributes into a `_blank` entry, or one that was filled before."""
+        """Copy attributes into a `_blank` or reused entry; subclasses translate IDs here."""
         if self._atimes is not None:
             self._atimes.overlay(attr)
         entry.st_ino = attr.ino
@@ -149,7 +146,7 @@ class Operations(binding.Operations):
         return entry
 
     def _entry(self, parent: int, name: bytes, attr: Attr) -> EntryAttributes:
-        """Attributes of an entry; the kernel will hold the inode."""
+        """Return the reply that gives the kernel a reference to an inode, and count it."""
         key = items.entry_key(parent, self._fs.namespace.cookie(name))
         self.cache.inodes.looked_up(attr.ino, key, name)
         entry = self._with_validity(parent, name, attr)
@@ -158,37 +155,37 @@ class Operations(binding.Operations):
         return entry
 
     def _absent(self, parent: int, name: bytes) -> EntryAttributes:
-        """To the kernel inode 0 means ENOENT."""
+        """Return the reply for a name that does not exist, which is inode 0."""
         entry = EntryAttributes()
         valid = self.cache.validity.for_entry(parent, name, 0)
-        entry.entry_timeout = valid if valid > SHORT else 0.0  # others' new names are seen at once
+        entry.entry_timeout = valid if valid > SHORT else 0.0  # new names appear at once
         entry.attr_timeout = 0.0
         return entry
 
     # ------------------------------------------------------------------ names
 
     def _note_estale(self, error: FsError, ctx: Any) -> None:
-        """Who is told ESTALE has his path looked up again by the kernel, once and no more."""
+        """Expect the kernel's retry if the error is ESTALE."""
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
 
     @fuse_handler
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP."""
-        # Who was sent back is told ESTALE if what he finds now is gone before he opens it.
-        held = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
-        find = self.cache.pins.look_up if held else self._fs.find
-        change = self._sizes.last_change if held else 0
+        # Pin the file for a retry, which would get a second ESTALE if it were removed before OPEN.
+        pin = self.cache.pins.active or (self._sizes and self._sizes.expects(ctx.pid))
+        find = self.cache.pins.look_up if pin else self._fs.find
+        change = self._sizes.last_change if pin else 0
         try:
             attr = await self._inside(find(parent, name), parent)
             if (
-                held
+                pin
                 and attr is not None
                 and attr.is_file
                 and self._sizes.names_uncached
                 and not ctx.pid
             ):
-                await self._fs.session.refresh()  # its open will not be sent back
+                await self._fs.session.refresh()  # its OPEN will be accepted without a retry
                 attr = await self._inside(find(parent, name), parent)
         except FsError as e:
             self._note_estale(e, ctx)
@@ -204,8 +201,8 @@ class Operations(binding.Operations):
         entry = self._entry(parent, name, attr)
         session = self._fs.session
         if self._fs.files.is_open(attr.ino) and session.locks and not session.view_is_current:
-            # The caller's thread may take this answer in late, after the name was invalidated.
-            # The next owner of a lock would then find a lock file that has been removed.
+            # The caller's thread may apply this reply late, after the name was invalidated. The
+            # next owner of a lock would then find a lock file that has been removed.
             entry.entry_timeout = 0.0
         return entry
 
@@ -251,7 +248,10 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def replayed_entry(self, parent: int, name: bytes, ino: int) -> EntryAttributes:
-        """The entry that another process made, and told nobody of; the name may be another's."""
+        """Return the entry for an inode that a previous process created but did not report.
+
+        The kernel may not cache the name, because it may refer to another inode by now.
+        """
         entry = self._entry(parent, name, await self._fs.getattr(ino))
         entry.entry_timeout = 0.0
         return entry
@@ -280,14 +280,14 @@ class Operations(binding.Operations):
         self._keep_removed(await self._inside(self._fs.rmdir(parent, name), parent))
 
     def _note_target(self, parent: int, name: bytes) -> int:
-        """Note which file's name is to go, before anything is done; returns it, 0 if unknown."""
+        """Report the inode whose name is about to be removed, and return it; 0 if unknown."""
         ino = self.cache.inodes.find(items.entry_key(parent, self._fs.namespace.cookie(name)), name)
         if ino and self._on_target:
             self._on_target(ino)
         return ino
 
     def _umask(self, ctx: Any) -> int:
-        """What is left to us of the caller's: with lists the kernel does not apply it."""
+        """Return the umask that remains to be applied; without ACLs the kernel has applied it."""
         return int(ctx.umask) if self.enable_acl else 0
 
     def _keep_removed(self, removed: Attr | None) -> None:
@@ -307,8 +307,9 @@ class Operations(binding.Operations):
     ) -> None:
         """RENAME and RENAME2.
 
-        The kernel moves what it believes to be there; others may have changed that.  ESTALE makes
-        it look again, once; who was sent back has it done, and the kernel is told afterwards.
+        The kernel moves the inodes that it has cached for the names, which another client may have
+        changed. The first attempt then gets ESTALE. A retry is always carried out, and the names
+        are invalidated afterwards.
         """
         fs, inodes, cookie = self._fs, self.cache.inodes, self._fs.namespace.cookie
         old_key = items.entry_key(parent, cookie(name))
@@ -349,7 +350,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
-        """GETATTR; `opened`: of an open file, on the way to which nobody looks again."""
+        """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
@@ -360,7 +361,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
-        """STATX: attributes, and when the inode was made."""
+        """STATX: the attributes and the birth time."""
         attr = await self.cache.replaced.attributes(ino)
         return self._attributes(attr), attr.btime
 
@@ -443,7 +444,7 @@ class Operations(binding.Operations):
         if not self.xattrs:
             raise _ENOSYS
         if name.startswith(b"system.") and not self.enable_acl:
-            # A list that is kept and that nobody enforces would be a hole.
+            # An ACL that is stored but not enforced would be a security hole.
             raise FUSEError(errno.EOPNOTSUPP)
         limited = name == ACCESS and not self._capable(ctx, CAP_FSETID)
         groups = self._groups_of(ctx) if limited else None
@@ -466,20 +467,20 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def open(self, ino: int, flags: int, ctx: Any) -> FileInfo:
-        """OPEN; O_TRUNC arrives here.  ESTALE makes the kernel look the name up again, once."""
+        """OPEN, which includes O_TRUNC; this is where close-to-open consistency is enforced."""
         mode = flags & os.O_ACCMODE
         if self.cache.inodes.partial:
             self.cache.check_inherited(ino)
         refreshed = is_retry = False
         if self._sizes:
-            refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # by the open that sent him back
+            refreshed = self._sizes.has_looked_up(ctx.pid, ino)  # the first attempt has refreshed
             is_retry = self._sizes.take_retry(ctx.pid, ino)
         try:
             if flags & os.O_TRUNC:
-                if not refreshed:  # another mount may just have set the bits
+                if not refreshed:  # another mount may just have set set-ID bits
                     await self._fs.session.refresh()
                     refreshed = True
-                if ino in self._sizes and not is_retry:  # it may have lost this name
+                if ino in self._sizes and not is_retry:  # the name may refer to another file
                     raise self.cache.reject_open(ctx.pid, ino)
                 await self._privileges.drop(ino, ctx)
             handle = await self._fs.open(
@@ -503,7 +504,7 @@ class Operations(binding.Operations):
             current = await self.cache.revalidate(handle, ino, flags, ctx.pid, is_retry=is_retry)
         self.cache.opened(handle, ino, flags)
         if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
-            # Reads of pages that the kernel has do not arrive here, so this counts as one.
+            # Reads of cached pages do not reach the mount, so the open counts as an access.
             with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
                 if self._atimes.record_access(await self._fs.getattr(ino)):
                     self.cache.invalidator.expire_attributes(ino)
@@ -521,11 +522,11 @@ class Operations(binding.Operations):
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
-        """CREATE: make and open.
+        """CREATE: create and open a file.
 
-        Another client may have made it since the kernel found nothing.  What it is and whether this
-        caller may open it is for the kernel to check: ESTALE makes it look again.  It does that
-        once, so who was sent back before has it done here.
+        Another client may have created the name since the kernel's lookup. The first attempt then
+        gets ESTALE, so that the kernel checks the type and permissions of that file. A retry cannot
+        get ESTALE again, so this handler opens the file itself if `_may_open` allows it.
         """
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         while True:
@@ -565,10 +566,10 @@ class Operations(binding.Operations):
         return FileInfo(fh=handle, keep_cache=True), self._entry(parent, b"", attr)
 
     def _may_open(self, attr: Attr, flags: int, ctx: Any) -> bool:
-        """Whether a caller may certainly open something; where lists decide nobody knows.
+        """Return True only if the mode bits certainly allow the open; ACLs are not evaluated.
 
-        Nor are all groups of a caller known here, so the bits must allow it with and without the
-        file's.
+        The caller's groups may be incomplete, so the bits must allow it with and without the file's
+        group.
         """
         if not attr.is_file or self.enable_acl:
             return False
@@ -589,7 +590,7 @@ class Operations(binding.Operations):
     async def write(
         self, fh: int, offset: int, data: bytes, ctx: Any = None, kill_privileges: bool = False
     ) -> int:
-        """WRITE; `ctx` is None with pyfuse3, and for pages that the kernel writes back."""
+        """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back."""
         if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
         if self._appends:
@@ -598,7 +599,7 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:
-        """FALLOCATE; room is taken when something is written, so there is none to be reserved."""
+        """FALLOCATE; it reserves nothing, because space is allocated when data is written."""
         end = start + length
         await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
         if mode & PUNCH_HOLE:
@@ -610,11 +611,11 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def lseek(self, fh: int, start: int, whence: int) -> int:
-        """LSEEK: SEEK_DATA and SEEK_HOLE.
+        """LSEEK for SEEK_DATA and SEEK_HOLE.
 
-        What was written to a mapping, or is kept back by the kernel, would pass for a hole: it is
-        handed over first.  If that takes too long all of the file is data.  An exclusive mount has
-        to wait however long it takes, because until then only the kernel knows the file's size.
+        Dirty pages in the kernel would look like holes, so they are written back first. If that
+        takes too long, the whole file counts as data. An exclusive mount waits without a limit,
+        because until then only the kernel knows the file's size.
         """
         fs, ino = self._fs, self.cache.open_inodes.inode(fh)
         if await self.cache.invalidator.write_back(ino, inf if fs.session.exclusive else SEEK_WAIT):
@@ -629,16 +630,16 @@ class Operations(binding.Operations):
     async def copy_file_range(
         self, source: int, start: int, fh: int, at: int, length: int, ctx: Any
     ) -> int:
-        """COPY_FILE_RANGE: both files refer to the same data from then on."""
+        """COPY_FILE_RANGE; the two files share the chunks afterwards."""
         await self._privileges.drop(self.cache.open_inodes.inode(fh), ctx)
         return await self._fs.copy(source, start, fh, at, length)
 
     @fuse_handler
     async def flush(self, fh: int) -> None:
-        """FLUSH: close(2) of one descriptor.
+        """FLUSH, sent by each close(2): commit the file's buffered writes.
 
-        Who has the volume alone is spared it: the kernel writes what it keeps, says what goes wrong
-        with that, and RELEASE commits it.
+        An exclusive mount disables it with ENOSYS. There, close(2) still writes the dirty pages and
+        reports their errors, and RELEASE starts the commit.
         """
         if self._exclusive:
             raise _ENOSYS
@@ -655,11 +656,11 @@ class Operations(binding.Operations):
         try:
             return self._fs.fsync_with_callback(fh, settled)
         except DfsError:
-            return False  # `fsync` meets it again
+            return False  # `fsync` will report the error
 
     @fuse_handler
     async def fsync(self, fh: int, _datasync: bool) -> None:
-        """FSYNC."""
+        """FSYNC, by the general route that can block."""
         await self._fs.fsync(fh)
         if self._appends:
             await self._appends.drop_misplaced_pages(fh)
@@ -681,11 +682,11 @@ class Operations(binding.Operations):
         except FsError as e:
             if e.errno != errno.ENOENT or ino not in self.cache.removed:
                 raise
-            return REMOVED  # a working directory, say; the kernel itself lists it as empty
+            return REMOVED  # such as a working directory; the kernel lists it as empty
         return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
     def listing_cache(self, handle: int) -> ListingCache:
-        """What the kernel may do about listings of a directory that was opened just now."""
+        """Return whether the kernel may cache the listing of a directory that was just opened."""
         if self._atimes is not None or handle == REMOVED:
             return ListingCache.NOTHING
         return self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))

@@ -1,17 +1,17 @@
-"""Clearing set-ID bits and file capabilities when a file changes, where the kernel does not.
+"""Clearing of set-ID bits and file capabilities when a file changes, where the kernel omits it.
 
-Linux removes `security.capability` with every change of content or owner.  It clears set-ID bits
-with every change of owner, and with changes of content by callers without CAP_FSETID.  For a FUSE
-file system the kernel does only a part of that:
+Linux removes `security.capability` on every change of content or owner. It clears set-ID bits on
+every change of owner, and on changes of content by callers without CAP_FSETID. For a FUSE file
+system, the kernel does only part of this:
 
-- With HANDLE_KILLPRIV_V2, which mounts with extended attributes use, it clears no bits.  It marks
+- With HANDLE_KILLPRIV_V2, which mounts with extended attributes use, it clears no bits. It flags
   WRITE and SETATTR requests instead, but not FALLOCATE and COPY_FILE_RANGE.
 - It never clears bits for O_TRUNC.
-- It decides by the mode in its cache, which another mount may have changed since the open.
-- On a mount without extended attributes it cannot see the capabilities that another mount has set.
+- It decides by its cached mode, which another mount may have changed since the open.
+- Without extended attributes, it cannot see capabilities that another mount has set.
 
-So every handler that changes a file comes here first.  /proc is read only for the rare file that
-has set-ID bits.
+Every handler that changes a file therefore calls this module first. /proc is read only for the rare
+file that has set-ID bits.
 """
 
 import errno
@@ -43,9 +43,9 @@ def has_capability(ctx: Any, capability: int) -> bool:
 
 
 class PrivilegeDropper:
-    """Drops the privileges of a mount's files; call from the loop.
+    """Clears the privileges of a mount's files; use it only from the event loop.
 
-    `plain` holds open files that are known to have none, so that most writes cost one look at it.
+    `unprivileged` caches the open files that have none, so that most writes cost one set lookup.
     """
 
     def __init__(
@@ -80,10 +80,10 @@ class PrivilegeDropper:
     async def drop(
         self, ino: int, ctx: Any, *, forced: bool = False, capability: bool = True
     ) -> bool:
-        """Drop what a change by this caller takes away; returns whether the file had privileges.
+        """Clear what a change by this caller must clear; return whether the file had privileges.
 
-        `ctx` is None if the caller is unknown, and then the bits stay.  `forced`: the bits go
-        whatever /proc says of the caller.  `capability`: whether the capabilities go.
+        The set-ID bits stay if `ctx` is None, unless `forced` is set, which clears them for any
+        caller. The file's capabilities stay if `capability` is False.
         """
         if ino >= HISTORY_INO:  # the change itself is refused
             return False
@@ -106,10 +106,10 @@ class PrivilegeDropper:
         return True
 
     async def before_write(self, ino: int, ctx: Any, *, forced: bool) -> None:
-        """`drop` for a write; `ctx` is None for pages that the kernel writes back.
+        """Call `drop` for a write; `ctx` is None for pages that the kernel writes back.
 
-        Those may be older than capabilities that were set on this mount, which therefore stay.
-        A write that the kernel did not mark is buffered even while the cluster does not answer.
+        Such pages may be older than capabilities that were set on this mount, so those stay. A
+        write that the kernel did not flag is accepted even while the cluster is unreachable.
         """
         if not (forced or self._fs.session.fresh):
             return
@@ -130,9 +130,9 @@ class PrivilegeDropper:
     async def empty_setattr(self, ino: int, ctx: Any, owner: int) -> None:
         """Handle a SETATTR without fields, for a file of the user `owner`.
 
-        The kernel sends one for `chown(-1, -1)`, and before a change of content when it has decided
-        that set-ID bits or capabilities must go.  Unless it has just removed capabilities, it means
-        the bits: that is its verdict on callers whom /proc does not show.
+        The kernel sends one for `chown(-1, -1)`, and before a change of content that must clear
+        set-ID bits or capabilities. Unless it has just removed capabilities, it means the bits.
+        This is the only source of that decision for callers that /proc does not show.
         """
         stripped = ino in self._stripped
         self._stripped.discard(ino)

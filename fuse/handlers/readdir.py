@@ -1,7 +1,7 @@
-"""READDIRPLUS: filling the kernel's buffer with a directory's entries, or with their names only.
+"""READDIRPLUS: filling the kernel's buffer with directory entries.
 
-`dfs.fuse.handlers.listing` says which, `dfs.fuse.pyfuse.bare` how. The kernel counts each entry
-with attributes as looked up if it took it, but neither `.` and `..` nor bare names.
+`dfs.fuse.handlers.listing` decides whether the entries carry attributes. Each entry with attributes
+that fits into the reply counts as a lookup, except `.` and `..`.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +22,7 @@ Fill = Callable[[EntryAttributes, Attr], EntryAttributes]
 
 
 class DirectoryReader:
-    """What all open directories of a mount have in common, and who reads large ones."""
+    """The READDIRPLUS implementation of a mount, shared by all its directory handles."""
 
     def __init__(
         self,
@@ -33,11 +33,7 @@ class DirectoryReader:
         fill: Fill,
         atimes: AccessTimes | None,
     ) -> None:
-        """`fill(blank, attr)` puts attributes into an entry: one for all, since a reply copies it.
-
-        `atimes` keeps access times; `forms` are those of the transport.  While `uncached()`, the
-        kernel must look each listed name up before it uses it.
-        """
+        """`fill(blank, attr)` builds each entry; one object suffices, because replies copy it."""
         self._fs = fs
         self._inodes = cache.inodes
         self._blank = blank
@@ -55,7 +51,7 @@ class DirectoryReader:
         """Fill the buffer behind `token` from the cookie `start` on."""
         for cookie, name in ((1, b"."), (2, b"..")):
             if start < cookie:
-                # above the root there is nothing
+                # `..` of the mount's root is the root itself.
                 attr = await self._fs.lookup(ino, b"." if ino == self._inodes.root else name)
                 if cookie == 1:
                     if self._atimes is not None:
@@ -75,7 +71,7 @@ class DirectoryReader:
     async def _entries(
         self, fh: int, ino: int, start: int, token: Any, add_first: AddName | None
     ) -> bytes:
-        """Entries with attributes; returns the name of the first one, bare if `first` is given."""
+        """Add entries with attributes; with `add_first`, add a probe first and return its name."""
         fs, looked_up, fill, blank = self._fs, self._inodes.looked_up, self._fill, self._blank
         add_entry, entry_key = self._add_entry, items.entry_key
         limit, total, probe = self._page, 0, b""
@@ -123,18 +119,18 @@ class DirectoryReader:
             limit = PAGE_MIN
 
     def _done(self, fh: int, found: Sequence[tuple[Any, ...]], taken: int, before: int) -> bool:
-        """Note that the kernel took the first `taken` of `found`, and so many before them.
+        """Record that `taken` entries of `found` fitted into the reply, after `before` others.
 
-        Returns whether its buffer is full or the directory at its end.
+        Return whether the reply is full or the directory has ended.
         """
-        # The reader's place is a cookie and which of its names were taken; mostly that is one.
+        # Names can share a cookie, so the position includes the names that were returned with it.
         place = found[taken - 1][1] if taken else 0
         for name, cookie, *_ in reversed(found[:taken]):
             if cookie != place:
                 break
             self._fs.returned(fh, name, cookie)
         if taken < len(found):
-            # As many fit, and one more is needed to see that: fetch no more the next time.
+            # Next time, fetch as many entries as fitted, and one more to detect a full reply.
             self._page = max(PAGE_MIN, min(before + taken + 1, PAGE_MAX))
             return True
         return not found

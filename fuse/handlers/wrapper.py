@@ -1,7 +1,10 @@
-"""What may leave a handler: an answer, or `FUSEError`.
+"""The decorator of FUSE handlers, which maps errors and reports when a handler blocks.
 
-Who has a file open that is gone, since the session was lost, is told EIO, whatever he does with it:
-the kernel looks no path up again for him, and programs have never heard of ESTALE.
+Only `FUSEError` may leave a handler; any other exception would end pyfuse3's main loop and the
+mount. A cancelled handler must reply too, or its caller would hang in the kernel.
+
+An open file can disappear when the session is lost. Requests on its handle then get EIO instead of
+ENOENT or ESTALE, because the kernel retries only paths and programs do not expect those errors.
 """
 
 import errno
@@ -20,7 +23,7 @@ from dfs.fuse.binding import FUSEError
 log = logging.getLogger(__name__)
 
 H = TypeVar("H", bound=Callable[..., Coroutine[Any, Any, Any]])
-# What is done with an open file, by its handle.
+# The handlers whose requests name an open file.
 HANDLE_OPERATIONS = frozenset(
     ("read", "write", "flush", "fsync", "fallocate", "lseek", "copy_file_range"),
 )
@@ -28,7 +31,7 @@ _GONE = (errno.ENOENT, errno.ESTALE)
 
 
 def errno_through_handle(error: int) -> int:
-    """What is told of an error to who does something with an open file: EIO if that is gone."""
+    """Return the errno for a failed request on an open file: EIO if the file is gone."""
     if error not in _GONE:
         return error
     log.warning("an open file no longer exists (%s): its request gets EIO", errno.errorcode[error])
@@ -37,7 +40,7 @@ def errno_through_handle(error: int) -> int:
 
 @contextmanager
 def through_handle() -> Iterator[None]:
-    """Something is done with an open file."""
+    """Apply `errno_through_handle` to a `FUSEError` from the block."""
     try:
         yield
     except FUSEError as e:
@@ -48,7 +51,7 @@ def through_handle() -> Iterator[None]:
 def first_wait(
     coroutine: Coroutine[Any, Any, Any], before_wait: Callable[[], None]
 ) -> Generator[Any, Any, Any]:
-    """Run a coroutine (PEP 380), and call `waits` when it waits for the first time."""
+    """Run a coroutine as `await` does (PEP 380), and call `before_wait` when it first blocks."""
     try:
         message = coroutine.send(None)
     except StopIteration as e:
@@ -70,7 +73,7 @@ def first_wait(
 
 
 def fuse_handler(handler: H) -> H:
-    """Let only `FUSEError` out of a handler; tell when it waits."""
+    """Mark a method of `Operations`, or an override of one, as the handler of a request."""
     opened = handler.__name__ in HANDLE_OPERATIONS
 
     @functools.wraps(handler)
@@ -83,7 +86,7 @@ def fuse_handler(handler: H) -> H:
             if e.errno == errno.EIO:
                 log.warning("%s: %s", handler.__name__, e)
             raise FUSEError(errno_through_handle(e.errno) if opened else e.errno) from None
-        except trio.Cancelled:  # pyfuse3 is being cancelled; its next checkpoint says so again
+        except trio.Cancelled:  # the worker's next checkpoint raises it again
             log.warning("%s was cancelled and gets EIO", handler.__name__)
             raise FUSEError(errno.EIO) from None
         except Exception:

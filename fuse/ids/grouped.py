@@ -1,10 +1,10 @@
-"""A mount that belongs to one group, which may do what owners may: `--gid`.
+"""`--gid`: a mount on which one group has the permissions of each file's owner.
 
-That is how a pod's group gets a volume without a change to each of its files.  The kernel is shown
-this group for every file, and with the owner's rights for all files of other groups.  What is made
-here is the group's, and it may use it as the owner does if the mode gives it anything.  Who changes
-the owner or mode of a file here makes real what was shown: from then on its mode is what he says,
-so programs that insist on 0700 get it.
+This gives a pod's group access to a volume without changing every file. The kernel sees that group
+on all files. On files that really have another group, it also sees the owner's permissions as group
+permissions. A new file belongs to the group, which gets the owner's permissions if the mode gives
+it any. `chmod` and `chown` store the group that was shown, so from then on the mode applies
+exactly, which programs that insist on 0700 need.
 """
 
 import stat
@@ -21,12 +21,12 @@ OWNER, GROUP = 0o700, 0o070
 
 
 def shared(mode: int) -> int:
-    """A mode that gives the group what it gives the owner."""
+    """Return a mode in which the group also has the owner's permissions."""
     return mode | (mode & OWNER) >> 3
 
 
-class _OwnerToo:
-    """The fields of a SETATTR, and group and mode."""
+class _WithGroupAndMode:
+    """The fields of a SETATTR, extended by group and mode."""
 
     update_mode = update_gid = True
 
@@ -39,7 +39,7 @@ class _OwnerToo:
 
 
 class GroupedOperations(MappedOperations):
-    """`Operations` on a mount of one group."""
+    """Handlers that show one group for all files."""
 
     def __init__(self, *args: Any, group: int, **more: Any) -> None:
         """Show `group` for all files; the other arguments are those of `MappedOperations`."""
@@ -54,17 +54,17 @@ class GroupedOperations(MappedOperations):
         return entry
 
     def _new(self, mode: int, ctx: Any) -> tuple[int, Requester]:
-        """(mode, who makes it) of something new."""
-        who = Requester(ctx.uid, self.group, ctx.pid, ctx.umask)
-        return shared(mode) if mode & GROUP else mode, who
+        """Return the mode and the creator for a new inode."""
+        caller = Requester(ctx.uid, self.group, ctx.pid, ctx.umask)
+        return shared(mode) if mode & GROUP else mode, caller
 
     @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
         """MKNOD."""
-        mode, who = self._new(mode, ctx)
-        return await super().mknod(parent, name, mode, rdev, who)
+        mode, caller = self._new(mode, ctx)
+        return await super().mknod(parent, name, mode, rdev, caller)
 
     @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
@@ -81,16 +81,16 @@ class GroupedOperations(MappedOperations):
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
-        mode, who = self._new(mode, ctx)
-        return await super().create(parent, name, mode, flags, who)
+        mode, caller = self._new(mode, ctx)
+        return await super().create(parent, name, mode, flags, caller)
 
     @fuse_handler
     async def tmpfile(
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
-        mode, who = self._new(mode, ctx)
-        return await super().tmpfile(parent, mode, flags, who)
+        mode, caller = self._new(mode, ctx)
+        return await super().tmpfile(parent, mode, flags, caller)
 
     @fuse_handler
     async def setattr(
@@ -105,5 +105,5 @@ class GroupedOperations(MappedOperations):
             else:
                 attr.st_mode = stat.S_IMODE(attr.st_mode)
             attr.st_gid = self.group
-            fields = _OwnerToo(fields)
+            fields = _WithGroupAndMode(fields)
         return await super().setattr(ino, attr, fields, fh, ctx)

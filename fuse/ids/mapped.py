@@ -1,8 +1,8 @@
-"""A mount that shows other numbers of users and groups than its volume keeps: `--map-uid`.
+"""`--map-uid` and `--map-gid`: translation between the IDs of the machine and of the volume.
 
-The kernel sees the machine's numbers everywhere, in attributes and in access control lists, so its
-own checks of permissions fit.  The volume has its own: owners are translated on their way out, and
-callers, new owners and lists on their way in.
+The kernel sees only the machine's IDs, in attributes and in ACLs, so its permission checks work
+unchanged. Owners are translated in replies. Callers, new owners and ACLs are translated in
+requests.
 """
 
 from collections.abc import Callable, Container
@@ -18,7 +18,7 @@ from dfs.fuse.handlers.wrapper import fuse_handler
 
 
 class _Members:
-    """Groups of the volume whose members are in one of these groups of the machine."""
+    """The volume's group IDs that map to one of the given groups of the machine."""
 
     def __init__(self, groups: Container[int], outward: Callable[[int], int]) -> None:
         self._groups = groups
@@ -29,7 +29,7 @@ class _Members:
 
 
 class MappedOperations(Operations):
-    """`Operations` with mapped numbers of users and groups."""
+    """Handlers that translate user and group IDs."""
 
     def __init__(
         self, *args: Any, uids: IdMap = IDENTITY, gids: IdMap = IDENTITY, **more: Any
@@ -38,8 +38,8 @@ class MappedOperations(Operations):
         super().__init__(*args, **more)
         self.uids, self.gids = uids, gids
 
-    def _volume(self, ctx: Any) -> Requester:
-        """The caller, by the volume's numbers."""
+    def _map_caller(self, ctx: Any) -> Requester:
+        """Return the caller with the volume's IDs."""
         return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -48,8 +48,8 @@ class MappedOperations(Operations):
         entry.st_gid = self.gids.outward(attr.gid)
         return entry
 
-    def _list(self, value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
-        """An access control list with other numbers."""
+    def _map_acl(self, value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
+        """Return an ACL with translated IDs."""
         numbers = {acl.USER: uid, acl.GROUP: gid}
         return acl.encode(
             [
@@ -66,37 +66,37 @@ class MappedOperations(Operations):
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: Any
     ) -> EntryAttributes:
         """MKNOD."""
-        return await super().mknod(parent, name, mode, rdev, self._volume(ctx))
+        return await super().mknod(parent, name, mode, rdev, self._map_caller(ctx))
 
     @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: Any) -> EntryAttributes:
         """MKDIR."""
-        return await super().mkdir(parent, name, mode, self._volume(ctx))
+        return await super().mkdir(parent, name, mode, self._map_caller(ctx))
 
     @fuse_handler
     async def symlink(self, parent: int, name: bytes, target: bytes, ctx: Any) -> EntryAttributes:
         """SYMLINK."""
-        return await super().symlink(parent, name, target, self._volume(ctx))
+        return await super().symlink(parent, name, target, self._map_caller(ctx))
 
     @fuse_handler
     async def create(
         self, parent: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """CREATE."""
-        return await super().create(parent, name, mode, flags, self._volume(ctx))
+        return await super().create(parent, name, mode, flags, self._map_caller(ctx))
 
     @fuse_handler
     async def tmpfile(
         self, parent: int, mode: int, flags: int, ctx: Any
     ) -> tuple[FileInfo, EntryAttributes]:
         """TMPFILE."""
-        return await super().tmpfile(parent, mode, flags, self._volume(ctx))
+        return await super().tmpfile(parent, mode, flags, self._map_caller(ctx))
 
     @fuse_handler
     async def setattr(
         self, ino: int, attr: EntryAttributes, fields: Any, fh: Any, ctx: Any
     ) -> EntryAttributes:
-        """SETATTR; chown names somebody by the machine's number."""
+        """SETATTR; `chown` passes the machine's IDs."""
         if fields.update_uid:
             attr.st_uid = self.uids.inward(attr.st_uid)
         if fields.update_gid:
@@ -108,12 +108,12 @@ class MappedOperations(Operations):
         """GETXATTR."""
         value = await super().getxattr(ino, name, ctx)
         if name in (acl.ACCESS, acl.DEFAULT):
-            return self._list(value, self.uids.outward, self.gids.outward)
+            return self._map_acl(value, self.uids.outward, self.gids.outward)
         return value
 
     @fuse_handler
     async def setxattr(self, ino: int, name: bytes, value: bytes, ctx: Any, flags: int = 0) -> None:
         """SETXATTR."""
         if self.enable_acl and name in (acl.ACCESS, acl.DEFAULT):
-            value = self._list(value, self.uids.inward, self.gids.inward)
+            value = self._map_acl(value, self.uids.inward, self.gids.inward)
         await super().setxattr(ino, name, value, ctx, flags)

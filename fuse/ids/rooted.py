@@ -1,12 +1,11 @@
-"""A mount whose root is a folder of its volume: `dfs mount VOLUME:/some/folder`.
+"""A mount whose root is a subdirectory of the volume: `dfs mount VOLUME:/some/folder`.
 
-To the kernel the root of a mount has the inode number 1, which in the volume is the volume's own.
-So here, at the border, the folder's number becomes 1 and 1 the folder's; everything behind it has
-the volume's numbers.  What is outside of the folder has no name that leads there, and so no number
-that the kernel could ask for.
+The kernel calls the root of every mount inode 1, which in the volume is the volume's root. This
+module swaps the two numbers at the boundary, so all other code uses the volume's numbers. No name
+leads out of the directory, so the kernel never learns of an inode outside it.
 
-It is the folder that is mounted, not its path: renamed it stays mounted, and once it is deleted
-everything answers ESTALE, even when there is another one of that name.
+The mount follows the directory and not its path. It survives a rename. After the directory is
+deleted, all requests get ESTALE, even if a new directory has the same name.
 """
 
 import errno
@@ -22,7 +21,7 @@ from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.transport import FuseTransport
 
-_INODES = {  # requests that name inodes, and where
+_INODES = {  # handler -> positions of its inode arguments
     **dict.fromkeys(
         ("lookup", "mknod", "mkdir", "symlink", "create", "tmpfile", "unlink", "rmdir"), (0,)
     ),
@@ -34,7 +33,7 @@ _INODES = {  # requests that name inodes, and where
 
 
 async def find_folder(fs: FileSystem, path: bytes, what: str) -> int:
-    """The inode of a folder; raises `ConfigError`, which calls it `what`, if it is none."""
+    """Return the inode of a directory; otherwise raise a `ConfigError` that calls it `what`."""
     try:
         attr = await resolve(fs, path)
     except FsError as e:
@@ -47,7 +46,7 @@ async def find_folder(fs: FileSystem, path: bytes, what: str) -> int:
 
 
 def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
-    """Handlers that do the same for a mount with this root."""
+    """Return a handler class like `kind` for a mount whose root is the inode `folder`."""
     if folder == ROOT_INO:
         return kind
 
@@ -74,7 +73,7 @@ def rooted(kind: type[Operations], folder: int) -> Callable[..., Operations]:
 
 
 def rooted_invalidator(transport: FuseTransport, folder: int) -> Invalidator:
-    """It tells the kernel of changes of the root by the number that it knows."""
+    """Return an `Invalidator` that translates the inode `folder` to the kernel's root inode."""
     if folder == ROOT_INO:
         return Invalidator(
             invalidate_inode=transport.invalidate_inode, invalidate_entry=transport.invalidate_entry

@@ -1,12 +1,10 @@
-"""A mount on which root of the machine is nobody special: `--root-squash`.
+"""`--root-squash`: requests of root run as an anonymous user, as with NFS.
 
-What root does is done as an anonymous user, as with NFS.  The kernel does not know that: it checks
-permissions for who really asks, and root may do everything.  So whatever a request of root would
-need as that user is checked here.  The kernel names the caller with each request but those about
-open handles; these were checked when they were opened.
+The kernel lets root pass every permission check, so this module repeats the checks for the
+anonymous user. Requests on open handles carry no caller, and were checked at the open.
 
-For a second it also goes through directories that it knows without asking, so for what has an inode
-the way to it is checked as well.  Only attributes are shown then that root could not have seen.
+For up to a second, the kernel resolves paths from its cache without asking. A request for an inode
+therefore also checks the directories above it. Only cached attributes can leak to root.
 """
 
 import errno
@@ -27,17 +25,17 @@ from dfs.fuse.processes.visitor import is_visitor
 
 R, W, X = 4, 2, 1
 EXEC = 0o40  # in the flags of an open(2) that the kernel does to run a program (__FMODE_EXEC)
-MAX_REFUSED = 1000  # threads that were just refused something
-NOW = 1_000_000_000  # nanoseconds: who may only write may set times to about now
+MAX_REFUSED = 1000  # threads whose next GETATTR is to fail
+NOW = 1_000_000_000  # ns; a time this close to the present counts as "now"
 
 
 class SquashedOperations(MappedOperations):
-    """`Operations` that do for an anonymous user what root asks for."""
+    """Handlers that check and run root's requests as the anonymous user."""
 
     idmappable = False  # each request must say whether it is root's
 
     def __init__(self, *args: Any, anonymous: Caller, **more: Any) -> None:
-        """As `Operations`."""
+        """Map root to `anonymous`, which has the machine's IDs."""
         super().__init__(*args, **more)
         self.anonymous = anonymous
         self._refused: dict[int, int] = {}  # thread of root -> inode whose name it may not see
@@ -46,7 +44,7 @@ class SquashedOperations(MappedOperations):
 
     @property
     def _me(self) -> Caller:
-        """The anonymous user by the volume's numbers."""
+        """The anonymous user with the volume's IDs."""
         uid, gid = self.anonymous
         return Caller(self.uids.inward(uid), self.gids.inward(gid))
 
@@ -66,31 +64,31 @@ class SquashedOperations(MappedOperations):
                     raise
         return acl.grants(entries, (attr.uid, attr.gid), self._me, wanted)
 
-    async def _reach(self, ino: int) -> None:
-        """Raise EACCES if he could not search all directories on the way to an inode."""
+    async def _check_path(self, ino: int) -> None:
+        """Raise EACCES unless the user may search all directories above an inode."""
         while (place := self.cache.inodes.name_of(ino)) is not None:
             ino = place[0]
             if not await self._grants(await self.cache.replaced.attributes(ino), X):
                 raise fs_error(errno.EACCES)
 
     async def _check(self, ino: int, wanted: int) -> Attr:
-        """The attributes of an inode; raises EACCES if he may not do that with it."""
-        await self._reach(ino)
+        """Return an inode's attributes; raise EACCES unless the user has the `wanted` access."""
+        await self._check_path(ino)
         attr = await self.cache.replaced.attributes(ino)
         if not await self._grants(attr, wanted):
             raise fs_error(errno.EACCES)
         return attr
 
     async def _check_owner(self, ino: int) -> Attr:
-        """The attributes of an inode; raises EPERM if it is somebody else's."""
-        await self._reach(ino)
+        """Return an inode's attributes; raise EPERM unless the user owns it."""
+        await self._check_path(ino)
         attr = await self.cache.replaced.attributes(ino)
         if attr.uid != self._me.uid:
             raise fs_error(errno.EPERM)
         return attr
 
     async def _check_removal(self, parent: int, name: bytes) -> Attr | None:
-        """What a name stands for; raises EACCES, EPERM if he may not take the name away."""
+        """Return a name's attributes; raise EACCES or EPERM unless the user may remove it."""
         above = await self._check(parent, W | X)
         attr = await self._fs.find(parent, name)
         sticky = above.mode & stat.S_ISVTX and self._me.uid != above.uid
@@ -99,7 +97,7 @@ class SquashedOperations(MappedOperations):
         return attr
 
     async def _check_new(self, parent: int, mode: int) -> int:
-        """Raise EACCES if he may make nothing there; returns the mode that it may have."""
+        """Return the allowed mode of a new inode; raise EACCES unless the user may create it."""
         above = await self._check(parent, W | X)
         if above.mode & S_ISGID and above.gid != self._me.gid:
             return mode & ~S_ISGID
@@ -111,9 +109,9 @@ class SquashedOperations(MappedOperations):
     async def lookup(self, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LOOKUP.
 
-        The kernel drops a name that it is refused, and shows what that stood for as deleted to who
-        works there or has it open.  So it is given what it knows already, and root is refused the
-        attributes, which are asked for next.
+        If a lookup fails, the kernel drops the cached name, and other users see their open file or
+        working directory as deleted. So a name that the kernel already has is confirmed with no
+        validity, and root gets EACCES from the GETATTR that follows.
         """
         if ctx.uid:
             return await super().lookup(parent, name, ctx)
@@ -165,7 +163,7 @@ class SquashedOperations(MappedOperations):
     async def link(self, ino: int, parent: int, name: bytes, ctx: Any) -> EntryAttributes:
         """LINK."""
         if not ctx.uid:
-            await self._reach(ino)
+            await self._check_path(ino)
             await self._check(parent, W | X)
         return await super().link(ino, parent, name, ctx)
 
@@ -173,7 +171,7 @@ class SquashedOperations(MappedOperations):
     async def readlink(self, ino: int, ctx: Any) -> bytes:
         """READLINK."""
         if not ctx.uid:
-            await self._reach(ino)
+            await self._check_path(ino)
         return await super().readlink(ino, ctx)
 
     @fuse_handler
@@ -208,7 +206,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
-        """GETATTR; for who has a file open, too, whose name he could not look up."""
+        """GETATTR; it fails once after a lookup that root was not allowed to make."""
         if self._refused and self._refused.pop(ctx.pid, 0) == ino:
             raise fs_error(errno.EACCES)
         return await super().getattr(ino, ctx, opened)
@@ -228,7 +226,7 @@ class SquashedOperations(MappedOperations):
         return await super().setattr(ino, attr, fields, fh, ctx)
 
     async def _check_new_owner(self, now: Attr, attr: EntryAttributes, fields: Any) -> None:
-        """Raise EPERM if he gives away what is his; only in its group he may set set-group-ID."""
+        """Raise EPERM for a forbidden `chown`; drop set-group-ID if the file has another group."""
         if fields.update_uid and attr.st_uid != self.anonymous.uid:
             raise fs_error(errno.EPERM)
         if fields.update_gid and self.gids.inward(attr.st_gid) not in (self._me.gid, now.gid):
@@ -237,12 +235,12 @@ class SquashedOperations(MappedOperations):
             attr.st_mode &= ~S_ISGID
 
     async def _check_times(self, ino: int, attr: EntryAttributes, fields: Any) -> None:
-        """Who may write may set times to now, which arrives as any other time does."""
+        """Check a change of times; write access suffices for "now", which arrives as a time."""
         times = [attr.st_atime_ns] if fields.update_atime else []
         times += [attr.st_mtime_ns] if fields.update_mtime else []
         now = self._time_ns()
         if (await self.cache.replaced.attributes(ino)).uid == self._me.uid:
-            await self._reach(ino)
+            await self._check_path(ino)
         elif all(abs(time - now) < NOW for time in times):
             await self._check(ino, W)
         else:
@@ -250,7 +248,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
-        """GETXATTR; the kernel itself asks for those of the system, for whoever is there."""
+        """GETXATTR; system attributes are not checked, since the kernel reads those for itself."""
         if self.xattrs and not ctx.uid and name.startswith((b"user.", b"trusted.")):
             await self._check(ino, R)
             if name.startswith(b"trusted."):
@@ -270,7 +268,7 @@ class SquashedOperations(MappedOperations):
         """SETXATTR."""
         if self.xattrs and not ctx.uid:
             await self._check_xattr(ino, name)
-            # Without a process: the groups of this one are root's.
+            # PID 0 keeps root's supplementary groups from being read in /proc.
             ctx = self._squashed(ctx)._replace(pid=0)
         await super().setxattr(ino, name, value, ctx, flags)
 
@@ -292,13 +290,13 @@ class SquashedOperations(MappedOperations):
             if flags & os.O_TRUNC:
                 wanted |= W
             await self._check(ino, X if flags & EXEC else wanted)
-            if wanted & W:  # the kernel does that when somebody writes, but not for root
+            if wanted & W:  # the kernel clears set-ID bits on a write, but not for root
                 await self._privileges.drop(ino, ctx, capability=False)
             ctx = self._squashed(ctx)
         return await super().open(ino, flags, ctx)
 
     async def _is_gone(self, ino: int) -> bool:
-        """Whether there is nothing to open, which is told in the way of all mounts."""
+        """Return whether the inode no longer exists, which the base class then reports."""
         try:
             await self._fs.getattr(ino)
         except FsError as e:
@@ -329,7 +327,7 @@ class SquashedOperations(MappedOperations):
 
     @fuse_handler
     async def opendir(self, ino: int, ctx: Any) -> int:
-        """OPENDIR; this mount's own processes open its root, to have everything written back."""
+        """OPENDIR; the mount's own helper may open the root, to call syncfs(2)."""
         self._refused.pop(ctx.pid, None)
         if not ctx.uid:
             try:

@@ -1,1 +1,1 @@
-"""The kernel's FUSE protocol, spoken by ourselves: from `/dev/fuse` to the handlers and back."""
+"""The default transport, which implements the kernel's FUSE protocol on `/dev/fuse`."""

@@ -1,9 +1,9 @@
-"""Eagerness: looking for the next request for a moment before going to sleep.
+"""Adaptive busy polling of the FUSE device before the request loop sleeps.
 
-A program that has its answer mostly asks again within microseconds: SQLite does forty times for one
-transaction.  To sleep and be woken in between takes longer than that, and costs both sides more
-processor time.  Where nothing comes, because the program computes or waits for this very processor,
-the look is left out ever more often, as in the kernel's own polling before it halts.
+A program usually sends its next request within microseconds of a reply; SQLite sends forty for one
+transaction. Sleeping and waking takes longer than that, and costs both sides more CPU time. If no
+request comes, because the program is computing or waiting for this CPU, polling backs off
+exponentially, like the kernel's halt polling.
 """
 
 import os
@@ -11,22 +11,22 @@ from collections.abc import Callable
 from time import perf_counter
 
 SPIN_SECONDS = 100e-6  # seconds
-MAX_SKIPS = 64  # looks that are left out after one in vain
+MAX_SKIPS = 64  # the most spins that are skipped after an unsuccessful one
 
 
 class BusyPoller:
-    """Of one device; `ready(0)` says without waiting whether it has a request."""
+    """The polling state of one device; `ready(0)` checks for a request without blocking."""
 
     __slots__ = ("_pause", "_ready", "_skip")
 
     def __init__(self, ready: Callable[[int], object]) -> None:
-        """With one processor nobody could ask meanwhile: then it never looks."""
+        """Disable spinning on a single CPU, where no program could send a request meanwhile."""
         self._ready = ready
         self._skip = 0.0 if len(os.sched_getaffinity(0)) > 1 else float("inf")
         self._pause = 0
 
     def look(self) -> bool:
-        """Whether a request is there, or has come within a moment."""
+        """Return whether a request is queued or arrives within `SPIN_SECONDS`."""
         if self._skip:
             self._skip -= 1
             return bool(self._ready(0))

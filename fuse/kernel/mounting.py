@@ -1,7 +1,7 @@
-"""Mounting a FUSE file system: by mount(2), or by fusermount3 for who may not do that.
+"""Mounting and unmounting, by system call or, for unprivileged users, by fusermount3.
 
 The options are those of libfuse: `ro`, `noexec`, `noatime`, `allow_other`, `default_permissions`,
-`fsname=` (what is mounted) and `subtype=`, which /proc/mounts shows as `fuse.SUBTYPE`.
+`fsname=` (the source) and `subtype=`, which /proc/mounts shows as `fuse.SUBTYPE`.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from collections.abc import Collection
 from dfs.errors import ConfigError
 
 DEVICE = "/dev/fuse"
-HELPER = "fusermount3"  # is root when it runs; it is in Debian's package fuse3
+HELPER = "fusermount3"  # a setuid program from Debian's package fuse3
 HELPER_TIMEOUT = 20.0  # seconds that it may take
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_NOATIME = 1, 2, 4, 8, 1024
 MNT_DETACH = 2
@@ -24,13 +24,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def mount(mountpoint: str, options: Collection[str]) -> int:
-    """Mount on a directory; returns the device, open, that requests come from.
-
-    Raises `ConfigError` with the reason.
-    """
+    """Mount on a directory and return the open FUSE device; raise `ConfigError` on failure."""
     try:
         device = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
-    except PermissionError:  # the helper opens it, too
+    except PermissionError:  # the helper can open the device
         return _mount_by_helper(mountpoint, options)
     except OSError as e:
         raise ConfigError(f"cannot mount on {mountpoint}: {DEVICE}: {e.strerror}") from e
@@ -99,9 +96,9 @@ def _received(ours: socket.socket) -> int | None:
 
 
 def unmount(mountpoint: str) -> None:
-    """Detach the file system, whoever uses it; its device must be closed before.
+    """Detach the mount even if it is in use.
 
-    Else an unmount that writes back would wait for answers of its caller.
+    Close the device first. Otherwise the unmount's write-back would wait for this process.
     """
     if _libc.umount2(os.fsencode(mountpoint), MNT_DETACH) and ctypes.get_errno() == errno.EPERM:
         subprocess.run(  # noqa: S603 - a program of the system

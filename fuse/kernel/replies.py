@@ -1,4 +1,4 @@
-"""What handlers answer, as the kernel wants it: attributes, entries, pages of a listing."""
+"""Encoding of the handlers' results as the kernel's reply structures."""
 
 import os
 from typing import Any
@@ -15,7 +15,7 @@ ABSENT = bytes(wire.ENTRY_OUT.size)  # node 0 stands for ENOENT
 
 
 class ReplyAttributes:
-    """Attributes of an inode, with the names of pyfuse3's `EntryAttributes` and half the cost."""
+    """An inode's attributes, with the field names of pyfuse3's class at half its cost."""
 
     __slots__ = (
         "attr_timeout", "entry_timeout", "generation", "st_atime_ns", "st_blksize", "st_blocks",
@@ -40,17 +40,17 @@ class ReplyAttributes:
     st_uid: int
 
     def __init__(self) -> None:
-        """Of an inode that has not been reused; the rest is to be filled in."""
+        """Set the generation, which is constant because inode numbers are not reused."""
         self.generation = 0
 
 
 class DirectoryPage:
-    """The answer to READDIRPLUS while it is being filled."""
+    """A READDIRPLUS reply that is being filled."""
 
     __slots__ = ("parts", "room")
 
     def __init__(self, room: int) -> None:
-        """Empty, for so many bytes."""
+        """Start an empty page of at most `room` bytes."""
         self.parts: list[bytes] = []
         self.room = room
 
@@ -61,7 +61,7 @@ def _valid(seconds: float) -> tuple[int, int]:
 
 
 def entry(of: Any) -> bytes:
-    """`fuse_entry_out`: an inode that the kernel holds from now on, or none."""
+    """Encode `fuse_entry_out`, which gives the kernel a reference unless the inode is 0."""
     ino = of.st_ino
     if not ino:
         return wire.ABSENT_OUT.pack(int(of.entry_timeout))
@@ -103,7 +103,7 @@ def statx(of: Any, birth: int) -> bytes:
 
 
 def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
-    """Put an entry into a page, `ReplyAttributes` or `NameOnlyEntry`; False if there is no room."""
+    """Add an entry with attributes to a page; return False if it does not fit."""
     length = len(name)
     room = page.room - _ENTRY_SIZE - (length + 7 & ~7)
     if room < 0:

@@ -1,7 +1,7 @@
-"""Desk: where requests lie until they are answered.
+"""The buffer into which requests are read, with the hooks that crash recovery needs.
 
-This one is as good as any for a process whose mount ends with it.  `dfs.fuse.survive.recovery` has another,
-from which the next process takes what this one did not come to.
+`dfs.fuse.survive` overrides the hooks to keep unanswered requests in the handoff log. They do
+nothing for a mount that ends with its process.
 """
 
 from collections.abc import Awaitable, Iterable
@@ -17,33 +17,30 @@ if TYPE_CHECKING:
 
 
 class RequestBuffer:
-    """The request that was read last is in `buffer`; those read before are only parked."""
+    """The memory that holds the request that was read last."""
 
     buffer: Buffer
-    agreement: wire.InitAgreement | None = None  # with the kernel, if another process has made it
+    agreement: wire.InitAgreement | None = None  # set if a previous process has answered INIT
 
     def __init__(self) -> None:
-        """Empty."""
+        """Allocate the buffer."""
         self.buffer = bytearray(wire.MAX_REQUEST)
 
     def agreed(self, agreement: wire.InitAgreement) -> None:
-        """INIT was answered."""
+        """Note the result of INIT."""
 
     def park(self, size: int, by: "trio.lowlevel.Task | None" = None) -> None:
-        """The request in `buffer` will be answered after another one was read into it.
-
-        `by`: the task that has begun with it.
-        """
+        """Note that the next read overwrites an unanswered request; the task `by` handles it."""
 
     def answered(self, unique: int) -> None:
-        """The kernel has an answer."""
+        """Note that a request was answered."""
 
     def inherited(self) -> Iterable[bytes]:
-        """Requests that another process had read, answered or not."""
+        """Return the requests that a previous process had read; it may have answered some."""
         return ()
 
     def replay(
         self, handler: "Handler", head: "Head", body: memoryview
     ) -> Awaitable[Buffer | None]:
-        """Handle one of those: it may have been done, and only not been answered."""
+        """Handle an inherited request, which may already have taken effect."""
         return handler(head, body)

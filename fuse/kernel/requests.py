@@ -1,7 +1,7 @@
-"""Requests of the kernel to `Operations` and back: decode a body, call, encode the answer.
+"""The decoder between the kernel's request bodies and the methods of `Operations`.
 
-A body is only there until its handler first waits, since the next request is read into the same
-memory.  So everything is decoded before anything is awaited, and what is kept is copied.
+A body is valid only until its handler first blocks, because the next request is read into the same
+memory. Each method therefore decodes and copies all that it needs before its first `await`.
 """
 
 import errno
@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Head = tuple[int, ...]  # a `protocol.RequestHeader`
-Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: there is no answer
-# Begins a request that somebody else will answer; False: it is to be handled.
+Handler = Callable[[Head, memoryview], Awaitable[Buffer | None]]  # None: no reply is sent
+# Starts a request that a callback will answer; returns False if the ordinary handler must run.
 CallbackHandler = Callable[[Head, memoryview, Callable[[bool], None]], bool]
 _EMPTY = b""
 _LISTING_FLAGS = {
@@ -40,7 +40,7 @@ _LISTING_FLAGS = {
 
 
 class _Fields:
-    """Which attributes SETATTR sets, with the names of pyfuse3's `SetattrFields`."""
+    """The attributes that a SETATTR changes, with the field names of pyfuse3's `SetattrFields`."""
 
     __slots__ = (
         "kill_privileges", "update_atime", "update_ctime", "update_gid", "update_mode",
@@ -72,7 +72,7 @@ def _names(body: memoryview, start: int = 0) -> tuple[bytes, bytes]:
 
 
 def _fitting(value: bytes, room: int) -> Buffer:
-    """An extended attribute for who has so many bytes for it; its length if that is none."""
+    """Return an xattr reply for a buffer of `room` bytes; a `room` of 0 asks for the length."""
     if not room:
         return wire.GETXATTR_OUT.pack(len(value))
     if len(value) > room:
@@ -81,29 +81,29 @@ def _fitting(value: bytes, room: int) -> Buffer:
 
 
 class RequestDecoder:
-    """Each kind of request by its name; `table` has them by number."""
+    """One method per opcode, which decodes the request, calls the handler and encodes the reply."""
 
     def __init__(self, operations: Operations) -> None:
-        """Serve these."""
+        """Dispatch to `operations`."""
         self._operations = operations
 
     def table(self) -> list[Handler | None]:
-        """Handlers by opcode; where there is none the answer is ENOSYS, and the kernel learns."""
+        """Return the methods by opcode; the loop answers ENOSYS where there is none."""
         found: list[Handler | None] = [None] * wire.OPCODES
         for opcode in Opcode:
             found[opcode] = getattr(self, opcode.name.lower(), None)
         return found
 
     def callback_handlers(self) -> dict[int, CallbackHandler]:
-        """What can be answered by who learns that it is done, by opcode."""
+        """Return the fast paths that reply from a callback, by opcode."""
         return {Opcode.FSYNC: self.fsync_with_callback}
 
     def wanted(self) -> InitFeature:
-        """What is asked of the kernel: what libfuse asks for, and several requests a directory.
+        """Return the features to ask for: those of libfuse, plus parallel requests per directory.
 
-        With AUTO_INVAL_DATA the kernel drops all pages of a file whose times have changed, also by
-        our own writes.  Without, who has a file open would read old pages for as long as this
-        process is stopped or cut off: it is the flag that has each read ask for valid attributes.
+        AUTO_INVAL_DATA has a cost: the kernel drops a file's pages whenever its times change, even
+        by this mount's writes. But it also makes each read check the attributes. Without it, an
+        open file would return stale pages while this process is stopped or partitioned.
         """
         features = (
             InitFeature.ASYNC_READ
@@ -118,7 +118,7 @@ class RequestDecoder:
             | InitFeature.DIRECT_IO_ALLOW_MMAP  # for the handles of `AppendTracker.contested`
         )
         if self._operations.enable_acl:
-            features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # lists are inherited instead
+            features |= InitFeature.POSIX_ACL | InitFeature.DONT_MASK  # default ACLs override it
         if self._operations.enable_writeback_cache:
             features |= InitFeature.WRITEBACK_CACHE
         if self._operations.xattrs:
@@ -133,67 +133,67 @@ class RequestDecoder:
     # ------------------------------------------------------------------ names
 
     async def lookup(self, head: Head, body: memoryview) -> Buffer:
-        """A name; the answer is an entry."""
+        """Look up a name in a directory."""
         found = await self._operations.lookup(head[3], _name(body), _caller(head))
         return replies.entry(found)
 
     async def forget(self, head: Head, body: memoryview) -> None:
-        """A count of references that are given back."""
+        """Give back references to one inode; there is no reply."""
         await self._operations.forget([(head[3], wire.FORGET_IN.unpack_from(body)[0])])
 
     async def batch_forget(self, _head: Head, body: memoryview) -> None:
-        """Many of them."""
+        """Give back references to several inodes; there is no reply."""
         start = wire.BATCH_FORGET_IN.size
         end = start + wire.BATCH_FORGET_IN.unpack_from(body)[0] * wire.FORGET_ONE.size
         await self._operations.forget(list(wire.FORGET_ONE.iter_unpack(body[start:end])))
 
     async def mknod(self, head: Head, body: memoryview) -> Buffer:
-        """A name, mode and device."""
+        """Create a file, device, FIFO or socket."""
         mode, rdev, umask = wire.MKNOD_IN.unpack_from(body)
-        name, who = _name(body, wire.MKNOD_IN.size), _caller(head, umask)
-        return replies.entry(await self._operations.mknod(head[3], name, mode, rdev, who))
+        name, caller = _name(body, wire.MKNOD_IN.size), _caller(head, umask)
+        return replies.entry(await self._operations.mknod(head[3], name, mode, rdev, caller))
 
     async def mkdir(self, head: Head, body: memoryview) -> Buffer:
-        """A name and mode."""
+        """Create a directory."""
         mode, umask = wire.MKDIR_IN.unpack_from(body)
-        name, who = _name(body, wire.MKDIR_IN.size), _caller(head, umask)
-        return replies.entry(await self._operations.mkdir(head[3], name, mode, who))
+        name, caller = _name(body, wire.MKDIR_IN.size), _caller(head, umask)
+        return replies.entry(await self._operations.mkdir(head[3], name, mode, caller))
 
     async def symlink(self, head: Head, body: memoryview) -> Buffer:
-        """A name and what it leads to."""
+        """Create a symbolic link."""
         name, target = _names(body)
         return replies.entry(await self._operations.symlink(head[3], name, target, _caller(head)))
 
     async def link(self, head: Head, body: memoryview) -> Buffer:
-        """Another name of an inode."""
+        """Create a hard link."""
         (ino,) = wire.LINK_IN.unpack_from(body)
         name = _name(body, wire.LINK_IN.size)
         return replies.entry(await self._operations.link(ino, head[3], name, _caller(head)))
 
     async def readlink(self, head: Head, _body: memoryview) -> Buffer:
-        """The answer is what it leads to."""
+        """Return the target of a symbolic link."""
         target: bytes = await self._operations.readlink(head[3], _caller(head))
         return target
 
     async def unlink(self, head: Head, body: memoryview) -> Buffer:
-        """A name."""
+        """Remove a name."""
         await self._operations.unlink(head[3], _name(body), _caller(head))
         return _EMPTY
 
     async def rmdir(self, head: Head, body: memoryview) -> Buffer:
-        """A name."""
+        """Remove a directory."""
         await self._operations.rmdir(head[3], _name(body), _caller(head))
         return _EMPTY
 
     async def rename(self, head: Head, body: memoryview) -> Buffer:
-        """Without flags; both parents and names."""
+        """Rename without flags."""
         (parent,) = wire.RENAME_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME_IN.size)
         await self._operations.rename(head[3], old, parent, new, 0, _caller(head))
         return _EMPTY
 
     async def rename2(self, head: Head, body: memoryview) -> Buffer:
-        """With flags of renameat2(2)."""
+        """Rename with the flags of renameat2(2)."""
         parent, flags = wire.RENAME2_IN.unpack_from(body)
         old, new = _names(body, wire.RENAME2_IN.size)
         await self._operations.rename(head[3], old, parent, new, flags, _caller(head))
@@ -202,7 +202,7 @@ class RequestDecoder:
     # ------------------------------------------------------------------ attributes
 
     async def getattr(self, head: Head, body: memoryview) -> Buffer:
-        """The answer is attributes."""
+        """Return an inode's attributes."""
         opened = bool(wire.GETATTR_IN.unpack_from(body)[0] & wire.OF_HANDLE)
         try:
             found = await self._operations.getattr(head[3], _caller(head), opened)
@@ -211,11 +211,11 @@ class RequestDecoder:
         return replies.attributes(found)
 
     async def statx(self, head: Head, _body: memoryview) -> Buffer:
-        """The answer is attributes and a birth time, whatever is asked for."""
+        """Return an inode's attributes and birth time, regardless of the requested mask."""
         return replies.statx(*await self._operations.statx(head[3], _caller(head)))
 
     async def setattr(self, head: Head, body: memoryview) -> Buffer:
-        """New attributes; where a time is to be now, the kernel has filled in its own."""
+        """Change attributes; the kernel has already replaced "now" with its own time."""
         valid, handle, size, *times, mode, uid, gid = wire.SETATTR_IN.unpack_from(body)
         new: Any = replies.ReplyAttributes()
         new.st_mode, new.st_uid, new.st_gid, new.st_size = mode, uid, gid, size
@@ -231,78 +231,78 @@ class RequestDecoder:
         return replies.attributes(changed)
 
     async def statfs(self, head: Head, _body: memoryview) -> Buffer:
-        """The answer is for statvfs(3)."""
+        """Return the volume's capacity and usage."""
         return replies.statfs(await self._operations.statfs(_caller(head)))
 
     async def access(self, head: Head, body: memoryview) -> Buffer:
-        """What access(2) is asked for."""
+        """Check a mask of access(2)."""
         (mask,) = wire.ACCESS_IN.unpack_from(body)
         if not await self._operations.access(head[3], mask, _caller(head)):
             raise FUSEError(errno.EACCES)
         return _EMPTY
 
     async def getxattr(self, head: Head, body: memoryview) -> Buffer:
-        """A name; the answer is the value, or its length if there is no room for any."""
+        """Return the value of an extended attribute, or its length."""
         (room,) = wire.GETXATTR_IN.unpack_from(body)
         name = _name(body, wire.GETXATTR_IN.size)
         return _fitting(await self._operations.getxattr(head[3], name, _caller(head)), room)
 
     async def listxattr(self, head: Head, body: memoryview) -> Buffer:
-        """The answer is all names, each with a NUL."""
+        """Return the NUL-terminated names of all extended attributes, or their length."""
         (room,) = wire.GETXATTR_IN.unpack_from(body)
         names = await self._operations.listxattr(head[3], _caller(head))
         return _fitting(b"".join(name + b"\0" for name in names), room)
 
     async def setxattr(self, head: Head, body: memoryview) -> Buffer:
-        """A name and value, and whether it must exist or must not."""
+        """Set an extended attribute."""
         size, flags = wire.SETXATTR_IN.unpack_from(body)
         start, end = wire.SETXATTR_IN.size, len(body) - size
-        name, value, who = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
-        await self._operations.setxattr(head[3], name, value, who, flags)
+        name, value, caller = bytes(body[start : end - 1]), bytes(body[end:]), _caller(head)
+        await self._operations.setxattr(head[3], name, value, caller, flags)
         return _EMPTY
 
     async def removexattr(self, head: Head, body: memoryview) -> Buffer:
-        """A name."""
+        """Remove an extended attribute."""
         await self._operations.removexattr(head[3], _name(body), _caller(head))
         return _EMPTY
 
     # ------------------------------------------------------------------ files
 
     async def open(self, head: Head, body: memoryview) -> Buffer:
-        """Flags of open(2); the answer is a handle."""
+        """Open a file and return its handle."""
         flags, _ = wire.OPEN_IN.unpack_from(body)
         return replies.opened(await self._operations.open(head[3], flags, _caller(head)))
 
     async def create(self, head: Head, body: memoryview) -> Buffer:
-        """A name, mode and flags of open(2); the answer is an entry and a handle."""
+        """Create and open a file; return its entry and handle."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
-        name, who = _name(body, wire.CREATE_IN.size), _caller(head, umask)
-        info, made = await self._operations.create(head[3], name, mode, flags, who)
+        name, caller = _name(body, wire.CREATE_IN.size), _caller(head, umask)
+        info, made = await self._operations.create(head[3], name, mode, flags, caller)
         return replies.entry(made) + replies.opened(info)
 
     async def tmpfile(self, head: Head, body: memoryview) -> Buffer:
-        """The same without a name."""
+        """Create and open a file without a name."""
         flags, mode, umask, _ = wire.CREATE_IN.unpack_from(body)
         info, made = await self._operations.tmpfile(head[3], mode, flags, _caller(head, umask))
         return replies.entry(made) + replies.opened(info)
 
     async def read(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle, offset and length; the answer is less only at the end of the file."""
+        """Read from a handle; the reply is short only at the end of the file."""
         handle, offset, size, *_ = wire.READ_IN.unpack_from(body)
         data: Buffer = await self._operations.read(handle, offset, size)
         return data
 
     async def write(self, head: Head, body: memoryview) -> Buffer:
-        """A handle, offset and data."""
+        """Write to a handle; each request says whether the handle is in append mode."""
         handle, offset, _, how, _, flags, _ = wire.WRITE_IN.unpack_from(body)
         data = bytes(body[wire.WRITE_IN.size :])
-        who = None if how & wire.WRITE_CACHE else _caller(head)
+        caller = None if how & wire.WRITE_CACHE else _caller(head)
         kill = how & wire.WRITE_KILL_PRIVILEGES != 0
         self._operations.cache.appends.set_flags(handle, flags)
-        return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, who, kill))
+        return wire.WRITE_OUT.pack(await self._operations.write(handle, offset, data, caller, kill))
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
-        """A descriptor of a handle is closed."""
+        """Close one descriptor, which also ends its process's range locks on the file."""
         handle, owner = wire.FLUSH_IN.unpack_from(body)
         try:
             await self._operations.flush(handle)
@@ -313,7 +313,7 @@ class RequestDecoder:
         return _EMPTY
 
     async def release(self, head: Head, body: memoryview) -> Buffer:
-        """The last one is."""
+        """Close a handle after its last descriptor, which ends the locks taken through it."""
         handle, _, _, owner = wire.RELEASE_IN.unpack_from(body)
         locks = self._operations.locks
         if locks is not None and locks.has_no_locks(handle):
@@ -328,27 +328,27 @@ class RequestDecoder:
     def fsync_with_callback(
         self, _head: Head, body: memoryview, then: Callable[[bool], None]
     ) -> bool:
-        """As `fsync`; `then` is told whether it is done, or to be handled after all."""
+        """Start the fast path of `fsync`; `then(False)` asks for the ordinary handler."""
         return self._operations.fsync_with_callback(wire.FSYNC_IN.unpack_from(body)[0], then)
 
     async def fsync(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle, and whether its data are enough."""
+        """Make a file durable."""
         handle, flags = wire.FSYNC_IN.unpack_from(body)
         await self._operations.fsync(handle, bool(flags & wire.FSYNC_DATA))
         return _EMPTY
 
     async def fallocate(self, head: Head, body: memoryview) -> Buffer:
-        """A handle, range and mode of fallocate(2)."""
+        """Extend a file, or clear a range of it."""
         handle, start, length, mode = wire.FALLOCATE_IN.unpack_from(body)
         await self._operations.fallocate(handle, mode, start, length, _caller(head))
         return _EMPTY
 
     async def lseek(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle, offset, and SEEK_DATA or SEEK_HOLE; the answer is an offset."""
+        """Return the offset for SEEK_DATA or SEEK_HOLE."""
         return wire.LSEEK_OUT.pack(await self._operations.lseek(*wire.LSEEK_IN.unpack_from(body)))
 
     async def copy_file_range(self, head: Head, body: memoryview) -> Buffer:
-        """Two handles and offsets, and a length; the answer is how much was copied."""
+        """Copy a range between two handles and return its length."""
         source, start, handle, at, length = wire.COPY_IN.unpack_from(body)
         copy = self._operations.copy_file_range
         return wire.COPIED_OUT.pack(await copy(source, start, handle, at, length, _caller(head)))
@@ -358,32 +358,32 @@ class RequestDecoder:
     # ------------------------------------------------------------------ directories
 
     async def opendir(self, head: Head, _body: memoryview) -> Buffer:
-        """The answer is a handle."""
+        """Open a directory; the reply says whether the kernel may cache its listing."""
         handle = await self._operations.opendir(head[3], _caller(head))
         return wire.OPEN_OUT.pack(handle, _LISTING_FLAGS[self._operations.listing_cache(handle)])
 
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle, cookie and length; the answer is entries."""
+        """Return one page of a directory's entries."""
         handle, cookie, room, *_ = wire.READ_IN.unpack_from(body)
         page = replies.DirectoryPage(room)
         await self._operations.readdir(handle, cookie, page)
         return b"".join(page.parts)
 
     async def fsyncdir(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle."""
+        """Make a directory durable."""
         handle, flags = wire.FSYNC_IN.unpack_from(body)
         await self._operations.fsyncdir(handle, bool(flags & wire.FSYNC_DATA))
         return _EMPTY
 
     async def releasedir(self, _head: Head, body: memoryview) -> Buffer:
-        """A handle."""
+        """Close a directory handle."""
         await self._operations.releasedir(wire.HANDLE_IN.unpack_from(body)[0])
         return _EMPTY
 
     # ------------------------------------------------------------------ locks
 
     async def _call_locks(self, work: Coroutine[Any, Any, T]) -> T:
-        """Wait for the table of locks; its errors are raised as those of other handlers."""
+        """Await a method of `MountLocks`, with the error mapping of a handler."""
         try:
             answer: T = await first_wait(work, self._operations.before_wait)
         except DfsError as e:
@@ -393,7 +393,7 @@ class RequestDecoder:
         return answer
 
     async def getlk(self, head: Head, body: memoryview) -> Buffer:
-        """A lock; the answer is one that is in its way, or "unlocked"."""
+        """Return a conflicting lock, or F_UNLCK if there is none."""
         handle, owner, *wanted, _, _ = wire.LOCK_IN.unpack_from(body)
         if (locks := self._operations.locks) is None:
             raise FUSEError(errno.ENOSYS)
@@ -401,11 +401,11 @@ class RequestDecoder:
         return wire.LOCK_OUT.pack(*(other or KernelLock(0, 0, fcntl.F_UNLCK, 0)))
 
     async def setlk(self, head: Head, body: memoryview) -> Buffer:
-        """A lock that is to be had now or not at all."""
+        """Take or release a lock without waiting."""
         return await self._lock(head, body, wait=False)
 
     async def setlkw(self, head: Head, body: memoryview) -> Buffer:
-        """A lock that is waited for; see `INTERRUPTIBLE`."""
+        """Take a lock, waiting until it is free or a signal arrives."""
         return await self._lock(head, body, wait=True)
 
     async def _lock(self, head: Head, body: memoryview, *, wait: bool) -> Buffer:
@@ -421,6 +421,6 @@ class RequestDecoder:
         return _EMPTY
 
 
-INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # may take for ever, and a signal ends them
+INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # can wait indefinitely, until a signal
 # Their handlers may have the kernel write pages or fetch attributes, and wait for those requests.
 NESTING = frozenset({Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK})

@@ -1,4 +1,4 @@
-"""The transport that speaks the kernel's protocol itself."""
+"""The transport that implements the kernel's FUSE protocol without libfuse."""
 
 import os
 from collections.abc import Collection
@@ -15,30 +15,30 @@ from dfs.fuse.transport import FuseTransport
 
 
 class KernelTransport(FuseTransport):
-    """Mounts, and serves with a `RequestLoop`."""
+    """The default transport, which connects a `RequestLoop` to the handlers."""
 
     forms = replies.FORMS
     _loop: RequestLoop | None = None
     _mountpoint = ""
 
-    def __init__(self, desk: RequestBuffer | None = None) -> None:
-        """`desk`: where requests lie, if that is no matter of this process alone."""
-        self._desk = desk
+    def __init__(self, buffer: RequestBuffer | None = None) -> None:
+        """`--survive` passes a `buffer` that keeps requests for the next process."""
+        self._buffer = buffer
 
     def mount(self, operations: Operations, mountpoint: str, options: Collection[str]) -> None:
         """Mount; the kernel's first request waits until `serve`."""
         self.adopt(operations, mountpoint, mounting.mount(mountpoint, options))
 
     def adopt(self, operations: Operations, mountpoint: str, device: int) -> None:
-        """Serve what is mounted already."""
+        """Prepare to serve a device that is already mounted."""
         requests = RequestDecoder(operations)
         self.device, self._mountpoint = device, mountpoint
         self._loop = RequestLoop(
             device,
             requests.table(),
             requests.wanted(),
-            beginners=requests.callback_handlers(),
-            desk=self._desk,
+            callback_handlers=requests.callback_handlers(),
+            buffer=self._buffer,
             after_reply=operations.after_reply,
         )
 
@@ -48,7 +48,7 @@ class KernelTransport(FuseTransport):
         await self._loop.serve()
 
     def hand_over_listener(self) -> None:
-        """Another worker listens."""
+        """Let another worker read requests."""
         if self._loop is not None:
             self._loop.hand_over_listener()
 
@@ -58,7 +58,7 @@ class KernelTransport(FuseTransport):
             await self._loop.wait_idle()
 
     def requests(self) -> dict[str, int]:
-        """As the loop counts them."""
+        """Return the loop's request counts."""
         return {} if self._loop is None else self._loop.requests()
 
     def stop(self) -> None:
@@ -67,7 +67,7 @@ class KernelTransport(FuseTransport):
             self._loop.stop()
 
     def close(self, *, unmount: bool) -> None:
-        """Close the device first: an unmount would wait for our answers."""
+        """Close the device, then unmount; in the other order the unmount would wait for replies."""
         device, self.device = self.device, -1
         if device >= 0:
             os.close(device)
@@ -83,7 +83,7 @@ class KernelTransport(FuseTransport):
         notifications.invalidate_entry(self.device, parent, name)
 
     def can_expire(self) -> bool:
-        """Linux 6.2 does that."""
+        """Return whether the kernel knows EXPIRE_ONLY, which came with Linux 6.2."""
         return self._loop is not None and self._loop.agreement.minor >= wire.EXPIRES
 
     def store(self, ino: int, offset: int, data: Buffer) -> None:

@@ -1,16 +1,15 @@
-"""The barrier that a program passes when it gets a lock: the kernel's caches catch up there.
+"""The cache barrier after a lock, which brings the kernel's caches up to date.
 
-When a lock is granted, the session's view has everything that was committed before.  The kernel may
-still have older names, pages and sizes, of the locked file and of any other that the lock protects.
+When a lock is granted, the session's view has all earlier commits. The kernel may still have older
+names, pages and sizes, of the locked file and of any other file that the lock protects.
 
-- Names and pages: the barrier waits for the invalidations that are queued.
-- Sizes: an invalidation leaves the old size in place, and appends, mappings, `sendfile`, `splice`
-  and `copy_file_range` use it without asking (`dfs.fuse.cache.stale_sizes`).  So for each open file that
-  another client has changed, the barrier raises the kernel's size with a notification.  No
-  notification lowers it, so the `StatProber` also calls `stat` on the file, which makes the kernel
-  fetch the attributes.  That works only where a path or a descriptor in /proc leads to the file.
+- For names and pages, the barrier waits until the queued invalidations are delivered.
+- An invalidation leaves the old size in place (see `dfs.fuse.cache.stale_sizes`). For each open
+  file that another client has changed, the barrier raises the kernel's size with a notification. No
+  notification lowers a size, so `StatProber` also calls `stat` on the file. That works only if a
+  path, or a descriptor in /proc, leads to the file.
 
-On a mount that is alone nothing is queued and no size is old, and the barrier costs nothing.
+Without other writers, nothing is queued and no size is stale, so the barrier costs nothing.
 """
 
 import errno
@@ -29,7 +28,7 @@ LONGEST_PATH = 4096  # bytes
 
 
 class LockBarrier:
-    """The barrier of one mount; call from the loop."""
+    """The cache barrier of one mount; use it only from the event loop."""
 
     def __init__(
         self,
@@ -48,11 +47,11 @@ class LockBarrier:
         self._busy = trio.Lock()
 
     def is_clear(self, ino: int) -> bool:
-        """Whether a lock of this inode has nothing to wait for."""
+        """Return whether a lock on this inode can skip `cross`."""
         return not (self._sizes.behind or self._busy.locked()) and self._invalidator.is_drained(ino)
 
     async def cross(self, ino: int, pid: int) -> None:
-        """Wait until the kernel has caught up, for a lock of the process `pid`; or raise EIO."""
+        """Wait until the kernel is up to date for a lock of process `pid`; raise EIO on timeout."""
         with trio.move_on_after(TIMEOUT):
             async with self._busy:  # an earlier lock may be working on sizes that this one needs
                 behind, self._sizes.behind = self._sizes.behind, set()
@@ -67,7 +66,7 @@ class LockBarrier:
         raise FsError(f"the kernel did not drop its caches within {TIMEOUT:g} s", errno.EIO)
 
     async def _resize(self, ino: int, pid: int) -> None:
-        """Give the kernel the size of an open file."""
+        """Correct the kernel's size of an open file."""
         if size := await self._size(ino):
             await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large

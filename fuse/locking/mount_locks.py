@@ -1,7 +1,8 @@
-"""`flock` and `fcntl` locks of a mount, as the file system has them: they hold on all mounts.
+"""The `flock` and `fcntl` locks of a mount, which apply across all mounts of the volume.
 
-A program that gets a lock sees what the last owner wrote.  The file system has that when the lock
-is granted, and the kernel has to catch up before the program goes on (`dfs.fuse.locking.barrier`).
+`dfs.fuse.kernel.requests` decodes the requests, and `FileSystem` takes the locks. A program that
+gets a lock must see what the previous owner wrote. The session's view has those changes when the
+lock is granted, and `LockBarrier` passes them on to the kernel before the program continues.
 """
 
 import fcntl
@@ -15,23 +16,27 @@ from dfs.errors import FsError
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.volume.locks import SHARED
 
-MAX_PIDS = 4096  # processes whose numbers are remembered
+MAX_PIDS = 4096  # owners whose process IDs are remembered
 
 
 class KernelLock(NamedTuple):
-    """A lock on a range of bytes as fcntl(2) has it, or a flock(2) on all of a file."""
+    """A lock as the kernel describes it: a byte range for fcntl(2), or all bytes for flock(2)."""
 
     start: int
     end: int  # the last byte; 2**63 - 1 is the end of the file, wherever that is
     kind: int  # fcntl.F_RDLCK, F_WRLCK or F_UNLCK
-    pid: int  # of who has it, by the numbers of this machine
+    pid: int  # of the owner, on this machine
 
 
 class MountLocks:
-    """See `dfs.fuse.locking.kernel_lock.KernelLocks`."""
+    """The handlers of lock requests; they raise `DfsError`.
+
+    An `owner` is the kernel's ID for a process (fcntl) or for an open file description (flock and
+    F_OFD_SETLK).
+    """
 
     def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
-        """Nobody has locked anything."""
+        """Take locks in `fs`, and cross `barrier` after each."""
         self._fs = fs
         self._barrier = barrier
         self._pids: dict[int, int] = {}  # by owner
@@ -39,7 +44,7 @@ class MountLocks:
     async def test(
         self, _ino: int, handle: int, owner: int, wanted: KernelLock
     ) -> KernelLock | None:
-        """F_GETLK; processes of other mounts have the number 0."""
+        """Return a lock that conflicts with `wanted`, or None; locks of other mounts have PID 0."""
         claim = LockClaim(owner, start=wanted.start, end=wanted.end)
         found = await self._fs.find_lock(handle, claim, shared=wanted.kind == fcntl.F_RDLCK)
         if found is None:
@@ -50,7 +55,11 @@ class MountLocks:
     async def set(
         self, ino: int, handle: int, owner: int, lock: KernelLock, *, flock: bool, wait: bool
     ) -> None:
-        """A signal ends the wait for a lock, and nothing else."""
+        """Take or release a lock; raise EAGAIN on a conflict unless `wait` is set.
+
+        A signal cancels the wait for the lock. It cancels neither an unlock nor the barrier,
+        because the program would get EINTR although the lock has changed.
+        """
         claim = LockClaim(owner, flock, lock.start, lock.end)
         if lock.kind == fcntl.F_UNLCK:
             if self._fs.unlock_nowait(handle, claim):
@@ -73,18 +82,18 @@ class MountLocks:
                 raise
 
     def has_no_locks(self, handle: int) -> bool:
-        """Most files are never locked, and each is closed."""
+        """Return whether closing the handle ends no lock, which is the common case."""
         try:
             session, opened = self._fs.open_file(handle)
-        except FsError:  # whoever does the rest says so
+        except FsError:  # the slow path reports the error
             return False
         locks = session.locks
         return not (opened.locks or (locks and locks.locks_on(opened.file.ino)))
 
     async def closed(self, _ino: int, handle: int, owner: int) -> None:
-        """Its range locks end."""
+        """Handle the close of a descriptor: end the range locks of `owner` on the file."""
         with trio.CancelScope(shield=True):
             await self._fs.flush(handle, owner=owner)
 
     async def released(self, ino: int, _handle: int, _owner: int) -> None:
-        """What was locked through it ended with the handle."""
+        """Do nothing, as `FileSystem.release` has ended the locks; `--survive` logs that here."""

@@ -1,9 +1,9 @@
-"""Waiting for open file description locks (F_OFD_SETLKW), which never fails with EDEADLK.
+"""Waiting for open file description locks (F_OFD_SETLKW), which must never fail with EDEADLK.
 
-The table of locks refuses a wait that closes a cycle of owners.  Linux does that for the locks of
-processes only: any thread may unlock a description, so a cycle of descriptions is no deadlock.  The
-FUSE request does not say which kind a lock is.  So after a refusal the mount reads the caller's
-system call from /proc, and for an OFD lock it asks again until the cycle is gone.
+The lock table rejects a wait that closes a cycle of owners. Linux does that only for process locks:
+any thread can unlock a description, so a cycle of descriptions is not a deadlock. A FUSE request
+does not say which kind of lock it is for. After a rejection, the mount therefore reads the caller's
+system call from /proc, and retries an OFD lock until the cycle is gone.
 """
 
 import errno
@@ -16,11 +16,11 @@ import trio
 from dfs.errors import FsError
 
 PAUSE = 0.05  # seconds between attempts
-LOOKS = 20  # at a thread that has sent its request and is not asleep yet
+LOOKS = 20  # checks of a thread that has sent its request but is not asleep yet
 
 
 async def wait_for_lock(attempt: Callable[[], Awaitable[None]], thread: int) -> None:
-    """Run `attempt`, which waits for a lock for `thread`; again after EDEADLK for an OFD lock."""
+    """Run `attempt` for `thread`, and repeat it after EDEADLK if it is for an OFD lock."""
     while True:
         try:
             await attempt()

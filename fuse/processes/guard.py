@@ -1,16 +1,15 @@
-"""The guard of a mount: a small process that lets everybody go when the mount was killed.
+"""The guard process, which aborts the FUSE connection if a killed mount process cannot exit.
 
-Telling the kernel that a name or a page is old waits for whoever uses it now, and he may wait for
-an answer of ours.  A `kill -9` at such a moment leaves one thread inside the kernel: it cannot end
-before the answer that nobody gives any more, and keeps /dev/fuse open, so that the kernel never
-learns of it.  Every program on the mount would hang for ever, and could not be killed either.
+A cache invalidation waits in the kernel for the programs that use the name or page, and those may
+be waiting for a reply from the mount. After a `kill -9` at that moment, the invalidating thread
+never ends and keeps /dev/fuse open. Every program on the mount would hang and be unkillable.
 
-So the kernel tells the guard when our main thread ends (PR_SET_PDEATHSIG).  If other threads are
-still there a second later, it ends the connection, as /sys/fs/fuse/connections is for: then the
-mount is as dead as after any other kill, and says so to who uses it.
+The kernel signals the guard when the mount's main thread ends (PR_SET_PDEATHSIG). If other threads
+remain a second later, the guard aborts the connection through /sys/fs/fuse/connections. Programs
+then get errors, as after any other kill.
 
-Where another process goes on with the mount the thread gets its answer.  There the guard only acts
-if the holder (`dfs.fuse.survive.supervisor`) has ended as well.
+With `--survive`, the next process sends the missing reply, so the guard acts only if the supervisor
+has died too.
 """
 
 import contextlib
@@ -22,9 +21,8 @@ from collections.abc import Iterator
 
 log = logging.getLogger(__name__)
 
-# $1: the mount's process, $2: number of its connection, $3: the holder, if there is one.  A process
-# whose threads have all ended has none but the first, and its connection is over; the number may be
-# another mount's by then.
+# $1 is the mount process, $2 the number of its connection, and $3 the supervisor or 0. Once only
+# the first thread is left, the connection is closed, and another mount may reuse its number.
 _SCRIPT = """
 trap : USR1
 sleep infinity &
@@ -44,10 +42,10 @@ echo 1 >"$control/$2/abort"
 
 
 @contextlib.contextmanager
-def guarded(device: str, holder: int = 0) -> Iterator[None]:
-    """Have a guard for the length of the block; call it from the main thread.
+def guarded(device: str, supervisor: int = 0) -> Iterator[None]:
+    """Run a guard for the duration of the block; call this from the main thread.
 
-    `device` is the mount's as in /proc/self/mountinfo, `holder` a process that has others go on.
+    `device` is the mount's device in /proc/self/mountinfo, and `supervisor` is a process ID or 0.
     """
     number = device.partition(":")[2]
     # A shell cannot trap what is ignored when it starts, and that is inherited.
@@ -55,7 +53,7 @@ def guarded(device: str, holder: int = 0) -> Iterator[None]:
     command += ["sh", "-c", _SCRIPT, "dfs-guard"]
     try:
         guard = subprocess.Popen(  # noqa: S603 - our own script
-            [*command, str(os.getpid()), number, str(holder)],
+            [*command, str(os.getpid()), number, str(supervisor)],
             cwd="/",
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

@@ -1,8 +1,8 @@
-"""A small process that calls `stat` on files of the mount, so that the kernel fetches attributes.
+"""A helper process that calls `stat` on files of the mount, so that the kernel fetches their size.
 
-The mount's own threads must not use the mount (`dfs.fuse.processes.visitor`), and a new process for each file
-would cost more than the lock that needs it.  This one starts at its first use, and ends when its
-socket is closed.
+The mount's own threads must not access the mount (see `dfs.fuse.processes.visitor`), and a new
+process per file would cost more than the lock that needs it. The helper starts at its first use and
+exits when its socket is closed.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ while message := os.read(0, 1 << 16):
 
 
 class StatProber:
-    """The process of one mount; one task at a time may use it."""
+    """The connection to a mount's helper process; only one task may use it at a time."""
 
     def __init__(self, mountpoint: str) -> None:
         """Nothing is started yet."""
@@ -48,9 +48,9 @@ class StatProber:
         self._unanswered = 0  # a caller that was cancelled leaves its answer behind
 
     async def stat(self, ino: int, path: bytes, pid: int) -> None:
-        """Look at a file by its `path` in the mount, or else by a descriptor of the process `pid`.
+        """Call `stat` on a file by its `path` in the mount, or else by a descriptor of `pid`.
 
-        The path is empty or begins with a slash.  Nothing happens if neither leads to the file.
+        The path is empty or begins with a slash. Nothing happens if neither leads to the file.
         """
         for _ in range(2):  # the process may have been killed since its last use
             try:

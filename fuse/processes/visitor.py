@@ -1,8 +1,7 @@
-"""Using the mount that this process serves, by a process of its own.
+"""Child processes that access the mount on behalf of the mount process.
 
-Who waits for the answer of a FUSE file system cannot be killed.  A thread that waits for answers of
-its own process would, after a `kill -9`, keep /dev/fuse open: the kernel would never learn that
-nobody answers any more, and every program that uses the mount would hang for ever.
+A thread that waits for a FUSE reply cannot be killed. If it waited for its own process, it would
+keep /dev/fuse open after a `kill -9`, and every program on the mount would hang.
 """
 
 import os
@@ -14,9 +13,9 @@ from dfs.fuse.callers import read_proc
 
 
 async def run_visitor(*command: str) -> str:
-    """Run a program that uses the mount; what it complains about, "" if nothing.
+    """Run a command that accesses the mount; return its error message, or an empty string.
 
-    When this is cancelled the program is left alone: it ends with the mount at the latest.
+    Cancellation leaves the command running. It ends with the mount at the latest.
     """
 
     def run() -> str:
@@ -36,6 +35,6 @@ async def run_visitor(*command: str) -> str:
 
 
 def is_visitor(pid: int) -> bool:
-    """Whether a process was started by this one, as those of `visit` are."""
+    """Return whether a process is a child of this process."""
     stat = read_proc(pid, "stat")
     return stat is not None and int(stat.rpartition(b")")[2].split()[1]) == os.getpid()

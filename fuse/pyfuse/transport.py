@@ -1,4 +1,4 @@
-"""The transport that has libfuse speak with the kernel, by pyfuse3."""
+"""The transport that leaves the FUSE protocol to libfuse, through pyfuse3."""
 
 import inspect
 import select
@@ -23,7 +23,7 @@ FORMS = ReplyForms(pyfuse3.EntryAttributes, pyfuse3.readdir_reply, add_name=None
 
 
 def devices() -> set[int]:
-    """Descriptors of FUSE devices that this process has open."""
+    """Return the descriptors of /dev/fuse that this process has open."""
     found = set()
     for entry in Path("/proc/self/fd").iterdir():
         try:
@@ -35,7 +35,7 @@ def devices() -> set[int]:
 
 
 class LibfuseTransport(FuseTransport):
-    """There can be one in a process: pyfuse3 keeps its state in the module."""
+    """The pyfuse3 transport; a process can have only one, since pyfuse3's state is global."""
 
     forms = FORMS
     _running = 0  # handlers
@@ -97,7 +97,7 @@ class LibfuseTransport(FuseTransport):
         pyfuse3.terminate()
 
     def close(self, *, unmount: bool) -> None:
-        """Unmount whatever stands there, if asked to."""
+        """Close the device, and unmount whatever is at the mount point if `unmount` is set."""
         pyfuse3.close(unmount=unmount)
 
     def invalidate_inode(self, ino: int, *, attr_only: bool = False) -> None:
@@ -105,7 +105,7 @@ class LibfuseTransport(FuseTransport):
         pyfuse3.invalidate_inode(ino, attr_only=attr_only)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """FUSE_NOTIFY_INVAL_ENTRY, without libfuse: it has the kernel drop what is still so."""
+        """Send FUSE_NOTIFY_INVAL_ENTRY directly; libfuse's would drop an unchanged name too."""
         notifications.invalidate_entry(self.device, parent, name)
 
     def store(self, ino: int, offset: int, data: Buffer) -> None:

@@ -208,7 +208,7 @@ async def main(mountpoint, *flags):
             kind.mount = mount_and_end(kind.mount)
     for flag in flags:
         if flag.startswith("holder="):
-            mount.guarded = partial(mount.guarded, holder=int(flag[7:]))
+            mount.guarded = partial(mount.guarded, supervisor=int(flag[7:]))
     killing(mountpoint)
     home.create(VOLUME, params)
     async with trio.open_nursery() as nursery:

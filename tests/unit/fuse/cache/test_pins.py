@@ -76,7 +76,7 @@ async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_ag
         await trio.sleep(3 * pins.PIN_SECONDS)
         # What was held is let go: the one that nobody opened is gone, and nothing is held any more.
         assert await opened(ops, second) == "ESTALE"
-        assert not ops.cache.pins._held
+        assert not ops.cache.pins._pins
         await ops.release(handle)
 
 
@@ -123,7 +123,7 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
             ino = await look_up(ops, name)
             await ops._fs.unlink(1, name)
         await trio.sleep(pins.PIN_SECONDS / 2)
-        assert len(ops.cache.pins._held) <= 3
+        assert len(ops.cache.pins._pins) <= 3
         assert isinstance(await opened(ops, ino), int)
         await trio.sleep(2 * pins.PIN_SECONDS)
         left = await ops._fs.session.read(

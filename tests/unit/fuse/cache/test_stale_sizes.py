@@ -96,7 +96,7 @@ async def test_few_are_remembered():
     sizes.changed(*range(2 * MAX_TRACKED))
     for ino in range(2 * MAX_TRACKED):
         assert not opens(sizes, 1, ino)
-    assert len(sizes._sent) == MAX_TRACKED
+    assert len(sizes._reopens) == MAX_TRACKED
     assert opens(sizes, 1, 2 * MAX_TRACKED - 1)
 
 

@@ -194,7 +194,7 @@ async def test_what_waits_for_a_commit_only_needs_no_worker(kernel):
             then(True)
         return True
 
-    k = kernel(workers=1, beginners={READ: begin})
+    k = kernel(workers=1, callback_handlers={READ: begin})
     async with trio.open_nursery() as nursery:
         nursery.start_soon(k.loop.serve)
         await k.answers(1)
@@ -229,7 +229,7 @@ async def test_a_fault_in_a_beginner_costs_no_worker(kernel, caplog):
             then(True)
         raise ValueError(bytes(body))
 
-    k = kernel(workers=1, beginners={READ: begin})
+    k = kernel(workers=1, callback_handlers={READ: begin})
     async with trio.open_nursery() as nursery:
         nursery.start_soon(k.loop.serve)
         await k.answers(1)
