@@ -80,8 +80,8 @@ async def _lock(directory: int, mountpoint: str) -> None:
             if trio.current_time() >= give_up:
                 raise ConfigError(
                     f"mount point {mountpoint} is locked by another process, which has been"
-                    f" preparing to mount there for {LOCK_TIMEOUT:g} s: find it with `lslocks`, then"
-                    " stop it or wait"
+                    f" preparing to mount there for {LOCK_TIMEOUT:g} s: find it with `lslocks`,"
+                    " then stop it or wait"
                 ) from None
             await trio.sleep(POLL)
         except OSError as e:  # not every file system can lock a directory

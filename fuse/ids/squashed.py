@@ -40,7 +40,7 @@ class SquashedOperations(MappedOperations):
         self.anonymous = anonymous
         self._refused: dict[int, int] = {}  # thread of root -> inode whose name it may not see
 
-    # ------------------------------------------------------------------ who may
+    # ------------------------------------------------------------------ permission checks
 
     @property
     def _me(self) -> Caller:

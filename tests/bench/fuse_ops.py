@@ -17,6 +17,7 @@ from types import SimpleNamespace
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from dfs.client.posix.attributes import Attr
+from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel.replies import FORMS
 from dfs.volume import items
@@ -46,9 +47,18 @@ class FakeFileSystem:
             on_fenced=lambda fn: None,
             cluster=SimpleNamespace(clock=clock),
             exclusive=False,
-            sole_for=0.0,
+            lease_remaining=0.0,
+            fresh=True,
+            view_is_current=True,
+            read=self.privileges,
         )
-        self.files = SimpleNamespace(moved=None)
+        self.files = SimpleNamespace(
+            add_listener=lambda listener: None,
+            commits=SimpleNamespace(),
+            dirty=SimpleNamespace(),
+            is_open=lambda ino: False,
+            start_predicted_commits=lambda: None,
+        )
         self.namespace = SimpleNamespace(
             cookie=lambda name: items.name_hash(b"salt" * 4, name), salt=b"salt" * 4
         )
@@ -69,6 +79,9 @@ class FakeFileSystem:
         self.entries.sort(key=lambda e: e[1])
         self.data = bytes(131_072)
 
+    async def privileges(self, find):
+        return False, False
+
     async def lookup(self, parent, name):
         return self.top if name in (b".", b"..") else self.attr
 
@@ -84,7 +97,7 @@ class FakeFileSystem:
     async def create(self, *args, **kw):
         return self.attr, 7
 
-    async def mkdir(self, *args):
+    async def mkdir(self, *args, **kw):
         return self.attr
 
     async def unlink(self, parent, name):
@@ -124,6 +137,11 @@ class Told:
     def prune(self, inos):
         pass
 
+    def queue_inode(self, *what):
+        pass
+
+    queue_entry = forget = queue_inode
+
     def expire(self, names):
         pass
 
@@ -152,7 +170,7 @@ def cases(on, fs):
         ),
         "create": (lambda: on.create(1, b"new", 0o644, flags, CTX), lambda: fs.create(1, b"n"), 1),
         "mkdir": (lambda: on.mkdir(1, b"new", 0o755, CTX), lambda: fs.mkdir(1, b"n"), 1),
-        "unlink": (lambda: on.unlink(1, b"new", CTX), lambda: fs.unlink(1, b"n"), 1),
+        "unlink": (lambda: on.unlink(1, b"uncached", CTX), lambda: fs.unlink(1, b"n"), 1),
         "open": (lambda: on.open(1 << 40, flags, CTX), lambda: fs.open(1), 1),
         "read": (lambda: on.read(7, 0, 131_072), lambda: fs.read(7, 0, 1), 1),
         "write": (lambda: on.write(7, 0, piece), lambda: fs.write(7, 0, piece), 1),
@@ -181,7 +199,8 @@ def main():
     arguments = parser.parse_args()
     fs = FakeFileSystem()
     # the reply of a listing needs a request of the kernel's
-    on = Operations(fs, Told(), forms=FORMS._replace(add_entry=lambda *_: True))
+    forms = FORMS._replace(add_entry=lambda *_: True)
+    on = Operations(fs, KernelCache(fs, Told()), forms, lambda: None)
     print(f"{'handler':10} {'total':>8} {'own':>8}  us")
     for name, (handler, bare, units) in cases(on, fs).items():
         if arguments.names and name not in arguments.names:
