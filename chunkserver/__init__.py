@@ -1,1 +1,1 @@
-"""Chunkserver: append-only segments of verified chunks."""
+"""The chunkserver: the daemon that stores verified chunks in append-only segment files."""

@@ -1,6 +1,6 @@
-"""Accounts: what each user has put here that nothing names, as far as the collector has looked.
+"""Per-user accounts that limit the chunks a user may store without a reference from any file.
 
-`README.md` says why there are any, and who may have how much.
+Volume quotas do not count such chunks. "Accounts of users" in `README.md` explains the limits.
 """
 
 from collections.abc import Callable, Iterable
@@ -10,16 +10,16 @@ from dfs.auth.grants import Grants
 from dfs.base.formatting import human_size
 from dfs.errors import DiskFull
 
-MIN_LIMIT = 512 << 20  # bytes that everybody may have on an account, however little is left
-MIN_CHARGE = 64 << 10  # bytes that a chunk counts for at least
-CHARGE_LIFETIME = 24 * 3600.0  # seconds for which a chunk counts that is not here any more
-ENFORCE_FOR = 300.0  # seconds since the collector has looked, after which nobody is refused
-RETRY_AFTER = 2.0  # seconds after which it is worth trying again
-URGENT_DIVISOR = 2  # the collector is asked to hurry from one in so many parts of the limit on
+MIN_LIMIT = 512 << 20  # bytes that every user may have charged, however full the disk is
+MIN_CHARGE = 64 << 10  # bytes that are charged for the smallest chunk
+CHARGE_LIFETIME = 24 * 3600.0  # seconds for which a chunk that has left stays charged
+ENFORCE_FOR = 300.0  # seconds without a GC cycle after which limits are not enforced
+RETRY_AFTER = 2.0  # seconds
+URGENT_DIVISOR = 2  # an account above limit / URGENT_DIVISOR requests a GC cycle
 
 
 class Charge(NamedTuple):
-    """A chunk on an account."""
+    """A chunk that is charged to a user's account."""
 
     owner: bytes  # credential of a user
     size: int
@@ -27,7 +27,7 @@ class Charge(NamedTuple):
 
 
 class UserAccounts:
-    """Of one run of a server; see the module's docstring."""
+    """The accounts of all users on one chunkserver. They exist only in memory."""
 
     def __init__(
         self,
@@ -36,9 +36,10 @@ class UserAccounts:
         held: Callable[[bytes], bool],
         hurry: Callable[[], None],
     ) -> None:
-        """`room`: bytes that are left for users; `held`: whether a chunk is here.
+        """Start with empty accounts.
 
-        `hurry` asks the collector to look soon.
+        `room` returns the free bytes that users may still fill, and `held` whether a chunk is
+        stored here. `hurry` asks the garbage collector to start a cycle soon.
         """
         self._now = now
         self._room = room
@@ -46,15 +47,15 @@ class UserAccounts:
         self._hurry = hurry
         self._charges: dict[bytes, Charge] = {}  # by chunk
         self._sums: dict[bytes, int] = {}  # by owner
-        self._spared: set[bytes] = set()  # garbage that is left since somebody has touched it
-        self._used = False  # by any user
-        self._shown: list[bytes] = []  # to the collector, in this round
-        self._looked_at = float("-inf")  # when it did so last
-        self._asked_at = float("-inf")  # when it was asked to
+        self._spared: set[bytes] = set()  # garbage that survived because it was touched
+        self._used = False  # whether any restricted user has written here
+        self._listing: list[bytes] = []  # the listing that the collector is reading
+        self._listed_at = float("-inf")  # when the collector last began a listing
+        self._asked_at = float("-inf")  # when a GC cycle was last requested
         self.refused = 0
 
     def check(self, user: Grants, chunk_id: bytes, size: int) -> None:
-        """Raise `DiskFull` if a user may not put or renew a chunk; `add` it when that is done."""
+        """Raise `DiskFull` if the user may not put or renew a chunk. Call `add` after the write."""
         self._used = True
         charge = self._charges.get(chunk_id)
         owner = user.credential if charge is None else charge.owner
@@ -65,8 +66,8 @@ class UserAccounts:
             return
         taken, limit = self._sums.get(owner, 0) + size, self._limit()
         if taken * URGENT_DIVISOR > limit:
-            self._ask()
-        if taken > limit and self._now() - self._looked_at < ENFORCE_FOR:
+            self._request_gc()
+        if taken > limit and self._now() - self._listed_at < ENFORCE_FOR:
             self.refused += 1
             name, has = user.user or owner.hex(), human_size(self._sums.get(owner, 0))
             raise DiskFull(
@@ -76,7 +77,7 @@ class UserAccounts:
             )
 
     def add(self, user: Grants, chunk_id: bytes, size: int, *, new: bool) -> None:
-        """A user has put a chunk, which is `new` here, or renewed it."""
+        """Record that the user has stored a `new` chunk or renewed an existing one."""
         if (new or chunk_id in self._spared) and chunk_id not in self._charges:
             size = max(size, MIN_CHARGE)
             self._spared.discard(chunk_id)
@@ -84,12 +85,12 @@ class UserAccounts:
             self._sums[user.credential] = self._sums.get(user.credential, 0) + size
 
     def note_spared(self, chunk_ids: Iterable[bytes]) -> None:
-        """The collector wanted to delete these, but somebody has touched them lately."""
+        """Note garbage that the collector could not delete because it was touched recently."""
         if self._used:
             self._spared.update(i for i in chunk_ids if i not in self._charges)
 
     def release(self, chunk_ids: Iterable[bytes]) -> None:
-        """Something names these, or they are deleted."""
+        """Remove the charges for chunks that are referenced or were deleted."""
         for chunk_id in chunk_ids:
             self._spared.discard(chunk_id)
             charge = self._charges.pop(chunk_id, None)
@@ -101,12 +102,13 @@ class UserAccounts:
                     del self._sums[charge.owner]
 
     def page_for_gc(self, at: int, count: int) -> tuple[int, list[tuple[bytes, bool]]]:
-        """Some of what is on accounts, for the collector: (where to go on, [(chunk, hurry)]).
+        """Return a page of charged chunks for the collector: (next position, [(id, urgent)]).
 
-        0 begins; the end is where it does not go on.  `hurry`: the owner is near the limit.
+        Position 0 starts a listing, which ends when the position stops advancing. `urgent` means
+        that the chunk's owner is near the limit.
         """
         if at == 0:
-            self._looked_at = now = self._now()
+            self._listed_at = now = self._now()
             old = [
                 i
                 for i, c in self._charges.items()
@@ -114,8 +116,8 @@ class UserAccounts:
             ]
             self.release(old)
             self._spared = {i for i in self._spared if self._held(i)}
-            self._shown = list(self._charges)
-        page = self._shown[at : at + count]
+            self._listing = list(self._charges)
+        page = self._listing[at : at + count]
         limit, get = self._limit(), self._charges.get
         found = [(i, self._sums[c.owner] * URGENT_DIVISOR > limit) for i in page if (c := get(i))]
         return at + len(page), found
@@ -123,7 +125,7 @@ class UserAccounts:
     def _limit(self) -> int:
         return max(MIN_LIMIT, self._room())
 
-    def _ask(self) -> None:
+    def _request_gc(self) -> None:
         now = self._now()
         if now - self._asked_at >= RETRY_AFTER:
             self._asked_at = now

@@ -1,14 +1,12 @@
-"""Boot numbers of a chunkserver: of two processes with one directory's copies, the older one stops.
+"""Boot numbers, which stop the older of two processes that run as the same chunkserver.
 
-A chunk directory promises nothing that an older copy of it could break: chunks prove themselves,
-and what a copy lacks is filled in again.  So a restored directory may run, but never twice: two
-servers at one identity would each be counted for what the other has.  Each start takes the next
-number with a random nonce and has the metadata nodes remember it (`node.boot`, role "chunk").  A
-*starting* process that meets its number or a higher one with another nonce takes the next one after
-that; a process that has *started*, in that it was noted once, meets one only if a later one has
-started since, and ends.
+A chunkserver may run on a restored directory, because chunks are verified and missing ones are
+fetched again. It must not run twice, because each process would be counted for the other's chunks.
 
-On disk: the file `boot` of `dfs.daemon.gossip_driver`, which counts the same starts.
+Each start registers the next boot number and a random nonce with the metadata nodes (`node.boot`).
+A reply may show the same or a higher number with another nonce. A process that is still starting
+then takes the number after that. A process that has already registered was superseded, and exits.
+The number is stored in the file `boot`, which the gossip also uses.
 """
 
 import logging
@@ -25,20 +23,20 @@ from dfs.rpc.mapkeeper import MapKeeper
 log = logging.getLogger(__name__)
 
 NONCE = 16  # bytes
-TIMEOUT = 2.0  # seconds a metadata node may take
-INTERVAL = 30.0  # seconds between rounds
-RETRY_INTERVAL = 1.0  # seconds between rounds until a metadata node has noted the number
+TIMEOUT = 2.0  # seconds
+INTERVAL = 30.0  # seconds between registrations
+RETRY_INTERVAL = 1.0  # seconds between attempts until the first registration succeeds
 
 
 class ChunkserverSuperseded(ConfigError):
-    """A later process runs as this chunkserver; this one must not go on."""
+    """A later process runs as this chunkserver, so this process must exit."""
 
 
 class ChunkBoot:
-    """The present number, and the task that keeps it known."""
+    """The boot number of this process, and the task that keeps it registered."""
 
     def __init__(self, env: Env, node: ClusterNode, keeper: MapKeeper, boot: int) -> None:
-        """`boot` is what `next_boot` returned: durable already."""
+        """`boot` is the result of `next_boot`, and is already durable."""
         self._env = env
         self._node = node
         self._keeper = keeper
@@ -47,24 +45,24 @@ class ChunkBoot:
         self.started = False
 
     def is_superseded_by(self, boot: int, nonce: bytes) -> bool:
-        """Whether what a metadata node has seen belongs to another process than this one."""
+        """Whether a number that a metadata node has recorded belongs to a competing process."""
         return boot >= self.boot and nonce != self.nonce
 
     async def run(self) -> None:
-        """Until cancelled.  Raises `ChunkserverSuperseded` when a later process runs as this server."""
+        """Register periodically. Raises `ChunkserverSuperseded` if a later process has started."""
         while True:
             again = await self.register()
             if not again:
                 await trio.sleep(INTERVAL if self.started else RETRY_INTERVAL)
 
     async def register(self) -> bool:
-        """One round: tell all metadata nodes; whether the number grew and must be told again."""
+        """Register with all metadata nodes. True means that the number grew: register again."""
         seen: list[tuple[int, bytes, str]] = []
         current = self._keeper()
         async with trio.open_nursery() as nursery:
             for node in current.nodes:
                 if node.metadata_addr:
-                    nursery.start_soon(self._tell, node, seen)
+                    nursery.start_soon(self._register_with, node, seen)
         later = [answer for answer in seen if self.is_superseded_by(*answer[:2])]
         if not later:
             self.started = self.started or bool(seen)
@@ -91,7 +89,7 @@ class ChunkBoot:
         )
         return True
 
-    async def _tell(self, node: ClusterNode, seen: list[tuple[int, bytes, str]]) -> None:
+    async def _register_with(self, node: ClusterNode, seen: list[tuple[int, bytes, str]]) -> None:
         args: tuple[Any, ...] = (
             self._node.number, self._node.node_id, self.boot, self.nonce, CHUNK,
         )  # fmt: skip

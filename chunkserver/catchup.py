@@ -1,30 +1,21 @@
-"""Catching up: this server gets the chunks it should have.
+"""The catch-up worker, which pulls the chunks that this server should store but lacks.
 
-Clients send every chunk to all N homes, but return when W have it: a home that was down, or slow,
-or full, lacks chunks that others hold.  And when homes move, a new home has nothing at all.  Every
-few minutes, soon after a start and at once when the map changes, this worker compares summaries
-(count and sum of ids per partition, 80 KiB) with every other server, lists the partitions that
-differ and that are its own, and pulls what it lacks.
+A write returns when W of N replicas have the chunk, so a replica that was down, slow or full misses
+chunks. A new replica has none. The worker runs every few minutes, soon after a start and after each
+map change. It compares partition summaries (80 KiB) with every other server, lists the partitions
+that differ and pulls the missing chunks, starting with those that had the fewest live replicas. It
+deletes nothing, keeps stamps, and skips chunks that were collected after their last touch.
 
-What had the fewest live copies when it moved here is pulled first.
+A map transition ends when the new replicas report their partitions `complete`. That knowledge is
+only in memory, and one pass restores it. A partition is complete under two conditions:
 
-While homes move from A to B, a new home in B also has to know when it has *everything*, because the
-transition ends by that.  It does when, of N - W + 1 members of A, it holds all they list, and each
-listed after it had refused writes older than the partition's last change (`chunk.fence`): every
-write of earlier epochs has a copy at one of them.  A member with a bad copy to repair does not
-count for its partition, since it cannot list what it lacks.  `complete` is what is known; a restart
-forgets it, and finding out again is one round.
-
-Chunks that ask for fewer copies than others may be at one member of A alone.  Who stays keeps them
-until it has handed them over; who is being emptied may be gone by then, so the new homes take all
-that it has, and do not have everything before that.  If a new home is down meanwhile, those that
-are homes in A and B do so for it: nobody waits for a server that may never come back.  Whoever
-empties a server that is dead knows what that means; one that dies while it gives away single copies
-is waited for.
-
-Nothing is deleted here because it is absent elsewhere, nothing is copied that the collector
-condemned after the copy was last touched, and a copy keeps its stamp.  Pulling is limited to 64
-MiB/s, more when much is to be moved.
+1. This server holds all that N - W + 1 old replicas listed after they were fenced (`chunk.fence`).
+   Every earlier write reached one of them. A replica with a pending repair does not count for that
+   partition, because it cannot list the chunk that it lacks.
+2. This server holds all that a draining old replica has, which may be the only copy of a chunk with
+   a low replication factor. (A server that stays hands such chunks over later.) If a new replica is
+   down, the remaining ones pull in its place, because it may never return. A draining server that
+   is already dead is not waited for; one that dies with single copies still on it is.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -43,11 +34,11 @@ from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
 
 PAGE = 1000
 MOVE_RATE = 64 << 20  # bytes/s
-TYPICAL_CHUNK_SIZE = 256 << 10  # bytes of a chunk, for a server that has none to tell
+TYPICAL_CHUNK_SIZE = 256 << 10  # bytes; assumed while this server has no chunks to average
 
 
 class CatchUp(Worker):
-    """One `run_once` is a round with every other chunkserver."""
+    """The worker that pulls missing chunks. One pass compares with every other chunkserver."""
 
     name = "catch-up"
 
@@ -69,31 +60,31 @@ class CatchUp(Worker):
         self.pulled = 0
         self.waiting = 0  # chunks that others have more of, as of their last summaries
         self._moving: tuple[int, list[int]] = (0, [])  # epoch, partitions
-        # partition -> (its last change, members of A all of whose chunks are here durably)
+        # partition -> (epoch of its last change, old replicas whose chunks are all durable here)
         self._sources: dict[int, tuple[int, set[int]]] = {}
         self._copies: dict[int, int] = {}  # partition that moved here -> live copies it had then
         self._silence = LostNodes()
-        self._silent: set[int] = set()  # in the last round
+        self._unresponsive: set[int] = set()  # servers that did not answer in the last pass
         self.peer_status: Callable[[int], str] = lambda _number: "alive"  # as `GossipDriver.status`
-        self._present: dict[int, int] = {}  # server -> change of homes in which it was alive
-        self._numbers: set[int] = set()  # of copies that chunks at other servers ask for
+        self._present: dict[int, int] = {}  # server -> transition in which it was alive
+        self._factors: set[int] = set()  # replication factors in use on other servers
 
     def is_up(self, number: int) -> bool:
-        """Whether nothing speaks against a server."""
+        """Whether the gossip neither suspects a server nor considers it dead."""
         return self.peer_status(number) not in ("suspect", "dead")
 
     # -------------------------------------------------------------------------------- transitions
 
     def map_changed(self, new: ClusterMap) -> None:
-        """Note how endangered is what moves here now, and begin to pull it."""
-        self._see(new)
+        """Record the number of live replicas of each incoming partition, and start a pass."""
+        self._note_alive(new)
         up = {node.number for node in new.nodes if self.is_up(node.number)}
         for p in self._incoming(new):
             self._copies[p] = len(up.intersection(new.old_replicas(CHUNK, p)))
         self.wake()
 
     def stages(self) -> list[frozenset[int] | None]:
-        """What to pull first: partitions by live copies, the fewest first; None is all the rest."""
+        """Group the partitions by live replicas, fewest first. None stands for all the rest."""
         levels = sorted(set(self._copies.values()))[:-1]
         return [
             *(frozenset(p for p, copies in self._copies.items() if copies == n) for n in levels),
@@ -101,23 +92,23 @@ class CatchUp(Worker):
         ]
 
     def complete(self) -> tuple[int, bytes]:
-        """(epoch, bitmap of the partitions that moved here and are here completely).
+        """Return (epoch, bitmap of the incoming partitions that are complete).
 
-        Also of those of which we have all that is taken in the place of a new home.
+        The bitmap also covers partitions that this server pulls in place of a new replica.
         """
         m = self._peers.map()
-        wanted = *self._incoming(m), *self._in_place(m)
+        wanted = *self._incoming(m), *self._substituted(m)
         awaited = self._awaited(m)
         return m.epoch, bitmap(p for p in wanted if self._is_complete(m, p, awaited))
 
     def incomplete(self) -> int:
-        """How many partitions that move here are not here completely."""
+        """Count the incoming partitions that are not complete yet."""
         m = self._peers.map()
         awaited = self._awaited(m)
         return sum(not self._is_complete(m, p, awaited) for p in self._incoming(m))
 
     def _incoming(self, m: ClusterMap) -> list[int]:
-        """The partitions that move here; kept, because status pages ask often."""
+        """Return the partitions that move here. They are cached, because status is read often."""
         if self._moving[0] != m.epoch:
             me = self._peers.number
             found = [
@@ -128,23 +119,23 @@ class CatchUp(Worker):
             self._moving = (m.epoch, found)
         return self._moving[1]
 
-    def _in_place(self, m: ClusterMap) -> list[int]:
-        """The partitions that stay here, and move from who is emptied to a server that is down."""
+    def _substituted(self, m: ClusterMap) -> list[int]:
+        """Return own partitions that move from a draining server to a server that is down."""
         down = {node.number for node in m.nodes if not self.is_up(node.number)}
-        emptied = {node.number for node in m.nodes if self._is_emptied(m, node.number)}
+        draining = {node.number for node in m.nodes if self._is_draining(m, node.number)}
         down.discard(self._peers.number)
-        if not down or not emptied:
+        if not down or not draining:
             return []
         found = []
         for p in m.changed(CHUNK):
             old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
             stays = self._peers.number in old and self._peers.number in new
-            if stays and emptied.intersection(old) and down.intersection(new).difference(old):
+            if stays and draining.intersection(old) and down.intersection(new).difference(old):
                 found.append(p)
         return found
 
     def _is_complete(self, m: ClusterMap, partition: int, awaited: Collection[int]) -> bool:
-        """`awaited`: servers that are being emptied and will say what they have."""
+        """`awaited` are the draining servers whose chunks must all be here."""
         change, sources = self._sources.get(partition, (0, set()))
         if change != m.last_change(CHUNK, partition):
             sources = set()
@@ -156,37 +147,37 @@ class CatchUp(Worker):
         return not any(x in awaited and x not in sources for x in old)
 
     def _awaited(self, m: ClusterMap) -> frozenset[int]:
-        """Who is being emptied and `_is_waited_for`; asked once for all partitions."""
-        emptied = (node.number for node in m.nodes if self._is_emptied(m, node.number))
-        return frozenset(number for number in emptied if self._is_waited_for(m, number))
+        """Return the draining servers that the transition waits for."""
+        draining = (node.number for node in m.nodes if self._is_draining(m, node.number))
+        return frozenset(number for number in draining if self._is_waited_for(m, number))
 
     def _is_waited_for(self, m: ClusterMap, number: int) -> bool:
-        """Whether a server that is being emptied will say what it has (`dfs.cluster.lost_nodes`)."""
+        """Whether a draining server can still be expected to list its chunks."""
         if self.peer_status(number) == "dead":
-            asked = self._numbers.union(self._store.index.replication_factors())
+            asked = self._factors.union(self._store.index.replication_factors())
             single = m.copies(CHUNK) == 1 or 1 in asked
-            if not single or self._present.get(number) != _began(m):
+            if not single or self._present.get(number) != _transition_epoch(m):
                 return False
         if m.transition is None or number not in m.transition.leaving:
-            return number not in self._silent  # it is a member when it is back
+            return number not in self._unresponsive  # it stays a member, and can hand over later
         return number not in self._silence.lost(m, CHUNK, self._env.clock.monotonic())
 
-    def _see(self, m: ClusterMap) -> None:
-        """Note who is there while homes move."""
-        if began := _began(m):
+    def _note_alive(self, m: ClusterMap) -> None:
+        """Record which servers are alive during the current transition."""
+        if began := _transition_epoch(m):
             alive = (node.number for node in m.nodes if self.peer_status(node.number) == "alive")
             self._present.update(dict.fromkeys(alive, began))
 
-    def _is_emptied(self, m: ClusterMap, number: int) -> bool:
-        """Whether a server gives away all it has."""
+    def _is_draining(self, m: ClusterMap, number: int) -> bool:
+        """Whether a server has weight 0, and so gives away all its chunks."""
         return m.node(number).weight(CHUNK) == 0
 
     def sources_needed(self, m: ClusterMap) -> int:
-        """Members of A of which every W, the copies of a write, have one."""
+        """Return how many old replicas are needed to intersect every write quorum."""
         return m.params.n - m.params.w + 1
 
-    def _has_all_of(self, number: int, fenced: int, partitions: Iterable[int]) -> None:
-        """Everything that a member of A listed after its fence is here durably."""
+    def _note_source(self, number: int, fenced: int, partitions: Iterable[int]) -> None:
+        """Record that all chunks that an old replica listed after its fence are durable here."""
         m = self._peers.map()
         for p in partitions:
             change = m.last_change(CHUNK, p)
@@ -197,18 +188,18 @@ class CatchUp(Worker):
                 known[1].add(number)
 
     def fence_counts(self, fenced: int, change: int) -> bool:
-        """Whether a listing made behind the fence misses no write from before the change."""
+        """Whether a listing made after this fence includes every write from before the change."""
         return fenced >= change
 
     # ------------------------------------------------------------------------------------- rounds
 
     async def run_once(self) -> int:
-        """Pull what we lack; returns the chunks pulled."""
+        """Pull the missing chunks, and return their number."""
         before = self.pulled
-        self._see(self._peers.map())
+        self._note_alive(self._peers.map())
         problems: list[str] = []
         numbers = self._peers.numbers()
-        # Everybody begins elsewhere: new homes must not all pull from the same server.
+        # Each server starts with a different peer, which spreads the load.
         start = sum(n < self._peers.number for n in numbers)
         endangered = dict(self._copies)
         order = [(only, n) for only in self.stages() for n in numbers[start:] + numbers[:start]]
@@ -222,7 +213,7 @@ class CatchUp(Worker):
             except DfsError as e:
                 problems.append(f"{self._peers.map().name_of(number)}: {e}")
                 silent.add(number)
-        self._silent = silent
+        self._unresponsive = silent
         self._silence.note(silent, self._env.clock.monotonic())
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
@@ -237,7 +228,7 @@ class CatchUp(Worker):
         return self.pulled - before
 
     def _forget(self) -> None:
-        """Drop what is known about transitions that are over."""
+        """Drop the state of finished transitions."""
         m = self._peers.map()
         moving = set(m.changed(CHUNK))
         for p in [p for p in self._sources if p not in moving]:
@@ -247,8 +238,8 @@ class CatchUp(Worker):
         peers, store = self._peers, self._store
         m = peers.map()
         moving = self._incoming(m)
-        if self._is_emptied(m, number):
-            moving = [*moving, *self._in_place(m)]
+        if self._is_draining(m, number):
+            moving = [*moving, *self._substituted(m)]
         wanted = [p for p in moving if number in m.old_replicas(CHUNK, p)]
         awaited = self._awaited(m)
         wanted = [p for p in wanted if not self._is_complete(m, p, awaited)]
@@ -256,7 +247,7 @@ class CatchUp(Worker):
         if wanted:
             (fenced, doubtful), _ = await peers.call(number, "chunk.fence", (m.epoch,))
             wanted = [p for p in wanted if p not in doubtful]
-        taken = frozenset(wanted if self._is_emptied(m, number) else ())
+        taken = frozenset(wanted if self._is_draining(m, number) else ())
         differing = await self._differing(number, taken)
         done = set(wanted).difference(differing)
         lacking = {p: n for p, n in differing.items() if only is None or p in only}
@@ -279,17 +270,17 @@ class CatchUp(Worker):
             if whole:
                 done.add(partition)
         await store.sync()
-        self._has_all_of(number, fenced, done.intersection(wanted))
+        self._note_source(number, fenced, done.intersection(wanted))
 
     async def _differing(self, number: int, taken: Collection[int]) -> dict[int, int]:
-        """Partitions in which a peer has other chunks that belong here -> how many more it has.
+        """Map each partition whose summary differs to the number of extra chunks at the peer.
 
-        Of those in `taken` everything belongs here.
+        Only chunks that belong here count. In the partitions `taken`, all chunks do.
         """
         index, found = self._store.index, dict[int, int]()
         (_, *more), data = await self._peers.call(number, "chunk.summary")
-        self._numbers.update(*more)
-        for copies in more[0] if more else (0,):  # servers of before know of one number only
+        self._factors.update(*more)
+        for copies in more[0] if more else (0,):  # older servers report only one factor
             if copies:
                 _, data = await self._peers.call(number, "chunk.summary", (copies,))
             ours, theirs, mine = (
@@ -318,12 +309,12 @@ class CatchUp(Worker):
             after = page[-1][0]
 
     async def _pull(self, number: int, chunk_id: bytes) -> int:
-        """Get one chunk; its bytes, 0 if no good copy can be had now."""
+        """Fetch and store one chunk. Return its size, or 0 if no good replica is available."""
         peers, store = self._peers, self._store
         try:
             try:
                 copy = await peers.fetch(chunk_id, [number])
-            except (NotFound, NoQuorum):  # bad, or set aside since it was listed: ask everybody
+            except (NotFound, NoQuorum):  # corrupt or quarantined meanwhile: ask all servers
                 copy = await peers.fetch(chunk_id)
         except NotFound:
             return 0  # if it was deleted since it was listed, it is not in the next list
@@ -338,7 +329,7 @@ class CatchUp(Worker):
         return size
 
 
-def _began(m: ClusterMap) -> int:
-    """Epoch in which chunks began to move; 0 if none do."""
+def _transition_epoch(m: ClusterMap) -> int:
+    """Return the epoch in which the current chunk transition began, or 0 if there is none."""
     moving = m.changed(CHUNK)
     return m.last_change(CHUNK, moving[0]) if moving else 0

@@ -1,15 +1,10 @@
-"""Compaction: space that deleted chunks leave behind in segments comes back.
+"""The compaction worker, which reclaims the space that deleted chunks leave in segments.
 
-A deletion frees the whole pages of its chunk, which is nothing for one of 5,000 bytes.  So whenever
-a part of a segment has died, the pages between its living chunks are given back, headers of dead
-ones included; that writes nothing.  Once a seventh of what all segments take is dead all the
-same, what lives in the emptiest of them is copied to the active segment, and the file goes.  That
-the emptiest one is next, and none before all of them together have too much, writes least for each
-byte freed (Rosenblum and Ousterhout, "The Design and Implementation of a Log-Structured File
-System", 1992).
-
-Open files do not add up either: where there are many more segments than what lives would fill, each
-with a few chunks that stay or tombstones that the next start needs, the one with the least goes.
+A deletion frees only the whole pages of a chunk. The worker reclaims the rest in the three steps
+that `README.md` lists: it punches holes between live chunks, rewrites the emptiest segment, and
+limits the number of open segment files. It rewrites only when all segments together have too much
+dead space, because that writes the least for each byte freed (Rosenblum and Ousterhout, "The Design
+and Implementation of a Log-Structured File System", 1992).
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -24,24 +19,24 @@ from dfs.chunkserver.segments import SegmentSpace, SegmentStore
 from dfs.daemon.workers import Worker
 from dfs.env import Env
 
-MAX_DEAD_SHARE = 0.14  # of what the segments take: a sixth of what lives
-MAX_DEAD_SHARE_LOW_SPACE = 0.09  # the same once the disk has passed its first level
+MAX_DEAD_SHARE = 0.14  # of all segment space, which is a sixth of the live data
+MAX_DEAD_SHARE_LOW_SPACE = 0.09  # applies once the disk is nearly full
 RATE = 32 << 20  # bytes/s that are copied
 DEEP = 4 << 30  # dead bytes that double the rate
 PART = 8 << 20  # bytes of chunks after which the copies are synced, and their old places freed
 BATCH = 1 << 20  # bytes of chunks that are appended at once
-MANY = 1000  # records looked at without a pause
-SPARSE = 4  # so many times the segments that would do are too many,
-FEW = 16  # more than so many at least
-NEWS = 16  # pages between chunks are looked for when one part in so many has died since
-SLACK = 0.04  # of what a segment takes may be dead before that
+MANY = 1000  # records that are processed without yielding
+SPARSE = 4  # the files may number SPARSE times what the live data would fill,
+FEW = 16  # plus this many
+SWEEP_DIVISOR = 16  # a segment is swept again when 1 / SWEEP_DIVISOR of it has died since
+SLACK = 0.04  # the share of a segment that may be dead without a sweep
 
 
 def emptiest(spaces: Sequence[SegmentSpace], share: float, least: int) -> SegmentSpace | None:
-    """The segment to be emptied next, None while no more than `share` of everything is dead.
+    """Choose the segment to rewrite, or None if at most `share` of all space is dead.
 
-    `least`: dead bytes that are not worth it.  The newest segment is the last choice: what was just
-    written is what is deleted soonest.
+    Fewer than `least` dead bytes are not worth the work. The newest segment is the last choice,
+    because recent data is the most likely to be deleted soon.
     """
     dead = sum(s.dead for s in spaces)
     if not spaces or dead < least or dead <= share * sum(s.taken for s in spaces):
@@ -52,7 +47,7 @@ def emptiest(spaces: Sequence[SegmentSpace], share: float, least: int) -> Segmen
 
 
 def sparsest(spaces: Sequence[SegmentSpace], size: int) -> SegmentSpace | None:
-    """The segment with the least in it, None while there are not too many of `size` bytes."""
+    """Choose the segment with the least live data, or None if there are not too many files."""
     if len(spaces) <= FEW + SPARSE * sum(s.live for s in spaces) // size:
         return None
     newest = max(s.number for s in spaces)
@@ -61,7 +56,7 @@ def sparsest(spaces: Sequence[SegmentSpace], size: int) -> SegmentSpace | None:
 
 
 class Compaction(Worker):
-    """One `run_once` gives space back until little enough of it is dead."""
+    """The worker that reclaims dead space. One pass runs until little enough is left."""
 
     name = "compaction"
 
@@ -75,34 +70,36 @@ class Compaction(Worker):
         rate: float = RATE,
         part: int = PART,
     ) -> None:
-        """`bad(chunk_id, reason)` is told of copies that cannot be copied; see the constants."""
+        """`bad(chunk_id, reason)` is called for each chunk that fails verification."""
         super().__init__(env, interval)
         self._store = store
         self._bad = bad
         self._part = part
-        self._swept: dict[int, int] = {}  # segment -> live bytes when its pages were given back
+        self._swept: dict[int, int] = {}  # segment -> live bytes at its last sweep
         self._dead = 0
-        self._need = False  # the disk has passed its first level
-        self._hurry = 0.0  # from 1 on there are no rests
+        self._low_space = False  # the disk is nearly full
+        self._urgency = 0.0  # at 1 or more, the worker does not rest
         self.bandwidth = BandwidthLimit(rate, DEEP)
         self.tranquility = Tranquility(1.0)
 
     async def run_once(self) -> int:
-        """Do what is worth it; returns how many segments went."""
+        """Reclaim space, and return the number of segments removed."""
         store = self._store
         gone = 0
-        for space in self._look(await store.space()):
+        for space in self._assess(await store.space()):
             news = self._swept.get(space.number, space.taken) - space.live
-            if space.dead > SLACK * space.taken and news >= space.taken / NEWS:
+            if space.dead > SLACK * space.taken and news >= space.taken / SWEEP_DIVISOR:
                 self._swept[space.number] = space.live
                 await self._sweep(space.number)
-        while (next_one := emptiest(self._look(await store.space()), *self._bounds())) is not None:
+        while (
+            next_one := emptiest(self._assess(await store.space()), *self._bounds())
+        ) is not None:
             self.progress = (
                 f"{self._dead >> 20} MiB reclaimable, compacting segment {next_one.number}"
             )
             before = store.statistics()["moved_bytes"]
             if not await self.empty(next_one.number):
-                break  # a copy there is bad, until it is set aside
+                break  # a corrupt chunk remains there until it is quarantined
             gone += 1
             if store.statistics()["moved_bytes"] - before >= next_one.taken:
                 break  # nothing is gained
@@ -116,26 +113,26 @@ class Compaction(Worker):
         self.progress = f"{self._dead >> 20} MiB reclaimable"
         return gone
 
-    def _look(self, spaces: list[SegmentSpace]) -> list[SegmentSpace]:
-        """Note how much is dead, and how much of a hurry there is."""
+    def _assess(self, spaces: list[SegmentSpace]) -> list[SegmentSpace]:
+        """Update the amount of dead space and the urgency of the work."""
         self._dead = sum(s.dead for s in spaces)
-        self._need = self._store.disk_watch.level() > DiskLevel.OK
+        self._low_space = self._store.disk_watch.level() > DiskLevel.OK
         share, _ = self._bounds()
         much = self._dead / max(1, sum(s.taken for s in spaces)) / share
-        self._hurry = 1.0 if self._need else 2 * (much - 1)
+        self._urgency = 1.0 if self._low_space else 2 * (much - 1)
         numbers = {s.number for s in spaces}
         self._swept = {n: live for n, live in self._swept.items() if n in numbers}
         return spaces
 
     def _bounds(self) -> tuple[float, int]:
-        """The share of everything that may be dead, and the bytes that are not worth any work."""
+        """Return the share of space that may be dead, and the least bytes worth reclaiming."""
         return (
-            MAX_DEAD_SHARE_LOW_SPACE if self._need else MAX_DEAD_SHARE,
+            MAX_DEAD_SHARE_LOW_SPACE if self._low_space else MAX_DEAD_SHARE,
             self._store.options.least_dead,
         )
 
     async def _sweep(self, number: int) -> None:
-        """Give back the pages between the living chunks of a segment."""
+        """Punch out the pages between the live chunks of a segment."""
         holes: list[Hole] = []
         for part in parts(await self._store.log_of(number), self._part):
             holes += self._holes(number, part)
@@ -143,7 +140,7 @@ class Compaction(Worker):
         await self._free(number, holes, 0)
 
     async def empty(self, number: int) -> bool:
-        """Write again what is needed of a segment; whether it is gone."""
+        """Rewrite the needed records of a segment, and return whether it was removed."""
         store = self._store
         await store.seal(number)
         holes: list[Hole] = []
@@ -159,10 +156,10 @@ class Compaction(Worker):
         return await store.retire(number)
 
     async def _copy(self, number: int, part: list[SegmentRecord]) -> int:
-        """Append the chunks again that live there; returns the bytes."""
+        """Append the live chunks among these records again, and return the bytes written."""
         moved = 0
         live = [r for r in part if r.type == PUT and self._store.needed(number, r)]
-        for batch in _cut(live, BATCH):
+        for batch in _batches(live, BATCH):
             good, bad = await self._store.read_live(number, batch)
             moved += await self._store.rewrite(
                 number, [r for r, _ in good], [data for _, data in good]
@@ -175,25 +172,25 @@ class Compaction(Worker):
         return records.holes(part, lambda r: self._store.needed(number, r))
 
     async def _free(self, number: int, holes: list[Hole], moved: int) -> None:
-        """Give back pages of which nothing is needed, once that is durable; then rest."""
+        """Sync the copies, punch out the unneeded pages, and rest."""
         if holes:
             await self._store.sync()
         for at in range(0, len(holes), MANY):
             await self._store.punch(number, holes[at : at + MANY])
         self.did(0, moved)
-        queue = int(self.tranquility.deep * self._hurry)
+        queue = int(self.tranquility.deep * self._urgency)
         await self.rest(size=moved, queue=queue, backlog=self._dead)
 
 
 def parts(log: bytes, size: int) -> Iterator[list[SegmentRecord]]:
-    """The records of a segment, some at a time, with about `size` bytes."""
+    """Yield the records of a segment in batches of about `size` bytes."""
     for at in range(0, len(log), MANY * records.ENTRY_SIZE):
         some = log[at : at + MANY * records.ENTRY_SIZE]
-        yield from _cut(records.entries(some), size)
+        yield from _batches(records.entries(some), size)
 
 
-def _cut(written: Iterable[SegmentRecord], size: int) -> Iterator[list[SegmentRecord]]:
-    """Lists of records with about so many bytes."""
+def _batches(written: Iterable[SegmentRecord], size: int) -> Iterator[list[SegmentRecord]]:
+    """Split records into lists of about `size` bytes."""
     batch: list[SegmentRecord] = []
     total = 0
     for record in written:

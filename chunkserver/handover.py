@@ -1,15 +1,13 @@
-"""Handing over: this server passes on the chunks that are not its own, and drops them then.
+"""The hand-over worker, which moves chunks that belong elsewhere to their replicas.
 
-Three ways lead to such chunks: a home was down and this server stood in for it, homes moved away
-from here, or this server is being emptied (weight 0).  A chunk goes only when *every* home of the
-newest map said that it holds it durably, when the homes are still the same, and when nobody put or
-touched the copy here meanwhile: that somebody counts it.
+Such *foreign* chunks exist when this server stood in for a replica that was down, when partitions
+have moved away, or when it is draining. The worker drops a chunk only if *every* replica in the
+newest map holds it durably, the replicas have not changed since, and the local copy was not put or
+touched meanwhile (that writer counts it towards a quorum). An unresponsive or full replica is tried
+once per pass, so that it does not delay the other chunks.
 
-A home that is silent or has no room is asked once in a pass: what belongs to others goes on.
-
-While homes move, the new ones pull from the old ones (see `dfs.chunkserver.catchup`), and old homes
-leave the rest to them until the transition is over; then, as a rule, one question per thousand
-chunks shows that everything is there.  Pushing is limited to 64 MiB/s, more with the backlog.
+During a transition the new replicas pull (`catchup.py`), and the old ones wait for it to end. One
+request per thousand chunks then usually shows that nothing is left to push.
 """
 
 from collections.abc import Awaitable, Callable
@@ -26,16 +24,16 @@ from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
 
-BATCH = 1000  # chunks a home is asked about at once
+BATCH = 1000  # chunks per `chunk.touch` request
 REPLICA_UNAVAILABLE = (
     DeadlineExceeded,
     DiskFull,
     Unreachable,
-)  # answers of a home that will take nothing soon
+)  # skip it for the rest of the pass
 
 
 class HandOver(Worker):
-    """One `run_once` is a pass over everything that is not our own."""
+    """The worker that pushes foreign chunks away. One pass covers all of them."""
 
     name = "hand-over"
 
@@ -44,29 +42,29 @@ class HandOver(Worker):
         env: Env,
         store: SegmentStore,
         peers: ChunkPeers,
-        look_at: Callable[[bytes], Awaitable[object]],
+        verify: Callable[[bytes], Awaitable[object]],
         *,
         interval: float = 180.0,
         first: float = 3.0,
         rate: float = MOVE_RATE,
     ) -> None:
-        """Move from `store` to `peers`; `rate` in bytes a second.
+        """Move chunks from `store` to `peers`, at `rate` bytes per second.
 
-        `look_at(chunk_id)` verifies the copy here, and sees to it that a bad one is repaired.
+        `verify(chunk_id)` checks the local copy, and queues a corrupt one for repair.
         """
         super().__init__(env, interval, first=first)
         self._store = store
         self._peers = peers
-        self._look_at = look_at
+        self._verify = verify
         self.bandwidth = BandwidthLimit(rate)
         self.pushed = self.handed_over = 0
-        self._closed: set[int] = set()  # homes that take nothing in this pass
+        self._unavailable: set[int] = set()  # replicas that are skipped in this pass
 
     def foreign(self) -> int:
-        """How many chunks here belong to others, those that new homes still pull included.
+        """Count the chunks here that belong elsewhere, including those still being pulled.
 
-        0 while this server is out: the others get what they lack by catching up, and what is kept
-        need not be copied back when this server is in again.
+        The count is 0 while this server is marked out. The other servers then catch up by
+        themselves, and chunks that stay here need not be copied back when the server returns.
         """
         if self._peers.number in self._peers.map().out(CHUNK):
             return 0
@@ -79,9 +77,9 @@ class HandOver(Worker):
         )
 
     def foreign_single_copies(self) -> int:
-        """How many chunks that ask for one copy are here, and in partitions of others.
+        """Count the chunks with replication factor 1 that are in partitions of other servers.
 
-        If this server were removed now, no change of homes would save them.
+        No transition would save these chunks if this server were removed now.
         """
         index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         return sum(
@@ -92,17 +90,17 @@ class HandOver(Worker):
         )
 
     async def run_once(self) -> int:
-        """Push what is not ours where it is missing, drop it here; returns the chunks dropped."""
+        """Push foreign chunks where they are missing, drop them, and return how many."""
         before = self.handed_over
         problems: list[str] = []
         left = self.foreign()
         index = self._store.index
-        self._closed.clear()
+        self._unavailable.clear()
         for partition, copies in product(range(PARTITIONS), index.replication_factors()):
             if not left:
                 break
             homes = self._peers.replicas(partition, copies)
-            if self._peers.number in homes or not self._closed.isdisjoint(homes):
+            if self._peers.number in homes or not self._unavailable.isdisjoint(homes):
                 continue
             old_homes = self._peers.map().old_replicas(CHUNK, partition)
             if not index.count(partition, copies) or self._leave_to_others(old_homes):
@@ -125,26 +123,26 @@ class HandOver(Worker):
         return self.handed_over - before
 
     def _leave_to_others(self, old_homes: tuple[int, ...]) -> bool:
-        """Whether the new homes pull the partition from here: it stays until they are done."""
+        """Whether the new replicas are still pulling the partition from this server."""
         return self._peers.number in old_homes
 
     async def _hand_over(
         self, partition: int, copies: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> None:
-        """Return when every home holds the chunks durably, and they are dropped here."""
+        """Make the chunks durable on every replica, then drop them here."""
         homes = self._peers.replicas(partition, copies)
         asked = dict(entries)
         for home in homes:
             try:
                 left = await self._push(home, [*asked.items()], queue)
             except REPLICA_UNAVAILABLE:
-                self._closed.add(home)
+                self._unavailable.add(home)
                 raise
             for chunk_id in left:
                 del asked[chunk_id]
 
         def theirs(chunk_id: bytes, now: ChunkEntry | None) -> bool:
-            """If the map changed, others must have them now."""
+            """If the map has changed meanwhile, the wrong servers were asked."""
             same = self._peers.replicas(partition, copies) == homes
             return same and self.unchanged(asked[chunk_id], now)
 
@@ -153,18 +151,18 @@ class HandOver(Worker):
         self.did(len(done))
 
     def unchanged(self, before: ChunkEntry, now: ChunkEntry | None) -> bool:
-        """Whether nobody put or touched a copy since its homes were asked."""
+        """Whether the local copy was neither put nor touched since the replicas were asked."""
         return now is not None and now.stamp == before.stamp
 
     async def _push(
         self, home: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> list[bytes]:
-        """Return when `home` holds the chunks durably, but those of the result.
+        """Make the chunks durable on one replica.
 
-        Of these there is no good copy here at the moment: they do not keep the others waiting.
+        Return the chunks that were skipped because the local copy is corrupt or missing.
         """
         left: list[bytes] = []
-        # a touch says whether they are held, makes them durable and passes the stamps on
+        # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
         (held,), _ = await self._peers.call(home, "chunk.touch", (ids, 0, stamps))
@@ -178,7 +176,7 @@ class HandOver(Worker):
             except (Corrupt, NotFound) as e:
                 self.last_error = str(e)
                 left.append(chunk_id)
-                await self._look_at(chunk_id)  # it may have been spoilt on the way only
+                await self._verify(chunk_id)  # it may have been damaged only in transit
                 continue
             self.pushed += 1
             self.did(0, entry.stored)

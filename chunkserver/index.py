@@ -1,11 +1,9 @@
-"""Which chunks this server holds and where: the index in memory, rebuilt at every start.
+"""The in-memory index of the stored chunks, which is rebuilt at every start.
 
-One dict per partition (the top 12 bits of the id), so that ids can be listed in order by sorting a
-few hundred at a time, and a running summary per partition, so that two servers find out what one of
-them lacks without listing anything.  About 250 bytes of memory a chunk.
-
-Chunks that ask for another number of copies than others belong to other servers, so they have
-summaries of their own.
+Each partition (the top 12 bits of the ID) has its own dict, so listing IDs in order sorts only a
+few hundred at a time. Each also has a running summary, by which two servers find differences
+without a listing. Chunks with their own replication factor have other replicas, and therefore
+separate summaries. A chunk takes about 250 bytes of memory.
 """
 
 import struct
@@ -20,22 +18,22 @@ _MASK = (1 << 128) - 1
 
 
 class ChunkEntry(NamedTuple):
-    """One chunk: its PUT record and when it was last wanted."""
+    """The location of a chunk's PUT record, and the stamp of its last put or touch."""
 
     segment: int
     offset: int  # of the encoded chunk in the segment
     stored: int  # length of the encoded chunk
     plain: int
-    stamp: int  # ns; of the put or the last touch
+    stamp: int  # GC epoch of the last put or touch; a time in ns before the first GC cycle
     touched: int  # number of the segment that holds the stamp: the PUT's own or a TOUCH's
 
     def same_record(self, other: "ChunkEntry | None") -> bool:
-        """Whether both are one copy, whatever its stamp."""
+        """Whether both entries refer to the same PUT record, regardless of their stamps."""
         return other is not None and self[:2] == other[:2]
 
 
 class ChunkIndex:
-    """Chunk id -> `ChunkEntry`, ordered by id, with one summary a partition."""
+    """Maps chunk IDs to `ChunkEntry`, in ID order, with a summary for each partition."""
 
     def __init__(self) -> None:
         """Start empty."""
@@ -95,20 +93,20 @@ class ChunkIndex:
         return out
 
     def partition(self, p: int, copies: int) -> list[tuple[bytes, ChunkEntry]]:
-        """The entries of one partition that ask for so many copies, in order."""
+        """Return a partition's entries with the replication factor `copies`, in order."""
         part = self._parts[p]
         return [(i, part[i]) for i in sorted(part) if copies_of(i) == copies]
 
     def count(self, p: int, copies: int) -> int:
-        """Number of chunks of one partition that ask for so many copies."""
+        """Count a partition's chunks with the replication factor `copies`."""
         return count_of(self._summaries.get(copies, b""), p)
 
     def replication_factors(self) -> tuple[int, ...]:
-        """What chunks here ask for or asked for, 0 first: as many copies as the cluster keeps."""
+        """Return the replication factors seen here. The first is 0, the cluster's default."""
         return tuple(sorted(self._summaries))
 
     def __iter__(self) -> Iterator[bytes]:
-        """All ids, in order; adding and removing meanwhile is fine and may be missed."""
+        """Yield all IDs in order. Concurrent changes are safe, but may be missed."""
         for part in self._parts:
             yield from sorted(part)
 
@@ -123,15 +121,12 @@ class ChunkIndex:
         SUMMARY.pack_into(summary, at, old + count, (number & _MASK).to_bytes(16, "big"))
 
     def summary(self, copies: int = 0) -> bytes:
-        """Count and sum of ids for each of the 4096 partitions: equal if the ids are equal.
-
-        Of the chunks that ask for so many copies.
-        """
+        """Return the count and the sum of IDs of every partition, for one replication factor."""
         return bytes(self._summaries.get(copies) or SUMMARY.size * PARTITIONS)
 
 
 def count_of(summary: bytes | bytearray, p: int) -> int:
-    """How many chunks of a partition a summary tells of."""
+    """Return the number of chunks in a partition according to a summary."""
     if len(summary) != SUMMARY.size * PARTITIONS:
         return 0
     return int(SUMMARY.unpack_from(summary, p * SUMMARY.size)[0])

@@ -1,8 +1,8 @@
-"""What the records of all segments add up to: one function applies them, live and at recovery.
+"""The state that results from the records of all segments.
 
-`SegmentLedger.apply` is called with every record in log order, by the running server right after it wrote
-the record, and at a start with what the hints and scans say.  So a recovered server and one that
-never stopped cannot disagree, and what is checked for one holds for the other.
+`SegmentLedger.apply` receives every record in log order. The running server calls it after each
+write, and recovery calls it with the records from hints and scans. A recovered server therefore has
+the same state as one that never stopped.
 """
 
 from dataclasses import dataclass, field
@@ -14,40 +14,39 @@ from dfs.chunkserver.records import PUT, RECORD_HEADER, TOMBSTONE, TOUCH, Segmen
 
 @dataclass(slots=True)
 class SegmentUsage:
-    """What a segment is needed for."""
+    """The reasons why a segment is still needed."""
 
     refs: int = 0  # chunks whose bytes, and chunks whose newest stamp, are here
     live: int = 0  # bytes of their records
     answers: int = 0  # tombstones for PUTs in other segments
-    killed: set[int] = field(default_factory=set)  # these segments
+    killed: set[int] = field(default_factory=set)  # the segments that hold those PUTs
 
     @property
     def needed(self) -> int:
-        """Bytes of records that the next start needs, at most."""
+        """An upper bound on the bytes of records that the next start needs."""
         return self.live + (RECORD_HEADER * self.answers if self.killed else 0)
 
 
 class SegmentLedger:
-    """Index, verdicts of the collector, and what each segment is still needed for.
+    """The chunk index, the recent tombstones, and the usage of each segment.
 
-    The next start reads every PUT that is left in a segment, so each that is dead needs an *answer*
-    later in the log: a TOMBSTONE or DROP, or a newer PUT of the same chunk.  A segment may go when
-    nothing refers to it and its tombstones answer no PUT that is left elsewhere.  Each names the
-    segment of the PUT that it ends; those of PUTs before it are in `older` until one names them.
+    Recovery reads every PUT that is left in a segment, so each dead PUT needs an *answer* later in
+    the log: a TOMBSTONE, a DROP or a newer PUT of the same chunk. A segment may be removed when
+    nothing refers to it and its tombstones answer no PUT that is left elsewhere. A tombstone names
+    the segment of the PUT that it ends. Segments with earlier PUTs stay in `older` until a record
+    names them.
 
-    Verdicts save work, nothing hangs on them: a copy of garbage that arrives after its verdict is
-    forgotten is judged by the collector like any other.  So only the newest are known.
+    Only the newest tombstones are remembered, because they merely save work. If garbage is copied
+    here after its tombstone was forgotten, the collector deletes it again.
     """
 
     def __init__(self, remember: int) -> None:
-        """Know the newest `remember` verdicts, and up to a sixteenth more."""
+        """Remember the newest `remember` tombstones, and up to a sixteenth more."""
         self.index = ChunkIndex()
         self.dead: dict[bytes, int] = {}  # chunk id -> stamp of its tombstone, newest last
         self.segments: dict[int, SegmentUsage] = {}
-        self.vanished: set[int] = set()  # segments that are gone, but whose chunks are waited for
-        self.quarantined_stamps: dict[
-            bytes, int
-        ] = {}  # chunk id -> stamp of the copy that was set aside
+        self.vanished: set[int] = set()  # lost segments whose chunks are not yet repaired
+        self.quarantined_stamps: dict[bytes, int] = {}  # by chunk ID
         self.older: dict[bytes, tuple[int, ...]] = {}  # chunk id -> segments with more dead PUTs
         self._remember = remember
 
@@ -76,7 +75,7 @@ class SegmentLedger:
                 usage.live += RECORD_HEADER if number != old.segment else 0
                 self.index.put(chunk_id, old._replace(stamp=stamp, touched=number))
             return None
-        if old is not None and old.segment != record.extra:  # the one it names is gone
+        if old is not None and old.segment != record.extra:  # the named PUT is gone
             self.note_dead_put(chunk_id, old.segment)
         elsewhere = [n for n in self.answers(record) if n != number]
         usage.killed.update(elsewhere)
@@ -87,7 +86,7 @@ class SegmentLedger:
             self.dead.pop(chunk_id, None)
             self.dead[chunk_id] = stamp
             if len(self.dead) > self._remember + (self._remember >> 4):
-                # Many at once: to find its first item a dict steps over all that were taken out.
+                # Trim in batches: a dict steps over all removed items to find its first one.
                 for oldest in [*islice(self.dead, len(self.dead) - self._remember)]:
                     del self.dead[oldest]
         elif stamp:
@@ -102,7 +101,7 @@ class SegmentLedger:
         return old
 
     def revert_to(self, chunk_id: bytes, old: ChunkEntry) -> None:
-        """Forget the PUT of a held chunk, but not the one before it, which it was a copy of."""
+        """Undo the newest PUT of a chunk, and use the earlier record `old` again."""
         new = self.index.get(chunk_id)
         if new is None:
             return
@@ -131,17 +130,17 @@ class SegmentLedger:
     # ------------------------------------------------------------------------- answers to dead PUTs
 
     def answers(self, record: SegmentRecord) -> tuple[int, ...]:
-        """The segments with dead PUTs that a TOMBSTONE or DROP may be the only answer to."""
+        """Return the segments with dead PUTs that only this TOMBSTONE or DROP may answer."""
         return record.extra, *self.older.get(record.chunk_id, ())
 
     def segments_to_name(self, chunk_id: bytes) -> tuple[int, ...]:
-        """The segments that the records which end a chunk have to name; 0 if it is not here."""
+        """Return the segments that a deletion must name. The last is 0 for an absent chunk."""
         entry = self.index.get(chunk_id)
         last = 0 if entry is None else entry.segment
         return *(n for n in self.older.get(chunk_id, ()) if n != last), last
 
     def note_dead_put(self, chunk_id: bytes, number: int) -> None:
-        """Remember a dead PUT that is answered by a newer one, or by what names another."""
+        """Remember that a segment has a dead PUT that no TOMBSTONE or DROP names yet."""
         older = self.older.get(chunk_id, ())
         if number not in older:
             self.older[chunk_id] = (*older, number)
@@ -154,7 +153,7 @@ class SegmentLedger:
             self.older.pop(chunk_id, None)
 
     def is_read_at_start(self, number: int) -> bool:
-        """Whether the next start reads a segment, or misses it."""
+        """Whether the next start reads a segment, or reports it as missing."""
         return number in self.segments or number in self.vanished
 
     # --------------------------------------------------------------------------------------- space
@@ -171,7 +170,7 @@ class SegmentLedger:
         return out
 
     def forget(self, number: int) -> None:
-        """A segment was unlinked."""
+        """Drop the state of a segment that was unlinked."""
         del self.segments[number]
         for usage in self.segments.values():
             usage.killed.discard(number)
@@ -179,5 +178,5 @@ class SegmentLedger:
             self._forget_older(chunk_id, number)
 
     def condemned(self, chunk_id: bytes, stamp: int) -> bool:
-        """Whether a copy that was last put or touched at `stamp` is known to be condemned."""
+        """Whether the collector is known to have deleted the chunk at or after `stamp`."""
         return self.dead.get(chunk_id, -1) >= stamp

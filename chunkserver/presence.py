@@ -1,4 +1,4 @@
-"""A chunkserver in the gossip: it is seen, hears of newer maps and of servers that return."""
+"""A chunkserver's part in the gossip, which reports failures, returns and newer maps."""
 
 from collections.abc import Callable
 
@@ -11,7 +11,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 
 class ChunkPresence(membership.DaemonMembership):
-    """The gossip, connected with the map keeper and the worker that catches up."""
+    """Connects the gossip to the map keeper and to the catch-up worker."""
 
     def __init__(
         self,
@@ -29,9 +29,9 @@ class ChunkPresence(membership.DaemonMembership):
         catch_up.peer_status = lambda other: self.gossip.status(other, CHUNK)
 
     def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
-        """A server that was away has chunks to give, or lacks some that only we have noticed.
+        """Start a catch-up pass when a chunkserver returns, or dies during a transition.
 
-        While homes move, others may have to take what was to go to one that is gone.
+        A returning server may have or lack chunks. Others must pull in place of a dead one.
         """
         matters = old == "dead" if new == "alive" else new == "dead" and self._keeper().phase(CHUNK)
         if member.role == CHUNK and matters:

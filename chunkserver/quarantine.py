@@ -1,8 +1,8 @@
-"""Bad copies, kept for a look: `quarantine/<chunk id>.bad`, one file per chunk.
+"""Corrupt replicas that are kept for inspection, as `quarantine/<chunk id>.bad`.
 
-A file is `pack((1, chunk id, segment, offset, reason, bytes))`.  The bytes are kept as long as the
-directory stays under a limit, so that a dying disk does not fill what is left of it.  A file goes
-when the chunk has a good copy here again, or is garbage.
+A file is `pack((1, chunk id, segment, offset, reason, bytes))`. The bytes are omitted once the
+directory reaches `LIMIT`, so that a failing disk does not fill up. The file is removed when the
+chunk has been repaired or collected.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ LIMIT = 256 << 20
 
 
 class Quarantine:
-    """The listing of bad copies that wait for a good one."""
+    """The list of corrupt replicas that wait for repair."""
 
     def __init__(self, disk: Disk) -> None:
         """Read the listing; blocking."""
@@ -43,7 +43,7 @@ class Quarantine:
             self._sizes[chunk_id] = len(content)
 
     def remove(self, chunk_id: bytes) -> None:
-        """Nobody needs the bad copy any more; blocking."""
+        """Delete the file of a corrupt replica; blocking."""
         self._disk.unlink(f"{DIRECTORY}/{chunk_id.hex()}.bad")
         self._sizes.pop(chunk_id, None)
         self.ids.discard(chunk_id)

@@ -1,4 +1,4 @@
-"""Reading stored chunks, or some blocks of one, out of their segment file."""
+"""Blocking reads of whole chunks or block ranges from a segment file."""
 
 from collections.abc import Sequence
 
@@ -33,7 +33,7 @@ def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> lis
 def read_verified(
     file: DiskFile, live: Sequence[SegmentRecord]
 ) -> tuple[list[tuple[SegmentRecord, bytes]], list[tuple[bytes, str]]]:
-    """Read and verify chunks; blocking.  Returns the good ones, and why the others are bad."""
+    """Read and verify chunks. Return the good ones, and (ID, reason) for the bad ones."""
     good, bad = [], []
     for record in live:
         try:

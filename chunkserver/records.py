@@ -1,4 +1,4 @@
-"""Bytes of segment files and hint files: encoding, decoding, scanning.
+"""The formats of segment files and hint files: encoding, decoding and scanning.
 
 A segment is a header and then records, append-only.  Big endian:
 
@@ -12,17 +12,16 @@ A segment is a header and then records, append-only.  Big endian:
     DROP       this copy is gone (quarantined, or handed to its home), which says nothing about the
                chunk; extra as in TOMBSTONE; stamp = that of a quarantined copy, for the next one
 
-The CRC covers the segment's random nonce and the header of the record only.  Without the nonce,
-which never leaves the server, nobody can store data that a scan of a damaged segment would take for
-a record.  The payload needs no CRC: an encoded chunk proves itself against its id.
+The CRC covers only the segment's random nonce and the record header. The nonce never leaves the
+server, so a client cannot store data that a scan of a damaged segment would mistake for a record.
+The payload needs no CRC, because a chunk is verified against its ID.
 
-A large record may begin at the next multiple of 4096 (`ALIGN`) after the one before it, and end the
-file at such a multiple, so that it can be written past the kernel's cache.  What lies between is
-zeros.  Records that mean nothing any more may be holes: whole pages of zeros, which can begin and
-end anywhere in a record.
+A large record may begin at the next multiple of 4096 (`ALIGN`) and pad the file to such a multiple,
+so that it can be written with O_DIRECT. The padding is zeros. Dead records may be replaced by
+holes: whole pages of zeros, which can begin and end anywhere in a record.
 
-A hint file repeats the record headers of a segment up to `covered`, everything below which was
-synced before the hint was written:
+A hint file repeats the record headers of a segment up to the offset `covered`. All data below that
+offset was synced before the hint was written:
 
     magic b"DFSH", version u8, 0 u8, 0 u16, number u64, nonce 16, covered u64, count u64
     entries: type u8, offset u32 (of the record), id 32, size u32, extra u32, stamp u64
@@ -77,14 +76,14 @@ class SegmentRecord(NamedTuple):
 
 
 class Hole(NamedTuple):
-    """Whole pages that nothing needs; `end` excluded."""
+    """A range of whole pages that can be freed. `end` is exclusive."""
 
     start: int
     end: int
 
 
 class SegmentScan(NamedTuple):
-    """What a scan found."""
+    """The records and the damage that a scan of a segment found."""
 
     records: list[SegmentRecord]
     gaps: list[tuple[int, int]]  # [start, end) where no record header could be read
@@ -97,7 +96,7 @@ def aligned(offset: int) -> int:
 
 
 def holes(written: Iterable[SegmentRecord], needed: Callable[[SegmentRecord], bool]) -> list[Hole]:
-    """The whole pages between the records that are needed, of some that follow each other."""
+    """Return the whole pages that only unneeded records occupy, among consecutive records."""
     out: list[Hole] = []
     start = -1  # where the records begin that are not needed
     end = 0
@@ -149,7 +148,7 @@ def record_header(
 
 
 def parse_record(data: bytes | memoryview, seed: int, offset: int) -> SegmentRecord | None:
-    """The record header at the start of `data`, None if it is none."""
+    """Parse the record header at the start of `data`. Return None if it is not valid."""
     if len(data) < RECORD_HEADER:
         return None
     magic, version, kind, _, chunk_id, size, extra, stamp = _RECORD.unpack_from(data)
@@ -191,9 +190,9 @@ def scan(read: Read, start: int, size: int, seed: int) -> SegmentScan:
 
 
 def _has_hole(read: Read, start: int, end: int) -> bool:
-    """Whether a whole page of zeros touches `[start, end)`, or nothing else is there.
+    """Whether `[start, end)` is all zeros or overlaps a whole page of zeros.
 
-    The record before it may have been dead as well, and end in the hole.
+    The preceding record may have been dead too, and may end inside the hole.
     """
     if end - start < 2 * ALIGN and not any(read(end - start, start)):
         return True

@@ -1,19 +1,13 @@
-"""Start of a segment store: hints, scans, torn tails, damage; everything found is told.
+"""Recovery of the segment store at startup.
 
-The order is: replay every segment in number order, from its hint as far as that reaches and by
-scanning record headers from there; then verify by hashing every live chunk that no hint covers,
-because a crash may have kept a record's header and lost its data.  What a hint covers was synced
-before the hint was written, so a start after a clean stop reads hints only, and one after a crash
-hashes at most what was written since the last hint (64 MiB) or one segment.  That is also written
-again before it is read (`dfs.disk.resync`): a chunk that is held here will be acknowledged to whoever
-puts it again, although an earlier sync of it may have failed.
+Recovery replays the segments in order, from the hint as far as it reaches and then by scanning
+record headers. It then verifies every live chunk that no hint covers, because a crash may keep a
+header and lose its data. That is nothing after a clean stop, and 64 MiB or at most one segment
+after a crash. Such data is also rewritten before it is read (`dfs.disk.resync`): an earlier sync
+may have failed, yet a repeated put of the chunk would be acknowledged.
 
-- A tail without a valid record, or ending in records whose data is bad, is cut: it was never
-  acknowledged as durable.
-- A damaged header in the middle is skipped to the next valid record.
-- A chunk in the middle whose data is bad becomes a *suspect*: most likely it was never synced.  The
-  server drops it and asks the other homes; if none has it, it was never acknowledged.
-- A segment whose header and hint are both unreadable is moved to `quarantine/`.
+A bad tail is truncated, because it was never acknowledged as durable. A bad chunk before good ones
+is a *suspect*, which most likely was never synced. "Crash recovery" in `README.md` lists all cases.
 """
 
 from contextlib import suppress
@@ -35,7 +29,7 @@ QUARANTINE = "quarantine"
 
 
 class OpenSegment:
-    """One open segment file."""
+    """An open segment file. As a context manager, it keeps the file open during an access."""
 
     __slots__ = (
         "covered", "doomed", "file", "log", "nonce", "number", "readers", "seed", "size",
@@ -54,12 +48,12 @@ class OpenSegment:
         self.doomed = False  # unlinked; the last reader closes the file
 
     def __enter__(self) -> Self:
-        """Whoever reads or changes the file keeps it open, whatever becomes of the segment."""
+        """Keep the file open, even if the segment is unlinked meanwhile."""
         self.readers += 1
         return self
 
     def __exit__(self, *_: object) -> None:
-        """One reader less."""
+        """Close the file if this was the last user of an unlinked segment."""
         self.readers -= 1
         if self.doomed and not self.readers:
             self.file.close()
@@ -77,11 +71,11 @@ def hint_name(number: int) -> str:
 
 @dataclass(slots=True)
 class StoreRecovery:
-    """What a start found; the texts are for an operator."""
+    """The result of recovery. The texts are messages for the operator."""
 
     segments: dict[int, OpenSegment] = field(default_factory=dict)
-    suspects: list[tuple[bytes, str]] = field(default_factory=list)  # held, but the data is bad
-    missing: list[tuple[bytes, str]] = field(default_factory=list)  # were held, are gone
+    suspects: list[tuple[bytes, str]] = field(default_factory=list)  # indexed, but corrupt
+    missing: list[tuple[bytes, str]] = field(default_factory=list)  # lost with their segment
     garbage: list[ChunkEntry] = field(default_factory=list)  # dead chunks whose space may be in use
     older: dict[bytes, list[ChunkEntry]] = field(
         default_factory=dict
@@ -106,19 +100,19 @@ def recover(disk: Disk, ledger: SegmentLedger) -> StoreRecovery:
             lost |= dict.fromkeys(_vanished(disk, number, found), number)
         else:
             unproven[number] = _load(disk, ledger, number, found, lost)
-    _tell_lost(disk, gone, lost, ledger, found)
+    _report_lost(disk, gone, lost, ledger, found)
     last = numbers[-1] if numbers else 0
     for number, put in unproven.items():
-        _prove(ledger, number, put, found, is_last=number == last)
+        _verify_unhinted(ledger, number, put, found, is_last=number == last)
     return found
 
 
 def _load(
     disk: Disk, ledger: SegmentLedger, number: int, found: StoreRecovery, lost: dict[bytes, int]
 ) -> list[SegmentRecord]:
-    """Open and replay one segment; returns its records that no hint covers.
+    """Open and replay one segment, and return the records that no hint covers.
 
-    Chunks of `lost` that it says to be gone are removed there.
+    Chunks that the segment deletes or drops are removed from `lost`.
     """
     name = segment_name(number)
     file = disk.open(name)
@@ -141,7 +135,7 @@ def _load(
             found.errors.append(f"{e}; moved to {disk.path(QUARANTINE)}, {size} bytes")
             return []
         found.errors.append(f"{e}; reading the segment through its hint file")
-    if size == records.SEGMENT_HEADER:  # nothing relied on its name yet: is that durable?
+    if size == records.SEGMENT_HEADER:  # empty: its directory entry may not be durable yet
         content = file.pread(size, 0)
         file.close()
         disk.write_atomic(name, content)
@@ -156,13 +150,13 @@ def _load(
     for start, end in scanned.gaps:
         found.errors.append(f"{disk.path(name)}: {end - start} damaged bytes skipped at {start}")
     if scanned.end < size:
-        _cut(segment, scanned.end, found)
+        _truncate(segment, scanned.end, found)
     for record in records.entries(hinted):
         ledger.apply(number, record)
     for record in scanned.records:
         if (dead := ledger.apply(number, record)) is None:
             continue
-        if record.type == PUT:  # a copy of what is elsewhere, or was given up in a crash
+        if record.type == PUT:  # a copy of an older record, for example by compaction
             found.older.setdefault(record.chunk_id, []).append(dead)
         else:
             found.garbage.append(dead)
@@ -216,7 +210,7 @@ def read_log(disk: Disk, segment: OpenSegment) -> bytes:
 
 
 def _vanished(disk: Disk, number: int, found: StoreRecovery) -> list[bytes]:
-    """The chunks of a hint without its segment: a sealed file was removed behind our back."""
+    """Return the chunks that a hint lists for a segment file that has disappeared."""
     _, _, hinted = _hint(disk, number, 1 << 62, found)
     held: dict[bytes, None] = {}
     for record in records.entries(hinted):
@@ -227,19 +221,19 @@ def _vanished(disk: Disk, number: int, found: StoreRecovery) -> list[bytes]:
     return list(held)
 
 
-def _tell_lost(
+def _report_lost(
     disk: Disk, gone: set[int], lost: dict[bytes, int], ledger: SegmentLedger, found: StoreRecovery
 ) -> None:
-    """Tell what went with whole segments; a hint stays until every chunk it names is back.
+    """Report the chunks that were lost with whole segments.
 
-    So do the tombstones of what was condemned instead.
+    The hint stays until all its chunks are repaired, and so do the tombstones of collected ones.
     """
     for number in sorted(gone):
         missing = {i for i, n in lost.items() if n == number and ledger.index.get(i) is None}
         if not missing:
             disk.unlink(hint_name(number))
             continue
-        ledger.vanished |= {0, number}  # what ends a chunk that is not here names segment 0
+        ledger.vanished |= {0, number}  # the deletion of an absent chunk names segment 0
         for chunk_id in [i for i, n in lost.items() if n == number and i not in missing]:
             ledger.note_dead_put(chunk_id, number)
         found.errors.append(
@@ -248,13 +242,13 @@ def _tell_lost(
         found.missing += [(i, f"segment {number} is gone") for i in sorted(missing)]
 
 
-def _cut(segment: OpenSegment, end: int, found: StoreRecovery) -> None:
+def _truncate(segment: OpenSegment, end: int, found: StoreRecovery) -> None:
     found.notes.append(f"segment {segment.number}: cut {segment.size - end} torn bytes at {end}")
     segment.file.truncate(end)
     segment.size = end
 
 
-def _prove(
+def _verify_unhinted(
     ledger: SegmentLedger,
     number: int,
     written: list[SegmentRecord],
@@ -262,9 +256,9 @@ def _prove(
     *,
     is_last: bool,
 ) -> None:
-    """Hash the live chunks among `written`; cut a bad tail, report the other bad ones.
+    """Verify the live chunks among `written`, truncate a bad tail and report other bad chunks.
 
-    One that is the torn copy of a good one is no loss: it is taken out, and the older one counts.
+    A torn copy of a chunk that has an older, good record is erased, and the older record is used.
     """
     segment = found.segments.get(number)
     if segment is None:
@@ -281,7 +275,7 @@ def _prove(
             _verify(segment, record.chunk_id, entry, found)
         except DfsError as e:
             bad[record.offset] = str(e)
-            if (older := _good(record.chunk_id, found)) is not None:
+            if (older := _newest_good_copy(record.chunk_id, found)) is not None:
                 ledger.revert_to(record.chunk_id, older)
                 replaced.add(record.offset)
     while is_last and written and written[-1].offset in bad:
@@ -292,16 +286,16 @@ def _prove(
         else:
             ledger.discard(record.chunk_id)
         del segment.log[-records.ENTRY_SIZE :]
-        _cut(segment, record.offset, found)
+        _truncate(segment, record.offset, found)
     if replaced:
-        _take_out(segment, written, replaced, found)
+        _erase(segment, written, replaced, found)
     found.suspects += [
         (r.chunk_id, bad[r.offset]) for r in written if r.offset in bad.keys() - replaced
     ]
 
 
 def _verify(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, found: StoreRecovery) -> None:
-    """Raise `DfsError` if the chunk at a place is not the one it should be."""
+    """Raise `DfsError` unless the entry points to an intact chunk with this ID."""
     data = segment.file.pread(entry.stored, entry.offset)
     header = chunks.verify(data, chunk_id)
     if header.length != entry.plain:
@@ -309,18 +303,18 @@ def _verify(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, found: Sto
     found.hashed += len(data)
 
 
-def _good(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | None:
+def _newest_good_copy(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | None:
     """The newest good copy of a chunk among its older ones."""
     for entry in reversed(found.older.get(chunk_id, [])):
         segment = found.segments.get(entry.segment)
         if segment is not None:
-            with suppress(DfsError):  # then there may be one before it
+            with suppress(DfsError):  # try the next older record
                 _verify(segment, chunk_id, entry, found)
                 return entry
     return None
 
 
-def _take_out(
+def _erase(
     segment: OpenSegment, written: list[SegmentRecord], offsets: set[int], found: StoreRecovery
 ) -> None:
     """Remove records from a segment and its log, as if they had never been written."""

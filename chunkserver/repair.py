@@ -1,14 +1,12 @@
-"""The repair queue: chunks that should be here in a good copy and are not.
+"""The repair worker, which replaces corrupt or missing chunks with copies from other servers.
 
-Fed by whoever notices: the start (records whose data is bad), a reader's report, a failed read, the
-scrubber.  A chunk stays in the queue, with growing pauses, until a good copy is here, or the
-collector condemned it, or every other server answered that it has none: then it is told as lost,
-and tried again rarely.
+Recovery, readers' reports, failed reads and the scrubber fill its queue. The worker retries each
+chunk with a growing backoff until it is repaired or collected. A chunk that every other server
+lacks is reported as lost, and is retried rarely.
 
-A change of members waits for chunks that are being repaired here (`chunk.fence`), but not for what
-nobody can bring: a chunk of which the others have no copy, whatever becomes of it.  A server that
-is down and stays a member holds nothing up either, since it hands over what it has when it is back.
-One that leaves for ever takes what it has with it: it is waited for, unless it is silent for an
+A membership change waits for pending repairs (`chunk.fence`), but not for lost chunks. Nor does it
+wait for a server that is down and stays a member, because that server hands its chunks over when it
+returns. It does wait for a server that is being removed, until that has been unresponsive for an
 hour.
 """
 
@@ -21,11 +19,11 @@ from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
 
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
-CONFIRMATIONS = 2  # tries with the same outcome: a chunk may have moved past the first question
+CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
 
 
 class Repair(Worker):
-    """Fetches chunks from other homes; `queue` is chunk id -> (reason, tries, not before)."""
+    """The repair worker. `queue` maps a chunk ID to (reason, attempts, time of the next one)."""
 
     name = "repair"
 
@@ -35,15 +33,15 @@ class Repair(Worker):
         self._store = store
         self._peers = peers
         self.queue: dict[bytes, tuple[str, int, float]] = {}
-        self.lost: set[bytes] = set()  # nobody has a copy
+        self.lost: set[bytes] = set()  # chunks that no server has
         self.repaired = 0
-        self._failed: dict[bytes, int] = {}  # tries in which nobody gave a copy
-        self._may_have: dict[bytes, tuple[int, ...]] = {}  # who may have one, by the last try
+        self._failed: dict[bytes, int] = {}  # chunk -> failed attempts
+        self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
         self._silence = LostNodes()
         self._doubtful: set[bytes] = set()
 
     def add(self, chunk_id: bytes, reason: str, *, doubtful: bool = False) -> None:
-        """Queue a chunk for repair now; `doubtful`: it may never have been acknowledged."""
+        """Queue a chunk for repair. `doubtful` means that it may never have been acknowledged."""
         if doubtful:
             self._doubtful.add(chunk_id)
         if chunk_id not in self.queue:
@@ -51,7 +49,7 @@ class Repair(Worker):
         self.wake()
 
     def pending(self) -> set[bytes]:
-        """The chunks here that a change of members has to wait for."""
+        """Return the queued chunks that a membership change must wait for."""
         m, now = self._peers.map(), self._env.clock.monotonic()
         leaving = set(m.transition.leaving) if m.transition is not None else set()
         leaving -= self._silence.lost(m, CHUNK, now)
@@ -63,20 +61,20 @@ class Repair(Worker):
         }
 
     def missing(self) -> tuple[int, list[int]]:
-        """(chunks that only servers which do not say may have, the numbers of those)."""
+        """Return (number of chunks that only unresponsive servers may have, those servers)."""
         members = set(self._peers.numbers())
         found = [silent for who in self._may_have.values() if (silent := members.intersection(who))]
         return len(found), sorted(set().union(*found))
 
-    def _note(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:
-        """Nobody gave a copy of a chunk."""
+    def _note_failure(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:
+        """Record an attempt in which no server supplied the chunk."""
         self._failed[chunk_id] = self._failed.get(chunk_id, 0) + 1
         self._may_have[chunk_id] = may_have
         doubt = {number for who in self._may_have.values() for number in who}
         self._silence.note(doubt, self._env.clock.monotonic())
 
     async def run_once(self) -> int:
-        """Try every chunk that is due once; returns how many are whole again."""
+        """Try each chunk that is due, and return how many left the queue."""
         done = 0
         for chunk_id, (reason, tries, not_before) in list(self.queue.items()):
             if not_before > self._env.clock.monotonic():
@@ -85,18 +83,18 @@ class Repair(Worker):
             try:
                 finished = await self._repair(chunk_id)
             except (NotFound, DiskFull) as e:
-                # what a crash tore and nobody else has was never acknowledged by W servers
+                # A torn chunk that no other server has was never acknowledged by a quorum.
                 finished = isinstance(e, NotFound) and chunk_id in self._doubtful
                 if not finished:
                     self.last_error = str(e)
                     if isinstance(e, NotFound):
-                        self._note(chunk_id, ())
+                        self._note_failure(chunk_id, ())
                         self.lost.add(chunk_id)
             except DfsError as e:
                 self.last_error = str(e)
                 finished = False
                 if isinstance(e, NoQuorum):
-                    self._note(chunk_id, e.details)
+                    self._note_failure(chunk_id, e.details)
             if finished:
                 self.queue.pop(chunk_id, None)
                 self.lost.discard(chunk_id)

@@ -1,8 +1,7 @@
-"""The scrubber: reads every chunk, slowly, for ever, and verifies it.
+"""The scrubber, which slowly and continuously verifies every stored chunk.
 
-Bits rot, and a copy that nobody reads is found bad only when it is the last one.  The cursor is
-saved every minute, so that a restart goes on where it was; a full round is one pass over the ids in
-order.  Whatever is bad goes to the node's `bad` function: quarantine and repair.
+Without it, bit rot in a chunk that is never read would be found only when the last replica fails. A
+pass goes through the IDs in order. The position is saved every minute, so a restart resumes it.
 """
 
 from collections.abc import Awaitable, Callable
@@ -22,7 +21,7 @@ PAGE = 1000  # chunks
 
 
 class Scrub(Worker):
-    """One `run_once` is a round over all chunks, at `rate` bytes a second."""
+    """The worker that verifies all chunks in each pass, at `rate` bytes per second."""
 
     name = "scrub"
 
@@ -35,7 +34,7 @@ class Scrub(Worker):
         rate: float = 16 << 20,
         interval: float = 24 * 3600.0,
     ) -> None:
-        """Rounds begin `interval` seconds after the end of the last one."""
+        """Pause `interval` seconds between passes. `bad(id, reason)` handles a corrupt chunk."""
         super().__init__(env, interval, first=60.0)
         self._store = store
         self._bad = bad

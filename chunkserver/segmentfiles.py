@@ -1,6 +1,6 @@
-"""The files of segments: their hints, the holes in them, and their end.
+"""File operations on segments: creating, writing hints, punching holes and unlinking.
 
-What is in a segment is for `dfs.chunkserver.segments` to know; here is what is done to its files.
+`segments.py` decides when each operation is safe.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,17 +16,17 @@ from dfs.errors import DiskFull
 
 
 class SegmentFiles:
-    """The files of all segments of one store, which shares the table of them."""
+    """The files of one store's segments. The store and this class share the segment table."""
 
     def __init__(self, disk: Disk, segments: dict[int, OpenSegment], notes: list[str]) -> None:
-        """`notes` gets what an operator may want to know."""
+        """Messages for the operator are appended to `notes`."""
         self._disk = disk
         self._segments = segments
         self._notes = notes
-        self._hinting = trio.Lock()  # who writes a hint file
+        self._hinting = trio.Lock()  # one hint write at a time
 
     async def write_hint(self, segment: OpenSegment, covered: int, entries: int) -> None:
-        """Hint the first `covered` bytes, which are synced; a full disk leaves the old hint."""
+        """Write a hint for the first `covered` bytes, which must be synced already."""
         async with self._hinting:
             if covered <= segment.covered:
                 return
@@ -35,13 +35,13 @@ class SegmentFiles:
             )
             try:
                 await self._disk.run(self._disk.write_atomic, hint_name(segment.number), data)
-            except DiskFull as e:  # costs time at the next start, nothing else
+            except DiskFull as e:  # the old hint stays, which only slows the next start
                 self._notes.append(f"no hint for segment {segment.number}: {e}")
                 return
             segment.covered = covered
 
     async def free_pages(self, dead: Iterable[ChunkEntry]) -> None:
-        """Give back the whole pages of chunks that are gone; the rest is for `compaction`."""
+        """Punch out the whole pages of removed chunks. Compaction reclaims the rest."""
         places: dict[int, list[records.Hole]] = {}
         for e in dead:
             first = records.aligned(e.offset)
@@ -52,7 +52,7 @@ class SegmentFiles:
             await self.punch(number, holes)
 
     async def punch(self, number: int, holes: Sequence[records.Hole]) -> None:
-        """Give pages of a segment back; what was in them must be dead, and that durable."""
+        """Punch holes into a segment. Their contents must be durably superseded."""
         segment = self._segments.get(number)
         if segment is None or not holes:
             return
@@ -73,7 +73,7 @@ class SegmentFiles:
             return await self._disk.run(lambda: {s.number: s.file.allocated() for s in segments})
 
     async def unlink(self, number: int) -> None:
-        """Remove the files of a segment; who reads it goes on."""
+        """Remove the files of a segment. Reads in progress continue."""
         await self._disk.run(self._unlink, number)
 
     def _unlink(self, number: int) -> None:
@@ -83,7 +83,7 @@ class SegmentFiles:
         self._disk.sync_dir(SEGMENTS)
 
     def forget(self, number: int) -> None:
-        """Take an unlinked segment off the table; the last who reads it closes it."""
+        """Remove an unlinked segment from the table. Its last reader closes the file."""
         with self._segments.pop(number) as segment:
             segment.doomed = True
 

@@ -1,17 +1,14 @@
-"""The chunks on one disk: append-only segment files, one index in memory, group commit.
+"""The chunk store of one disk: append-only segment files, an in-memory index and group commit.
 
-Who holds what.  All state is changed by the loop, between awaits.  Appends take turns by `_turn`;
-whatever an append decides from the index (is this chunk here already? was it wanted since somebody
-gave it up?) it decides while it has the turn: what was true before the wait may not be any more.
-Blocking work runs through `Disk.run`, small appends run inline: a page-cache write of one block is
-cheaper than the way to a thread and back.  A read holds its segment open by a count, so that
-unlinking it meanwhile is harmless.
+`put` returns when the record is written, and `sync` when all earlier records are durable. After a
+failed write or sync the store refuses all writes, because the contents of the kernel's cache are
+unknown. Reads continue, because readers verify chunks.
 
-`put` and `touch` return when the record is in the page cache, `sync` when everything before it is
-on the disk.  A failed write or sync makes the store refuse writes for good: what the kernel has
-after an fsync error is unknown.  Reads go on, since a chunk proves itself.
-
-The module is longer than most because all that changes the index takes the same turn.
+Only the event loop changes the state, between awaits. `_append_lock` serializes appends. An append
+consults the index only while it holds that lock (`writes.py`), because the index may change while
+it waits. Blocking work runs through `Disk.run`. Small appends run inline, because writing one block
+to the page cache is cheaper than a thread switch. A read keeps its segment file open, so a
+concurrent unlink is harmless.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -46,30 +43,28 @@ from dfs.errors import Corrupt, DiskFull, NotFound, StoreFailed
 class ChunkStoreOptions:
     """Sizes and limits of a chunk store."""
 
-    segment_size: int = 1 << 30  # a segment ends before it grows over this
-    near: float = 85.0  # per cent of the disk, see `dfs.base.disk_limits`: a warning,
-    backfill: float = 90.0  # nothing from other servers,
-    full: float = 95.0  # no puts ...
-    reserve: int = 256 << 20  # ... nor with fewer bytes free; deletes and compaction need room
-    records: int = 1 << 18  # it also ends with so many: their headers are in memory until then
-    least_dead: int = 4 << 20  # bytes of dead chunks that are not worth any work
+    segment_size: int = 1 << 30  # bytes at which a segment is sealed
+    near: float = 85.0  # percent of the disk at which the server warns
+    backfill: float = 90.0  # percent at which it refuses chunks from other servers
+    full: float = 95.0  # percent at which it refuses all puts
+    reserve: int = 256 << 20  # free bytes that puts must leave for deletion and compaction
+    records: int = 1 << 18  # records per segment; their headers stay in memory until it is sealed
+    least_dead: int = 4 << 20  # dead bytes below which compaction does nothing
     hint_every: int = 64 << 20  # synced bytes after which the active segment gets a new hint
     inline: int = 80 << 10  # appends up to this size are written without a thread
-    remember: int = 50_000  # the newest verdicts of the collector, at some 165 bytes each
+    remember: int = 50_000  # recent tombstones kept in memory, at about 165 bytes each
 
     @property
     def limits(self) -> DiskLimits:
-        """Of the disk."""
+        """The thresholds for disk usage."""
         return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
 
-RemovalCheck = Callable[
-    [bytes, ChunkEntry | None], bool
-]  # whether a chunk goes, now that it is the turn
+RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # decides, under the append lock
 
 
 class SegmentSpace(NamedTuple):
-    """What a segment takes on the disk."""
+    """The disk space that one segment uses."""
 
     number: int
     taken: int  # bytes
@@ -77,12 +72,12 @@ class SegmentSpace(NamedTuple):
 
     @property
     def dead(self) -> int:
-        """Bytes that nobody needs."""
+        """Bytes that are allocated but no longer needed."""
         return max(0, self.taken - self.live)
 
 
 class SegmentStore:
-    """A store of encoded chunks; made by `open`."""
+    """The store of encoded chunks on one disk. Create it with `open`."""
 
     def __init__(
         self, env: Env, options: ChunkStoreOptions, ledger: SegmentLedger, found: StoreRecovery
@@ -95,9 +90,9 @@ class SegmentStore:
         self._segments = found.segments
         self._files = SegmentFiles(env.disk, found.segments, found.notes)
         self._active: OpenSegment = max(found.segments.values(), key=lambda s: s.number)
-        self._turn = trio.Lock()  # who appends
-        self._reaping = trio.Lock()  # who unlinks segments
-        self._listing = trio.Lock()  # who changes the listing of bad copies
+        self._append_lock = trio.Lock()
+        self._reaping = trio.Lock()  # one unlink at a time
+        self._quarantine_lock = trio.Lock()
         self._group = GroupSync(env.disk, self._active_file)
         self.index: ChunkIndex = ledger.index
         self.disk_watch = DiskWatch(options.limits, env.disk.usage, env.disk.path())
@@ -140,7 +135,7 @@ class SegmentStore:
     # ------------------------------------------------------------------------------------ writing
 
     def has(self, chunk_id: bytes) -> bool:
-        """Whether the chunk is here."""
+        """Whether the chunk is stored here."""
         return self.index.get(chunk_id) is not None
 
     def condemned(self, chunk_id: bytes, stamp: int) -> bool:
@@ -159,12 +154,12 @@ class SegmentStore:
         copy: bool = False,
         pages: memoryview | None = None,
     ) -> bool:
-        """Append a verified encoded chunk of `size` bytes; False if it was held (and is touched).
+        """Append a verified, encoded chunk. Return False if it existed and was only touched.
 
-        `pages`: what `allocate_record` gave, with the chunk in its place; then `buffers` are not used.
-        `moved`: others could keep it instead, so that a disk which is nearly full refuses it.
-        `copy`: of what another server holds; False, too, if that was condemned since its stamp.
-        Raises `DiskFull` naming the disk and what is free, `StoreFailed`.
+        `pages` is a buffer from `allocate_record` that holds the chunk, and replaces `buffers`.
+        `moved` means that other servers could store the chunk, so a nearly full disk refuses it.
+        `copy` means that it comes from another server; it is skipped if it was collected after
+        `stamp`. Raises `DiskFull` or `StoreFailed`.
         """
         if self.index.get(chunk_id) is None:
             if moved:
@@ -180,17 +175,14 @@ class SegmentStore:
         return bool(new)
 
     async def renew(self, chunk_id: bytes, stamp: int) -> bool:
-        """Renew the stamp of a chunk, as a put of it does; False if it is not here."""
+        """Renew the stamp of a chunk without a sync. Return False if the chunk is absent."""
         if self.index.get(chunk_id) is None:
             return False
         await self._append([PendingRecord(TOUCH, chunk_id, 0, stamp)])
         return self.index.get(chunk_id) is not None
 
     async def touch(self, chunk_ids: Iterable[bytes], stamps: int | Sequence[int]) -> list[bool]:
-        """Renew the stamps of chunks, durably; False for those that are not here.
-
-        `stamps`: one for all, or one for each.
-        """
+        """Renew stamps durably, and return which chunks exist. Pass one stamp, or one per chunk."""
         ids = list(chunk_ids)
         each = [stamps] * len(ids) if isinstance(stamps, int) else stamps
         await self._append([PendingRecord(TOUCH, i, 0, s) for i, s in zip(ids, each, strict=True)])
@@ -198,17 +190,17 @@ class SegmentStore:
         await self.sync()
         now = [self.index.get(i) for i in ids]
         if any(e and n and not e.same_record(n) for e, n in zip(copies, now, strict=True)):
-            await self.sync()  # the first one may have missed a copy that lies elsewhere by now
+            await self.sync()  # a chunk was moved meanwhile, so the first sync may have missed it
         self._touches += len(ids)
         return [e is not None and n is not None for e, n in zip(copies, now, strict=True)]
 
     async def delete(
         self, chunk_ids: Iterable[bytes], stamp: int, *, unwanted: bool = False
     ) -> list[bytes]:
-        """Condemn chunks, held or not: tombstones, durable, then their space is given back.
+        """Write durable tombstones, even for absent chunks, and free the space.
 
-        `unwanted`: only those that nobody put or touched after `stamp`, judged when nothing can be
-        acknowledged about them any more before they are gone.  Returns those that stayed.
+        With `unwanted`, a chunk that was put or touched after `stamp` stays. The check runs under
+        the append lock, so no put can be acknowledged in between. Returns the chunks that stayed.
         """
         ids = list(chunk_ids)
 
@@ -216,35 +208,34 @@ class SegmentStore:
             wanted = entry.stamp if entry else self._ledger.quarantined_stamps.get(chunk_id, 0)
             return not unwanted or wanted <= stamp
 
-        gone = set(await self._kill(TOMBSTONE, ids, stamp, goes))
+        gone = set(await self._remove(TOMBSTONE, ids, stamp, goes))
         return [i for i in ids if i not in gone]
 
     async def drop(
         self, chunk_ids: Iterable[bytes], goes: RemovalCheck = lambda *_: True
     ) -> list[bytes]:
-        """Remove copies without a verdict on the chunks; durable, the space is given back.
+        """Durably remove local copies without marking the chunks as garbage.
 
-        `goes` is asked about each copy when nothing can be acknowledged about it any more before it
-        is gone.  Returns those that went.
+        `goes` decides about each copy under the append lock. Returns the chunks that were removed.
         """
 
         def held(chunk_id: bytes, entry: ChunkEntry | None) -> bool:
             return entry is not None and goes(chunk_id, entry)
 
-        return await self._kill(DROP, chunk_ids, 0, held)
+        return await self._remove(DROP, chunk_ids, 0, held)
 
     async def quarantine_chunk(self, chunk_id: bytes, reason: str) -> bool:
-        """Quarantine the copy that is held: listed, out of the index; False if there was none."""
-        async with self._listing:
+        """Move a corrupt chunk from the index to the quarantine. Return False if it is absent."""
+        async with self._quarantine_lock:
             entry = self.index.get(chunk_id)
             if entry is None:
                 return False
             with self._segments[entry.segment] as segment:
-                await self._disk.run(self._list_bad, segment, chunk_id, entry, reason)
-            await self._kill(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
+                await self._disk.run(self._copy_to_quarantine, segment, chunk_id, entry, reason)
+            await self._remove(DROP, [chunk_id], None, lambda _, now: entry.same_record(now))
             return True
 
-    def _list_bad(
+    def _copy_to_quarantine(
         self, segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, reason: str
     ) -> None:
         try:
@@ -254,8 +245,8 @@ class SegmentStore:
         self.quarantine.add(chunk_id, entry.segment, entry.offset, reason, data)
 
     async def release_quarantine(self, chunk_id: bytes) -> None:
-        """A good copy is here again, or none is wanted: take the bad one off the listing."""
-        async with self._listing:  # a copy that is being set aside is no good one
+        """Remove a chunk from the quarantine if it has been repaired or collected."""
+        async with self._quarantine_lock:  # a copy that is being quarantined is not a repaired one
             done = self.has(chunk_id) or self.condemned(chunk_id, 0)
             if done and chunk_id in self.quarantine.ids:
                 await self._disk.run(self.quarantine.remove, chunk_id)
@@ -276,7 +267,7 @@ class SegmentStore:
     async def close(self) -> None:
         """Sync, write the hint of the active segment, close the files: the next start is quick."""
         if not self.failed:
-            async with self._turn:
+            async with self._append_lock:
                 await self.sync()
                 active = self._active
                 if active.covered < active.size:
@@ -292,7 +283,7 @@ class SegmentStore:
         self._broken.set()
 
     async def wait_failed(self) -> str:
-        """Return why writes are refused, once they are."""
+        """Wait until the store refuses writes, and return the reason."""
         await self._broken.wait()
         return self.failed
 
@@ -301,19 +292,19 @@ class SegmentStore:
             raise StoreFailed(f"the chunk store no longer accepts writes: {self.failed}")
 
     async def _append(self, writes: list[PendingRecord]) -> int:
-        """Write records in one append and account for them; returns how many were new chunks."""
+        """Append records under the lock, and return the number of new chunks."""
         self._check_failed()
         try:
-            self._turn.acquire_nowait()
+            self._append_lock.acquire_nowait()
         except trio.WouldBlock:
-            await self._turn.acquire()
+            await self._append_lock.acquire()
         try:
             return await self._write(writes)
         finally:
-            self._turn.release()
+            self._append_lock.release()
 
     async def _write(self, writes: list[PendingRecord]) -> int:
-        """`_append` for who has the turn."""
+        """Write records in one append and apply them to the ledger. The caller holds the lock."""
         wanted = (resolve_write(write, self._ledger) for write in writes)
         writes = [write for write in wanted if write is not None]
         if not writes:
@@ -343,7 +334,7 @@ class SegmentStore:
             elif inline:
                 at = active.file.append(buffers)
             else:
-                # not cached: several servers have what is large, and few are ever asked for it
+                # Bypass the page cache: a large chunk is rarely read from any one replica.
                 at = await self._disk.run(lambda: active.file.append(buffers, cached=False))
         except StoreFailed as e:
             self._fail(str(e))
@@ -352,12 +343,12 @@ class SegmentStore:
             self._fail(f"segment {active.number} was changed by another process")
             raise StoreFailed(self.failed)
         active.size = at
-        new = self._account(active, writes)
+        new = self._apply(active, writes)
         if pages is not None:
             active.size = at + len(pages)
         return new
 
-    def _account(self, active: OpenSegment, writes: list[PendingRecord]) -> int:
+    def _apply(self, active: OpenSegment, writes: list[PendingRecord]) -> int:
         new = 0
         for kind, chunk_id, extra, stamp, _, size, *_, leaves in writes:
             record = SegmentRecord(kind, active.size, chunk_id, size, extra, stamp)
@@ -373,11 +364,11 @@ class SegmentStore:
     # ----------------------------------------------------------------------- segments and space
 
     async def _roll(self) -> None:
-        """Seal the active segment and start the next; the caller has the turn."""
+        """Seal the active segment and start the next one. The caller holds the append lock."""
         old = self._active
         try:
-            # With the others: the kernel tells of what it could not write once, perhaps to a sync
-            # that is under way.  One of our own would then prove nothing.
+            # Use the group sync. The kernel reports a write error only once, perhaps to a sync that
+            # is in progress, so a separate sync would prove nothing.
             await self._group.sync()
             await self._files.write_hint(old, old.size, len(old.log))
             nonce = self._random.randbytes(records.NONCE)
@@ -391,15 +382,15 @@ class SegmentStore:
         self._ledger.segments[number] = SegmentUsage()
         self._active = new
 
-    async def _kill(
+    async def _remove(
         self, kind: int, chunk_ids: Iterable[bytes], stamp: int | None, goes: RemovalCheck
     ) -> list[bytes]:
-        """End chunks about which `goes` says so when it is their turn; returns those.
+        """Write a TOMBSTONE or DROP for each chunk that `goes` approves, and return those.
 
-        `stamp`: of the records; None = that of each copy.
+        If `stamp` is None, each record gets the stamp of the copy that it removes.
         """
         self._check_failed()
-        async with self._turn:
+        async with self._append_lock:
             get = self.index.get
             ids = [i for i in dict.fromkeys(chunk_ids) if goes(i, get(i))]
             if not ids:
@@ -415,9 +406,9 @@ class SegmentStore:
             try:
                 await self._write(writes)
             except DiskFull:
-                # The disk is full to the last byte: make room first, and let nobody count on these
-                # chunks meanwhile.  A crash now leaves chunks that fail verification, and the
-                # collector condemns them again at the other homes.
+                # The disk is completely full, so free the pages first. The lock keeps writers from
+                # relying on these chunks meanwhile. A crash now leaves chunks that fail
+                # verification, and the collector deletes them again on the other replicas.
                 with trio.CancelScope(shield=True):
                     await self._files.free_pages(freed)
                     await self._write(writes)
@@ -431,11 +422,11 @@ class SegmentStore:
         await self._files.punch(number, holes)
 
     async def reap(self) -> None:
-        """Unlink segments that nothing needs, one after the other: a tombstone outlives its PUT."""
+        """Unlink unneeded segments in order, so that a tombstone always outlives its PUT."""
         async with self._reaping:
             numbers = self._ledger.removable(self._active.number)
             if numbers:
-                await self.sync()  # whatever says now what they said
+                await self.sync()  # the records that supersede theirs must be durable
             for number in numbers:
                 await self._files.unlink(number)
                 self._ledger.forget(number)
@@ -446,7 +437,7 @@ class SegmentStore:
     # ------------------------------------------------------------ rewriting, see `compaction`
 
     async def space(self) -> list[SegmentSpace]:
-        """What each segment takes on the disk, and how much of that is for chunks that live."""
+        """Return the allocated and the live bytes of each segment."""
         taken = await self._files.allocated()
         return [
             SegmentSpace(number, size, self._ledger.segments[number].needed)
@@ -455,8 +446,8 @@ class SegmentStore:
         ]
 
     async def seal(self, number: int) -> None:
-        """Go on in a new segment if that one is the active one."""
-        async with self._turn:
+        """Start a new segment if segment `number` is the active one."""
+        async with self._append_lock:
             self._check_failed()
             if self._active.number == number:
                 await self._roll()
@@ -470,7 +461,7 @@ class SegmentStore:
             return await self._disk.run(read_log, self._disk, segment)
 
     def needed(self, number: int, record: SegmentRecord) -> bool:
-        """Whether a record of a segment still says something to the next start."""
+        """Whether the next start needs this record of a segment."""
         entry = self.index.get(record.chunk_id)
         if record.type == PUT:
             return entry is not None and entry[:2] == (number, record.payload)
@@ -481,7 +472,7 @@ class SegmentStore:
     async def read_live(
         self, number: int, puts: Sequence[SegmentRecord]
     ) -> tuple[list[tuple[SegmentRecord, bytes]], list[tuple[bytes, str]]]:
-        """Chunks of a segment, verified; and the bad ones that still live there."""
+        """Read and verify chunks. Return the good ones, and the bad ones that are still live."""
         segment = self._segments.get(number)
         if segment is None:
             return [], []
@@ -493,9 +484,9 @@ class SegmentStore:
     async def rewrite(
         self, number: int, written: Iterable[SegmentRecord], data: Iterable[bytes] = ()
     ) -> int:
-        """Append what a segment says in records, if the next start has to know it; returns bytes.
+        """Append the records of a segment that are still needed, and return the bytes written.
 
-        `data`: the chunks, if they are PUTs.  Stamps stay; `give_up` ends it.
+        `data` holds the payloads of the PUTs. Stamps are kept. Call `retire` after the last batch.
         """
         payloads = iter(data)
         writes = []
@@ -511,7 +502,7 @@ class SegmentStore:
         return self._moved - before
 
     async def retire(self, number: int) -> bool:
-        """All that a segment says was written again: unlink it; False if a chunk is left there."""
+        """Unlink a segment that has been rewritten. Return False if it still holds a chunk."""
         if number in self._segments:
             self._ledger.segments[number].killed.clear()
             await self.reap()
@@ -522,10 +513,10 @@ class SegmentStore:
     async def read(
         self, chunk_id: bytes, first: int = 0, count: int = -1
     ) -> tuple[int, list[Buffer]]:
-        """`(plain length, [header, blocks])` of `count` blocks from `first`; -1 = to the end.
+        """Read `count` blocks (-1: all) from block `first`: `(plain length, [header, blocks])`.
 
-        Not verified: the reader does that.  Raises `NotFound`, or `Corrupt` when the header's form
-        is wrong or the disk cannot read.
+        The client verifies the data. Raises `NotFound`, or `Corrupt` if the header is malformed or
+        the disk cannot be read.
         """
         while True:
             entry = self.index.get(chunk_id)
@@ -540,7 +531,7 @@ class SegmentStore:
                 else:
                     if entry.same_record(self.index.get(chunk_id)):
                         return entry.plain, found
-            # There may be a hole by now.
+            # The chunk was moved or deleted during the read, which may have met a hole. Try again.
 
     async def check(self, chunk_id: bytes) -> int:
         """Read and verify the whole copy; returns its stored length.  Raises as `read`."""
@@ -566,9 +557,9 @@ class SegmentStore:
 
 
 def allocate_record(size: int) -> tuple[memoryview, memoryview]:
-    """Pages for the record of a chunk of `size` bytes, and the part of them that is the chunk.
+    """Allocate aligned pages for the record of a chunk. Return them, and the chunk's part.
 
-    Give the pages to `SegmentStore.put` when the chunk is there.
+    Fill that part, then pass the pages to `SegmentStore.put`.
     """
     end = records.RECORD_HEADER + size
     pages = allocate_aligned(records.aligned(end))

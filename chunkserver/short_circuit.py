@@ -1,9 +1,8 @@
-"""Where readers of the same host get at the segments themselves: `chunk.door`, `chunk.locate`.
+"""Short-circuit reads: clients on the same host read the segment files directly.
 
-A reader asks once for the door (`dfs.rpc.descriptors`) and for each chunk where it lies; it reads
-and verifies the rest itself.  Nothing is promised about a place: a chunk may be deleted or dropped
-right after the answer, and then a hole is there.  The reader notices, since what it reads does not
-match the chunk's digests, and asks again.
+A client gets the address of a descriptor-passing socket from `chunk.door`, and the position of each
+chunk from `chunk.locate`. The position may be stale at once, because a deletion leaves a hole. The
+client detects that when it verifies the data, and asks again.
 """
 
 import contextlib
@@ -22,7 +21,7 @@ LOCATE_LIMIT = 1000
 
 
 class ShortCircuitServer:
-    """Both methods, and the socket; on a disk that is no real one there is no socket."""
+    """Passes read-only descriptors of segment files to clients. A simulated disk has none."""
 
     def __init__(self, env: Env, store: SegmentStore, run_id: Callable[[], int]) -> None:
         """Give away what is in `store`."""
@@ -51,7 +50,7 @@ class ShortCircuitServer:
             fds = [os.open(path, flags)]
         except OSError as e:
             raise translate(e, f"open {path}") from e
-        with contextlib.suppress(OSError):  # the file system may not have it
+        with contextlib.suppress(OSError):  # the file system may lack O_DIRECT
             fds.append(os.open(path, flags | os.O_DIRECT))
         return fds
 

@@ -1,6 +1,6 @@
-"""What a write comes to when it is its turn: a record of another kind, or none at all.
+"""Decides which record a requested write needs, once the append lock is held.
 
-Whoever asked for it knew what was true before he waited.
+The index may have changed while the caller waited, so a PUT may become a TOUCH or be dropped.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from dfs.env import Buffer
 
 
 class PendingRecord(NamedTuple):
-    """A record that somebody wants written."""
+    """A record that is waiting to be appended."""
 
     kind: int
     chunk_id: bytes
@@ -20,15 +20,15 @@ class PendingRecord(NamedTuple):
     stamp: int
     buffers: Sequence[Buffer] = ()
     size: int = 0
-    pages: memoryview | None = None  # the payload behind room for the header, see `allocate_record`
-    copy: bool = False  # of another server's chunk: not written if that is garbage by now
-    moved_from: int = 0  # a segment that is given up, and says this now
+    pages: memoryview | None = None  # header space and payload, from `allocate_record`
+    copy: bool = False  # from another server: skipped if it has been collected
+    moved_from: int = 0  # the segment that compaction moves this record out of
 
 
 def resolve_write(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
-    """The record that a write comes to, now that it is its turn; None for none at all."""
+    """Return the record to append for a write, or None if it is no longer needed."""
     if write.moved_from:
-        return _again(write, ledger)
+        return _resolve_moved(write, ledger)
     if write.kind not in (PUT, TOUCH):
         return write
     entry = ledger.index.get(write.chunk_id)
@@ -40,11 +40,11 @@ def resolve_write(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord 
     return PendingRecord(TOUCH, write.chunk_id, 0, write.stamp)
 
 
-def _again(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
-    """The same for what a segment that is given up says: None if the next start can do without.
+def _resolve_moved(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord | None:
+    """Resolve a record that compaction moves. Return None if the next start does not need it.
 
-    A dead PUT that only a tombstone there answers needs another answer: a DROP, which is no
-    verdict, or that the chunk is held.
+    A dead PUT that only a tombstone in this segment answers needs another answer. That is a DROP,
+    which does not mark the chunk as garbage, or the chunk's newer PUT.
     """
     number = write.moved_from
     entry = ledger.index.get(write.chunk_id)

@@ -1,1 +1,1 @@
-"""What administers a cluster, for programs: no command line, no printing."""
+"""Cluster administration as a library. It has no command line and prints nothing."""

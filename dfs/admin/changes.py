@@ -1,4 +1,4 @@
-"""Changing the members of a running cluster: begin what is staged, follow it to its end."""
+"""Applies staged membership changes to a running cluster, and waits for them to finish."""
 
 import errno
 import logging
@@ -27,24 +27,24 @@ from dfs.errors import ConfigError, DfsError
 log = logging.getLogger(__name__)
 
 START_TIMEOUT = 30.0  # seconds for nodes that start by themselves
-PASTE_TIMEOUT = 600.0  # seconds for nodes that somebody starts on another machine
-_POLL = 1.0  # seconds between looks while waiting for a change
+PASTE_TIMEOUT = 600.0  # seconds for nodes that the operator starts on another machine
+_POLL = 1.0  # seconds
 
 
 async def apply(
     file: Path, epoch: int, *, timeout: float, wait: float, start_timeout: float | None
 ) -> None:
-    """Apply the staged edits, beginning with `epoch`; start new local nodes.
+    """Apply the staged edits, starting with the map of `epoch`, and start new local nodes.
 
-    Seconds: `timeout` for each step that needs a quorum, `wait` for the end of the change (0: it
-    goes on by itself), `start_timeout` for new nodes.
+    All times are seconds. `timeout` limits each step that needs a quorum, and `start_timeout` the
+    start of new nodes. `wait` limits the wait for the end of the change; 0 does not wait.
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):
         present, edits = await members.newest(), (await members.staged()).edits
         _check_directories(directory, present, edits)
         # An earlier run may have ended after its nodes joined and before they started.
-        if present.epoch + 1 == epoch and (empty := _first_share(present, edits)):
+        if present.epoch + 1 == epoch and (empty := _gaining_weight(present, edits)):
             await _wait_for_nodes(cluster, empty, epoch, start_timeout or START_TIMEOUT)
         names = await members.join(epoch)
         if names:
@@ -52,15 +52,15 @@ async def apply(
             log.info(f"epoch {newest.epoch}: {', '.join(names)} joined, without data yet")
             away = await _start(directory, cluster, [n for n in newest.nodes if n.name in names])
             epoch = newest.epoch + 1
-            patience = start_timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
-            await _wait_for_nodes(cluster, names, epoch, patience)
+            seconds_to_start = start_timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
+            await _wait_for_nodes(cluster, names, epoch, seconds_to_start)
             if not (await members.staged()).edits:
                 log.info("done: the new nodes receive no data while their weight is 0")
                 return
         before = cluster.get_map()
         new = await members.begin(epoch)
         log.info(f"epoch {new.epoch}: the change has begun")
-        _keep(directory, new)
+        _save_map(directory, new)
         await _wait_for_moved(cluster, before, new, start_timeout or START_TIMEOUT)
         if new.transition is None:
             return
@@ -85,7 +85,7 @@ def _check_directories(directory: ClusterDir, present: ClusterMap, edits: Sequen
             )
 
 
-def _first_share(present: ClusterMap, edits: Sequence[Edit]) -> list[str]:
+def _gaining_weight(present: ClusterMap, edits: Sequence[Edit]) -> list[str]:
     """The names of the members whose weight the edits raise from 0."""
     raised = {(e.name, e.role) for e in edits if isinstance(e, SetWeight) and e.weight}
     return [
@@ -95,8 +95,8 @@ def _first_share(present: ClusterMap, edits: Sequence[Edit]) -> list[str]:
     ]
 
 
-def _keep(directory: ClusterDir, newest: ClusterMap) -> None:
-    """Write the map to the directory, if it has one; the change goes on where that cannot be."""
+def _save_map(directory: ClusterDir, newest: ClusterMap) -> None:
+    """Save the map in the directory, if that has one. A failure does not stop the change."""
     if not directory.has_map():
         return
     try:
@@ -124,12 +124,15 @@ async def update_files(file: Path, timeout: float) -> None:
 
 
 async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[ClusterNode]) -> bool:
-    """Make and start the nodes that belong on this machine; tell of others, if there are any."""
+    """Format and start the new local nodes, and print join commands for the others.
+
+    Returns whether any node must be started by the operator.
+    """
     newest = cluster.get_map()
     here: list[ClusterNode] = []
     if directory.has_map() and directory.local_nodes(newest):
         here = [node for node in nodes if is_local(node.metadata_addr or node.chunk_addr)]
-        _keep(directory, newest)
+        _save_map(directory, newest)
     if here:
         directory.become_owner(newest)
     for node in here:
@@ -156,7 +159,7 @@ async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Cluste
 async def _wait_for_nodes(
     cluster: Cluster, names: Sequence[str], epoch: int, seconds: float
 ) -> None:
-    """Return when all of them answer; raises `DfsError` that says how to go on."""
+    """Wait until the nodes answer. Raises `DfsError`, which explains how to continue."""
     nodes = [node for node in cluster.get_map().nodes if node.name in names]
     end = trio.current_time() + seconds
     silent = ""
@@ -179,7 +182,7 @@ async def _wait_for_nodes(
 async def _wait_for_moved(
     cluster: Cluster, before: ClusterMap, new: ClusterMap, seconds: float
 ) -> None:
-    """Tell when nodes answer at other addresses than `before`, or what to do where they do not."""
+    """Wait for each node whose address has changed, and report whether it answers."""
     known = {node.number: node for node in before.nodes}
     leaving = new.transition.leaving if new.transition is not None else ()
     for node in new.nodes:
@@ -227,7 +230,7 @@ async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
 
 
 async def _comparing(cluster: Cluster, newest: ClusterMap) -> list[str]:
-    """Nodes that came back to partitions and do not show them yet."""
+    """Describe the nodes that regained partitions and are still comparing them with replicas."""
     answers = await statuses(cluster.rpc, newest)
     found = []
     for (number, _), answer in sorted(answers.items()):

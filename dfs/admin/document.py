@@ -1,7 +1,7 @@
-"""Files that people write, in YAML or JSON, read as what is written there.
+"""Reads hand-written YAML or JSON files without guessing the types of values.
 
-YAML takes `no` for a truth value and `010` for eight: here every scalar is its text, and whoever
-knows what a field means makes a number of it.  `dfs.system.usertext` finds the encoding.
+YAML reads `no` as false and `010` as eight. Here every scalar stays text, and the caller converts
+the fields that it knows to be numbers.
 """
 
 import json
@@ -18,7 +18,7 @@ _NULL, _MERGE = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
 
 
 def read_document(path: Path) -> Any:
-    """Dicts, lists, texts, None, and the truth values of JSON; raises `ConfigError`."""
+    """Return dicts, lists, strings, None and JSON booleans. Raises `ConfigError`."""
     try:
         text = read_text(path)
     except OSError as e:
@@ -53,7 +53,7 @@ def _repeated(keys: Iterable[Hashable]) -> Hashable | None:
 
 
 class _TextLoader(yaml.SafeLoader):
-    """Resolves nothing but `null` and merge keys, and takes no key twice."""
+    """A YAML loader that resolves only `null` and merge keys, and rejects duplicate keys."""
 
     yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's own way
         first: [(tag, pattern) for tag, pattern in resolvers if tag in {_NULL, _MERGE}]

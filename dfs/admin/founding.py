@@ -1,7 +1,7 @@
-"""`dfs cluster init --machines`: the first machine of a cluster that has one node on each machine.
+"""`dfs cluster init --machines`: creates a cluster with one node per machine, on the first one.
 
-Afterwards systemd runs its node, and what every other machine has to do is one line.  A call that
-was interrupted goes on when it is repeated.
+systemd then runs the local node, and every other machine joins with one command. An interrupted
+call resumes when it is repeated.
 """
 
 import logging
@@ -27,7 +27,7 @@ METADATA_PORT, CHUNK_PORT = 7401, 7402
 
 
 def members(machines: list[str]) -> list[ClusterNode]:
-    """A node for each machine, ZONE=HOST or HOST, which then is a zone of its own."""
+    """Describe a node for each `ZONE=HOST` or `HOST`. A bare host is a zone of its own."""
     nodes = []
     for number, text in enumerate(machines, 1):
         zone, _, host = text.rpartition("=")
@@ -56,10 +56,7 @@ def members(machines: list[str]) -> list[ClusterNode]:
 
 
 async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
-    """Make the cluster and its node on this machine; returns the lines for the others.
-
-    Raises `DfsError`.
-    """
+    """Create the cluster and the local node. Return the join commands for the other machines."""
     machine.check()
     own = await _find_own(nodes)
     here = ClusterDir(machine.ETC)

@@ -1,4 +1,4 @@
-"""The collector, as operators see and steer it; see `metadata/gc/README.md`."""
+"""Status and control of the garbage collector, for `dfs gc`."""
 
 import os
 from collections.abc import Iterable, Sequence
@@ -54,12 +54,12 @@ def _all(found: Answers, kind: type[DfsError]) -> bool:
 
 
 async def status(cluster: Cluster) -> dict[str, Any]:
-    """What the last round came to, and what comes next.
+    """Return the result of the last GC cycle and the collector's state.
 
-    Keys: `node` (who collects, "" if nobody does now), `paused` (names of nodes), `errors`, `round`
-    (fields of `dfs.metadata.gc.cycle.Report`, empty before the first one), `state`, `next_in` (s),
-    `last_error`, `deleted` and `deleted_bytes` (since the daemon of that node started), and
-    `live_bytes` (sizes of all files, None if a volume does not answer).
+    Keys: `node` (the collecting node, or ""), `paused` (node names), `errors`, `round` (the report
+    of the last cycle, empty before the first), `state`, `next_in` (s), `last_error`, `deleted` and
+    `deleted_bytes` (since that daemon started), and `live_bytes` (the size of all files, or None if
+    a volume does not answer).
     """
     found = await _ask_all(cluster, "gc.status")
     report: dict[str, Any] = {
@@ -83,20 +83,20 @@ async def status(cluster: Cluster) -> dict[str, Any]:
 
 
 async def _live_bytes(cluster: Cluster) -> int | None:
-    """What the files of all volumes hold now."""
+    """Return the total size of the files in all volumes, or None if it is unknown."""
     try:
         async with registry(cluster, mode="ro", timeout=TIMEOUT) as opened:
             volumes = [v.volume_id for v in await opened.list() if v.state == CREATED]
     except DfsError:
-        return None  # who asks is told by other lines what is down
+        return None  # other parts of the status report what is down
     found = await usages(cluster, volumes)
     return sum(used.bytes for used in found.values()) if len(found) == len(volumes) else None
 
 
 async def run(cluster: Cluster, *, dry: bool = False) -> None:
-    """Have all garbage deleted now; `dry`: have it counted only.
+    """Delete all garbage now, or with `dry` only count it.
 
-    Raises `InvalidArgument` if the node that collects is paused.
+    Raises `InvalidArgument` if the collecting node is paused.
     """
     found = await status(cluster)
     if found["state"] == PAUSED:
@@ -108,17 +108,17 @@ async def run(cluster: Cluster, *, dry: bool = False) -> None:
 
 
 async def pause_or_resume(cluster: Cluster, action: str) -> list[str]:
-    """ "pause" or "resume" collection; names of nodes that did not answer."""
+    """Send `action` ("pause" or "resume") to all nodes. Return those that did not answer."""
     found = await _ask_all(cluster, "node.steer", (WORKER, action))
     return [name for name, answer in found.items() if isinstance(answer, DfsError)]
 
 
 async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[dict[str, Any]]:
-    """What keeps the chunks whose ids begin with one of these, as of the last round.
+    """Explain what references the chunks with these ID prefixes, as of the last GC cycle.
 
-    Keys: `id` (hex, cut), `size`, `references` (0: garbage), `volumes` (names of those that may
-    have it: a clone shares with its original), `path` ("" if it cannot be told), `since` (ns: when
-    it was found to be named by nobody, 0 if somebody did before).
+    Keys: `id` (shortened hex), `size`, `references` (0 for garbage), `volumes` (the names of the
+    volume and its clones), `path` ("" if unknown), and `since` (when the chunk was found
+    unreferenced, in ns; 0 if it had a reference before).
     """
     rows = [row for prefix in prefixes for row in await _known(cluster, prefix)]
     async with registry(cluster, mode="ro") as opened:
@@ -133,7 +133,7 @@ async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[dict[str,
 
 
 async def _path(cluster: Cluster, names: Iterable[str], ino: int) -> str:
-    """Where an inode is in the first volume that has it."""
+    """Return the path of an inode in the first volume that has it."""
     for name in names:
         async with open_volume(cluster, name, mode="ro", user="dfs gc why") as volume:
             if (path := await path_of(volume.fs, ino)) is not None:

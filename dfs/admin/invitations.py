@@ -1,7 +1,7 @@
-"""Invitations: how a machine gets the papers of a node without a file being copied.
+"""Invitations, by which a new machine gets its node credentials without copying a file.
 
-An invitation is one word: ADDRESS/CODE.  The code has the cluster's id, what its authority's
-certificate must be (so that nobody else can answer), and a token that works once.
+An invitation is one word, ADDRESS/CODE. The code holds the cluster ID, a single-use token, and a
+digest of the CA certificate, which keeps another server from answering.
 """
 
 import base64
@@ -32,7 +32,7 @@ _PART = 16  # bytes of each of the three things in a code
 
 
 class Invitation(NamedTuple):
-    """See the module's docstring."""
+    """The contents of an invitation. `str` gives its text form."""
 
     address: str
     cluster_id: bytes
@@ -40,13 +40,13 @@ class Invitation(NamedTuple):
     token: bytes
 
     def __str__(self) -> str:
-        """As somebody pastes it."""
+        """Return the word that the operator pastes."""
         code = base64.urlsafe_b64encode(self.cluster_id + self.authority + self.token)
         return f"{self.address.removeprefix('tcp://')}/{code.decode()}"
 
     @classmethod
     def read(cls, text: str) -> "Invitation | None":
-        """None if the text is no invitation, but an address perhaps; raises `ConfigError`."""
+        """Parse an invitation. Return None for what may be an address. Raises `ConfigError`."""
         text = trim(text).strip("\"'`<>“”‘’")  # noqa: RUF001 - as mail and chat programs quote it
         address, slash, code = text.removeprefix("tcp://").rpartition("/")
         if not slash or "://" in text.removeprefix("tcp://"):
@@ -63,10 +63,10 @@ class Invitation(NamedTuple):
 async def invite(
     cluster: Cluster, node: ClusterNode, seconds: float = LIFETIME
 ) -> Invitation | None:
-    """Let a machine join as `node`; None if the cluster has no authority.
+    """Issue an invitation for `node`, or return None if the cluster has no CA.
 
-    The invitation names the first metadata node that gives one: what others can reach comes first.
-    Raises `DfsError`.
+    The first metadata node that answers issues it. Addresses that other machines can reach are
+    tried first. Raises `DfsError`.
     """
     known = cluster.get_map()
     others = [n.metadata_addr for n in known.nodes if n.metadata_addr and n is not node]
@@ -81,7 +81,7 @@ async def invite(
                 address, "auth.invite", (node.node_id, seconds), timeout=TIMEOUT
             )
         except UnknownMethod:
-            unknown = True  # of an older version
+            unknown = True  # the node runs an older release
         except DfsError as e:
             failure = e
         else:
@@ -110,7 +110,7 @@ async def invitation_for(file: Path, name: str, seconds: float) -> Invitation:
 
 
 async def accept(invitation: Invitation) -> NodeCredentials:
-    """Join: get papers for an invitation, which is used up then; raises `DfsError`."""
+    """Exchange an invitation for credentials, which uses it up. Raises `DfsError`."""
     address = invitation.address
     async with _asking(invitation, GuestCredential()) as rpc:
         (certificate,), _ = await rpc.call(address, "auth.authority", timeout=TIMEOUT)

@@ -1,7 +1,7 @@
-"""`dfs node join`: make this machine a node that the cluster has taken in, and start it.
+"""`dfs node join`: sets up and starts a node that is already in the cluster map.
 
-The cluster says who the node is; what it needs here follows from that.  Either systemd runs it
-(`dfs.admin.machine`), or it is a process of a cluster directory.
+The map determines the node's roles and addresses. The node runs under systemd
+(`dfs.admin.machine`), or as processes of a cluster directory.
 """
 
 import logging
@@ -36,7 +36,7 @@ ALLOW = "--insecure-listen-any"
 
 
 def reference(cluster_id: str, seeds: tuple[str, ...], directory: Path | None) -> ClusterRef:
-    """The cluster that somebody named, else the one whose file is here; raises `ConfigError`."""
+    """Return the cluster that the arguments name, or else the local one. Raises `ConfigError`."""
     file = (directory or machine.ETC) / "cluster.json"
     if not cluster_id and not seeds and file.exists():
         return ClusterRef.load(file)
@@ -79,7 +79,7 @@ async def join(
 
 
 def _read_invitation(words: tuple[str, ...]) -> Invitation | None:
-    """Also one that was pasted twice, or broken into lines; None if these are addresses."""
+    """Parse an invitation, even if it was pasted twice or wrapped. Return None for addresses."""
     first = words[0].removeprefix("tcp://") if words else ""
     return (
         Invitation.read("".join(dict.fromkeys(" ".join(words).split()))) if "/" in first else None
@@ -115,7 +115,7 @@ async def join_directory(
     _write_files(here, newest)
     format_node(here.path / name, newest, node)
     if papers is not None:
-        _keep_papers(here, here.path / name, papers)
+        _install_credentials(here, here.path / name, papers)
     with here.locked(LOCK_TIMEOUT):
         await start(here.path, (name,), LOCK_TIMEOUT)
 
@@ -147,7 +147,7 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
     as_user = ["runuser", "-u", machine.USER, "--", sys.executable, "-P", "-m", "dfs.cli.main"]
     await machine.call(*as_user, "node", "format", "--new", "--name", node.name, *files)
     if papers is not None:
-        _keep_papers(here, data, papers)
+        _install_credentials(here, data, papers)
     roles = [role for role in ROLES if node.address(role)]
     units = [f"dfs-{PROGRAMS[role]}@{node.name}" for role in roles]
     try:
@@ -167,7 +167,7 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
 
 
 async def _complete(newest: ClusterMap) -> None:
-    """Make the system volume of a new cluster if this was the last machine; say who is missing."""
+    """Create a new cluster's system volume if all its replicas run, or log the missing nodes."""
     async with endpoint(newest, ClusterDir(machine.ETC)) as rpc:
         homes = newest.volume_replicas(SYSTEM_VOLUME)
         answers = {}
@@ -191,7 +191,7 @@ async def _complete(newest: ClusterMap) -> None:
 async def _find(
     name: str, ref: ClusterRef, data: Path, papers: NodeCredentials | None
 ) -> tuple[ClusterMap, ClusterNode]:
-    """The newest map, and the node in it; raises `ConfigError` if it must not start blank."""
+    """Return the newest map and the node. Raises `ConfigError` if it must not start empty."""
     async with connect(ref, name="dfs") as cluster:
         await cluster.refresh_map()
         newest = cluster.get_map()
@@ -213,15 +213,15 @@ async def _find(
     return newest, node
 
 
-def _keep_papers(here: ClusterDir, data: Path, papers: NodeCredentials) -> None:
-    """For the daemons, and for the commands and mounts of this machine unless they have others."""
+def _install_credentials(here: ClusterDir, data: Path, papers: NodeCredentials) -> None:
+    """Install credentials for the daemons, and for this machine's clients if they have none."""
     store(data, papers)
     if not (here.path / FILE).exists():
         replace_file(here.path / FILE, papers.credential, secret=True)
 
 
 def _write_files(here: ClusterDir, newest: ClusterMap) -> None:
-    """Keep the map and the members' addresses; raises `ConfigError` over another cluster's."""
+    """Save the map and the cluster file. Raises `ConfigError` if they are another cluster's."""
     if here.has_map() and here.load_map().cluster_id != newest.cluster_id:
         raise ConfigError(
             f"{here.path} belongs to cluster {here.load_map().cluster_id.hex()[:8]}, but cluster "
@@ -233,7 +233,7 @@ def _write_files(here: ClusterDir, newest: ClusterMap) -> None:
 
 
 def _allow_address(node: ClusterNode, *, allow: bool) -> None:
-    """See that the daemons may listen where they are to; raises `ConfigError`."""
+    """Allow the daemons to listen without authentication, or raise `ConfigError`."""
     file = machine.ETC / OPTIONS
     text = file.read_text() if file.exists() else ""
     options = find(ClusterDir(machine.ETC).file)

@@ -1,4 +1,4 @@
-"""A cluster directory on this machine: its nodes' data directories and their processes.
+"""A cluster directory on this machine, with the data directories and processes of its nodes.
 
     DIR/cluster.json              how clients find the cluster
     DIR/credential.pem            who its commands and mounts are to other machines
@@ -9,8 +9,8 @@
     DIR/run/NODE-PROGRAM.pid      one per process; mounts have mount*.pid and mount*.mountpoint
     DIR/log/NODE-PROGRAM.log      what the process said
 
-A process is only ever signalled after its command line has shown that it is the one we started: the
-number in a pid file may long belong to somebody else.
+A process is signalled only after its command line has been checked, because the number in a pid
+file may have been reused.
 """
 
 import contextlib
@@ -46,16 +46,16 @@ from dfs.system import linux
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
 from dfs.system.mountinfo import KIND, canonical, mounts
-from dfs.system.systemd import VARIABLES as NOT_PASSED  # whoever started us waits for our word only
+from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
 
 log = logging.getLogger(__name__)
 
-INIT_TIMEOUT = 10.0  # seconds for another command to make a cluster, which is a matter of moments
+INIT_TIMEOUT = 10.0  # seconds to wait for a concurrent `dfs cluster init`
 STOP_TIMEOUT = 10.0  # seconds from SIGTERM to SIGKILL
 _POLL = 0.02  # seconds
 BULK = frozenset(("chunkserver", "fuse"))  # programs that move megabytes
 LAUNCH = ("-m", "dfs.launch")  # what comes before `ManagedProcess.command`
-# Beside the nodes' directories.
+# Names in a cluster directory that a node cannot have.
 RESERVED = frozenset(
     (".", "..", "run", "log", "map", "mnt", "cluster.json", CREDENTIAL, AUTHORITY, CONFIG)
 )
@@ -73,7 +73,7 @@ def check_name(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ManagedProcess:
-    """One process of a cluster directory, running or not."""
+    """A daemon or mount process of a cluster directory, whether it is running or not."""
 
     name: str  # NODE-PROGRAM, or mount-...
     pid_file: Path
@@ -116,7 +116,7 @@ class ManagedProcess:
 
 
 class ClusterDir:
-    """The directory of a cluster and what of it lives on this machine."""
+    """A cluster directory, and the nodes and mounts that run from it."""
 
     def __init__(self, path: Path) -> None:
         """Use a directory that may not exist yet."""
@@ -171,9 +171,9 @@ class ClusterDir:
         return (self.path / "map").exists()
 
     def load_map(self) -> ClusterMap:
-        """The newest map any local node has, else the first one; raises `ConfigError`.
+        """Return the newest map in the directory or in a node's. Raises `ConfigError`.
 
-        Maps that cannot be read are told and passed over: a daemon that needs one refuses itself.
+        An unreadable map is logged and skipped. A daemon that needs it refuses to start.
         """
         maps: list[ClusterMap] = []
         damage: list[str] = []
@@ -194,10 +194,9 @@ class ClusterDir:
         return max(maps, key=lambda m: m.epoch)
 
     def _maps(self) -> list[Path]:
-        """Where maps may be: here, in directories of nodes, in their data directories.
+        """Return the possible map files: here, in node directories and in data directories.
 
-        Never in a mount of ours, as the quickstart has one here: it waits for the very nodes that
-        somebody is about to start.
+        A dfs mount is never searched, because it may be waiting for the nodes that are to start.
         """
         ours = {mount.point for mount in mounts() if mount.kind == KIND}
         level, found = [canonical(self.path)], [self.path / "map"]
@@ -207,10 +206,7 @@ class ClusterDir:
         return found
 
     def adopt(self, cluster: ClusterMap) -> None:
-        """Keep a newer map, and its members as the addresses that clients begin with.
-
-        Raises `ConfigError` that names what cannot be written.
-        """
+        """Save a newer map, and its members as the seed addresses. Raises `ConfigError`."""
         with contextlib.suppress(ConfigError):  # none here, or damaged: this one takes its place
             if self.load_map().epoch > cluster.epoch:
                 return
@@ -273,9 +269,9 @@ class ClusterDir:
         return found
 
     def become_owner(self, cluster: ClusterMap) -> None:
-        """Root goes on as the user who has run the daemons here, before it makes or starts any.
+        """If running as root, switch to the user who has run the daemons here.
 
-        Their data, logs and processes would be closed to that user else.
+        Otherwise that user could not access the new data, logs and processes.
         """
         places = [self.path / n.name / DIRECTORIES[r] for n in cluster.nodes for r in self.roles(n)]
         locks = [lock.stat() for place in places if (lock := place / "LOCK").exists()]
@@ -311,7 +307,7 @@ class ClusterDir:
 
 
 def _directories(place: Path, without: Container[str]) -> list[Path]:
-    """The directories in one, links to some among them; not even looks at mounts in `without`."""
+    """Return the subdirectories, following links, without accessing the mounts in `without`."""
     found = []
     with contextlib.suppress(OSError), os.scandir(place) as entries:  # then nothing of it is ours
         for entry in entries:
@@ -343,11 +339,10 @@ def locked(directory: Path, timeout: float, what: str) -> Iterator[None]:
 
 
 def environment(program: str) -> dict[str, str]:
-    """The environment of one of our programs; what the user has set counts.
+    """Return the environment for a dfs program. The user's own variables take precedence.
 
-    Arenas of malloc for each thread cost memory and bring nothing to a program with one busy
-    thread.  Those that move megabytes have their memory in huge pages: where a disk or FUSE copies
-    to or from it, the kernel then looks up one page for 2 MiB and not 512.
+    Per-thread malloc arenas only waste memory in a program with one busy thread. Programs that move
+    bulk data use huge pages, so that the kernel looks up one page per 2 MiB of I/O instead of 512.
     """
     tuned = {"MALLOC_ARENA_MAX": "2"}
     if program in BULK:
@@ -361,10 +356,7 @@ def spawn(
     pass_fds: tuple[int, ...] = (),
     variables: Mapping[str, str] | None = None,
 ) -> subprocess.Popen[bytes]:
-    """Start a program (`dfs.launch`) detached, with its log and pid file.
-
-    `variables` of its environment count more than ours.
-    """
+    """Start a detached program with its log and pid file. `variables` override the environment."""
     ours = environment(process.command[1])
     process.pid_file.parent.mkdir(parents=True, exist_ok=True)
     process.log.parent.mkdir(parents=True, exist_ok=True)
@@ -379,17 +371,17 @@ def spawn(
             pass_fds=pass_fds,
         )
     process.pid_file.write_text(f"{child.pid}\n")
-    # the kernel shows the command line a moment after exec; until then nobody would recognise it
+    # The kernel shows the command line shortly after exec. Until then `pid` finds nothing.
     while process.pid() is None and child.poll() is None:
         time.sleep(0.001)
     return child
 
 
 def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) -> list[str]:
-    """Stop processes, politely first; returns the names of those that had to be killed.
+    """Stop processes with SIGTERM, then SIGKILL. Return the names of those that were killed.
 
-    One has ended when its last thread has, which may be in the middle of a write: until then it
-    holds its port and its directory, although it is a zombie to `ps`.
+    The wait lasts until the last thread has exited. Until then a process keeps its port and its
+    directory, even if `ps` shows a zombie.
     """
     killed = []
     with contextlib.ExitStack() as stack:
@@ -402,7 +394,7 @@ def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) 
                     f"{process.name} (pid {process.pid()}) belongs to another user: stop it as "
                     "that user or as root"
                 ) from None
-            _send(fd, signal.SIGCONT)  # a stopped one could not even hear it
+            _send(fd, signal.SIGCONT)  # a stopped process cannot handle SIGTERM
         end = time.monotonic() + timeout
         for process, fd in running:
             if not _wait_ended(fd, end - time.monotonic()):
@@ -427,7 +419,7 @@ def _open(process: ManagedProcess, stack: contextlib.ExitStack) -> int:
     except ProcessLookupError:
         return -1
     stack.callback(os.close, fd)
-    return fd if process.pid() == pid else -1  # the number may be another one's by now
+    return fd if process.pid() == pid else -1  # the pid may have been reused
 
 
 def _send(process: int, number: signal.Signals) -> None:

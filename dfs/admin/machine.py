@@ -1,6 +1,6 @@
-"""This machine as a place for nodes that systemd runs: their user, directories and units.
+"""Prepares this machine to run nodes under systemd: the user, directories and units.
 
-Everything that is there already stays as it is, but for the units when they are to be renewed.
+Existing files are kept, unless the caller asks to renew the units.
 """
 
 import logging
@@ -18,7 +18,7 @@ from dfs.system.configfile import FILE as CONFIG
 
 log = logging.getLogger(__name__)
 
-# As the units have them.
+# These must match the systemd units.
 ETC = Path("/etc/dfs")
 DATA = Path("/var/lib/dfs")
 USER = "dfs"
@@ -29,7 +29,7 @@ LOST = "lost+found"  # all that a new file system has
 
 
 def template(name: str) -> str:
-    """A file for /etc of this version."""
+    """Return this release's template of a file for /etc."""
     return (Path(__file__).parent / "etc" / name).read_text()
 
 
@@ -49,9 +49,9 @@ def check() -> None:
 
 
 async def prepare(*, renew: bool = False) -> None:
-    """See that nodes can be made and run here; raises `DfsError`.
+    """Create the user, directories and units that nodes need. Raises `DfsError`.
 
-    `renew`: units of another version, or of another place of the program, are replaced.
+    `renew` replaces units that were written by another release or for another install location.
     """
     check()
     try:
@@ -99,7 +99,7 @@ def _link_helpers(ours: Path, *, renew: bool) -> None:
 
 
 async def _check_program() -> None:
-    """The daemons are not root's, and their units close /home and /root to them."""
+    """Check that the daemons' user can run this installation. The units hide /home and /root."""
     why = "their systemd units deny access to /home and /root"
     if not any(Path(sys.prefix).is_relative_to(place) for place in ("/root", "/home")):
         words = ["runuser", "-u", USER, "--", sys.executable, "-P", "-c", "import dfs"]
@@ -114,22 +114,22 @@ async def _check_program() -> None:
 
 
 def chown_node_directory(node: str) -> None:
-    """See that the node's directory is its user's, if it has no data: also if it is root's disk."""
+    """Give a node's directory to the daemons' user if it is empty, as a new disk is."""
     data = DATA / node
-    make_directory(data)  # what it lies in may be root's
+    make_directory(data)  # the parent may belong to root
     if data.stat().st_uid == 0 and {p.name for p in data.iterdir()} <= {LOST}:
         shutil.chown(data, USER, USER)
 
 
 def make_directory(directory: Path) -> None:
-    """Make one if need be; whatever the umask of root, the daemons read what is in it."""
+    """Create a directory that the daemons can read, regardless of root's umask."""
     if not directory.exists():
         directory.mkdir(parents=True)
         directory.chmod(0o755)
 
 
 async def call(*command: str) -> None:
-    """Run a program of the system, which talks to whoever called us; raises `DfsError`."""
+    """Run a system program with our standard output and error. Raises `DfsError`."""
     done = await trio.run_process(command, check=False, cwd="/")
     if done.returncode:
         raise DfsError(f"{' '.join(command[:2])} failed with status {done.returncode}")

@@ -1,4 +1,4 @@
-"""The members of a cluster: describing new ones, and what the cluster says of a change."""
+"""Helpers for membership changes: describing new nodes, and querying the state of a change."""
 
 import contextlib
 import secrets
@@ -24,13 +24,13 @@ from dfs.errors import ConfigError, DfsError, Unreachable
 
 @contextlib.asynccontextmanager
 async def membership(file: Path, timeout: float) -> AsyncIterator[tuple[Cluster, Membership]]:
-    """A connection that changes members; each of its steps ends within `timeout` seconds."""
+    """Connect for membership changes. Each step is limited to `timeout` seconds."""
     async with reached(file) as cluster:
         yield cluster, Membership(cluster, timeout=timeout)
 
 
 async def settings(file: Path, timeout: float, **changes: Any) -> ClusterSettings:
-    """What holds for the whole cluster, once these fields of `ClusterSettings` are changed."""
+    """Apply `changes` to the cluster-wide settings, and return the result."""
     async with membership(file, timeout) as (_, members):
         return await members.settings(**changes)
 
@@ -87,7 +87,7 @@ def new_node(
 
 
 def place_by_host(cluster: ClusterMap) -> list[Edit]:
-    """The edits that give all nodes of a host one zone and rack; `ConfigError` if they have."""
+    """Return edits that give each host one zone and rack. Raises `ConfigError` if none is due."""
     edits: list[Edit] = []
     for nodes in split_hosts(cluster.nodes).values():
         zone, rack = common_domains(nodes)
@@ -102,7 +102,7 @@ def place_by_host(cluster: ClusterMap) -> list[Edit]:
 
 
 def _free_addresses(taken: set[str]) -> tuple[str, str]:
-    """Two loopback ports above those in use that nobody listens at."""
+    """Return two free loopback addresses above the ports that the cluster uses."""
     prefix = "tcp://127.0.0.1:"
     ports = [int(a.removeprefix(prefix)) for a in taken if a.startswith(prefix)]
     found: list[str] = []
@@ -130,7 +130,7 @@ def _smallest_zone(cluster: ClusterMap, coming: Sequence[NewNode]) -> str:
 
 
 class NodeUsage(NamedTuple):
-    """What nodes hold, by (role, number), of those that answer."""
+    """The disk usage of the daemons that answered, by (role, node number)."""
 
     used: dict[tuple[str, int], int]  # bytes
     disks: dict[tuple[str, int], tuple[int, int]]  # bytes, and how many are free
@@ -148,12 +148,12 @@ async def usage(cluster: Cluster, newest: ClusterMap) -> NodeUsage:
 
 
 async def change_blockers(cluster: Cluster) -> list[str]:
-    """What the cluster's driver, one of the voters, says it waits for."""
+    """Return what the voter that drives the current change is waiting for."""
     newest = cluster.get_map()
     found: list[tuple[bool, list[str]]] = []
 
     async def ask(address: str) -> None:
-        with contextlib.suppress(DfsError):  # whoever is silent is no driver
+        with contextlib.suppress(DfsError):  # an unresponsive voter does not drive the change
             (_, _, reasons, owned), _ = await cluster.rpc.call(
                 address, "map.waiting", timeout=PING_TIMEOUT
             )
@@ -167,7 +167,7 @@ async def change_blockers(cluster: Cluster) -> list[str]:
 
 
 def describe_transition(cluster: ClusterMap) -> str:
-    """What is under way, in one line; "" when nothing is."""
+    """Describe the current transition in one line, or return "" if there is none."""
     if cluster.transition is None:
         return ""
     parts = []
@@ -185,7 +185,7 @@ def describe_transition(cluster: ClusterMap) -> str:
 
 
 async def history(cluster: Cluster, newest: ClusterMap) -> Any:
-    """The last maps as the first voter that answers has them; raises `Unreachable`."""
+    """Return the recent maps from the first voter that answers. Raises `Unreachable`."""
     failures: list[tuple[str, str]] = []
     for number in newest.voters:
         address = newest.address(METADATA, number)

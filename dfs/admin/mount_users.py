@@ -1,7 +1,7 @@
-"""Who keeps a mount from going: processes, mounts on it, copies of it in other namespaces.
+"""Finds what keeps a mount busy: processes, mounts on top of it and copies in other namespaces.
 
-Everything is read from /proc and /sys.  Nothing looks at the mount itself, whose server may be
-stopped.  Without root only one's own processes can be looked at.
+All data comes from /proc and /sys. The mount itself is never accessed, because its process may be
+stopped. Without root, only the user's own processes are visible.
 """
 
 import os
@@ -17,17 +17,17 @@ LINKS = {
     "root": "has its root directory in",
     "exe": "runs a program from",
 }
-MOST = 5  # are named
+MOST = 5  # phrases shown in a message
 
 
 class MountCopy(NamedTuple):
-    """A mount of the same file system elsewhere; `path` leads there from here."""
+    """Another mount of the same file system. `path` reaches it from this namespace."""
 
     path: str
-    pid: int | None  # one of those who see it, if that is another namespace than ours
+    pid: int | None  # a process in its namespace, or None for our own namespace
 
     def __str__(self) -> str:
-        """For people."""
+        """Describe the mount for a message."""
         if self.pid is None:
             return self.path
         return f"the mount namespace of process {describe_process(self.pid)}"
@@ -39,7 +39,7 @@ def pids() -> list[int]:
 
 
 def describe_process(pid: int) -> str:
-    """A process for people: number and name."""
+    """Return the pid and the name of a process, for a message."""
     try:
         return f"{pid} ({Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()})"
     except OSError:
@@ -47,7 +47,7 @@ def describe_process(pid: int) -> str:
 
 
 def users(mount: MountEntry) -> list[str]:
-    """What makes a mount busy, each as a part of a sentence; empty if nothing is found."""
+    """Return a phrase for each thing that makes a mount busy."""
     found = [
         f"{other} is mounted on {other.point}"
         for other in mounts()
@@ -55,7 +55,7 @@ def users(mount: MountEntry) -> list[str]:
     ]
     ours = _namespace("self")
     for pid in pids():
-        if pid != os.getpid():  # which has no more than what it was started with, by another one
+        if pid != os.getpid():  # our own references are inherited from a process that is listed
             how = _use(pid, mount, here=_namespace(pid) == ours)
             if how is not None:
                 found.append(f"process {describe_process(pid)} {how}")
@@ -67,16 +67,13 @@ def users(mount: MountEntry) -> list[str]:
 
 
 def summarize(found: list[str]) -> str:
-    """The first of them in one line."""
+    """Join the first few phrases into one line."""
     more = len(found) - MOST
     return "; ".join(found[:MOST]) + (f"; and {more} more" if more > 0 else "")
 
 
 def copies(mount: MountEntry) -> list[MountCopy]:
-    """Where the file system is mounted still, after it was unmounted from one place.
-
-    One for each other mount namespace that has it and a process.
-    """
+    """Return the remaining mounts of a file system, at most one for each other namespace."""
     found = [MountCopy(other.point, None) for other in mounts() if _same(other, mount)]
     for _, pid, table in other_namespaces():
         if there := [other for other in table if _same(other, mount)]:
@@ -100,7 +97,7 @@ def other_namespaces() -> Iterator[tuple[str, int, list[MountEntry]]]:
 
 
 def _same(one: MountEntry, other: MountEntry) -> bool:
-    """Whether both show one file system: the number of one that is gone may be another's now."""
+    """Whether two mounts show one file system. A device number alone may have been reused."""
     return (one.device, one.kind, one.source) == (other.device, other.kind, other.source)
 
 
@@ -120,7 +117,7 @@ def is_stopped(pid: int) -> bool:
 
 
 def _use(pid: int, mount: MountEntry, *, here: bool) -> str | None:
-    """How a process uses a mount; links are compared by name, which only means it `here`."""
+    """Describe how a process uses a mount. Paths are comparable only in our namespace (`here`)."""
     for name, how in LINKS.items() if here else ():
         if _within(_link(Path(f"/proc/{pid}/{name}")), mount.point):
             return f"{how} it"
@@ -146,7 +143,7 @@ def _namespace(pid: int | str) -> str | None:
 def _entries(pid: int, name: str) -> Iterator[Path]:
     try:
         yield from Path(f"/proc/{pid}/{name}").iterdir()
-    except OSError:  # it has ended, or is somebody else's
+    except OSError:  # it has exited, or belongs to another user
         return
 
 

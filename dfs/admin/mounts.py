@@ -1,4 +1,4 @@
-"""Mounts as processes: starting them, finding them by their mount points."""
+"""Starts and upgrades mount processes, and finds them by their mount points."""
 
 import contextlib
 import errno
@@ -16,7 +16,7 @@ from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.system.mountinfo import KIND, canonical, mounts_at
 
-NAMES_TIMEOUT = 10.0  # seconds for another command to take a name, which is a matter of moments
+NAMES_TIMEOUT = 10.0  # seconds to wait for the lock on mount names
 READY_TIMEOUT = 60.0  # seconds a mount may take
 _MODULE = ("-m", "fuse")
 
@@ -32,18 +32,17 @@ def start_mount(
     timeout: float = READY_TIMEOUT,
     variables: Mapping[str, str] | None = None,
 ) -> int:
-    """Mount in a process of its own and wait until it serves; returns its pid.
+    """Start a mount process, wait until it serves, and return its pid.
 
-    `place`: where its pid file and log go, and what it remembers of its sessions.  `variables`: of
-    its environment.  Raises what the mount failed of, and `DeadlineExceeded` when it has said
-    nothing after `timeout` seconds.
+    `place` holds its pid file, log and session records. `variables` are added to its environment.
+    Raises the mount's error, or `DeadlineExceeded` if it reports nothing within `timeout` seconds.
     """
     directory = place or runtime_dir_of(file)
     reader, writer = os.pipe()
     try:
         arguments = ["--cluster", str(file.absolute()), "--volume", volume, *options]
         arguments += ["--sessions", str(directory.run), "--ready-fd", str(writer), str(where)]
-        with _names(directory):
+        with _name_lock(directory):
             process = _process(directory, volume, pid_file)
             child = spawn(process, arguments, (writer,), variables)
             process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
@@ -51,7 +50,7 @@ def start_mount(
         writer = -1
         try:
             said = _wait_ready(reader, child, timeout)
-        except KeyboardInterrupt:  # or there would be a mount later that nobody wants any more
+        except KeyboardInterrupt:  # otherwise the mount would appear after the interruption
             stop([process])
             forget(process)
             raise
@@ -61,11 +60,11 @@ def start_mount(
             os.close(writer)
     if said == "ready":
         return child.pid
-    with _names(directory):
+    with _name_lock(directory):
         if process.pid() in (child.pid, None):  # else the name is another mount's by now
             forget(process)
     late = child.poll() is None
-    if late:  # nothing of it shall be mounted after all
+    if late:  # the mount must not appear after the error
         child.terminate()
         try:
             child.wait(STOP_TIMEOUT)
@@ -77,28 +76,29 @@ def start_mount(
 
 
 def parse_failure(said: str) -> tuple[int, str] | None:
-    """(code in `dfs.errors`, reason) of what a mount says that fails: `error CODE: REASON`."""
+    """Parse a failed mount's line `error CODE: REASON` into (code in `dfs.errors`, reason)."""
     word, _, reason = said.partition(": ")
     kind, _, code = word.partition(" ")
     return (int(code or DfsError.code), reason) if kind == "error" else None
 
 
 def upgrade_mount(where: Path) -> None:
-    """Have a new process serve a mount that survives, and wait until it does; raises `DfsError`.
+    """Replace the process of a `--survive` mount with one of the installed release.
 
-    It is of the version that is installed now.  Programs that use the mount go on.
+    Programs that use the mount keep running. Returns when the new process serves. Raises
+    `DfsError`.
     """
     path = canonical(where)
-    holder = next((pid for pid in pids() if mount_point(pid) == str(path)), 0)
-    servers = servers_of(holder)
-    if not holder or b"--survive" not in _arguments(holder) or not servers:
+    supervisor = next((pid for pid in pids() if mount_point(pid) == str(path)), 0)
+    servers = servers_of(supervisor)
+    if not supervisor or b"--survive" not in _arguments(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
-    os.kill(holder, signal.SIGUSR1)
+    os.kill(supervisor, signal.SIGUSR1)
     end = time.monotonic() + READY_TIMEOUT
     while time.monotonic() < end:
-        now = servers_of(holder)
+        now = servers_of(supervisor)
         if now and now[-1] not in servers:
-            # A process of its own: whoever looks at a mount that nobody serves cannot be stopped.
+            # Use a subprocess, because an access to an unserved mount cannot be interrupted.
             looking = subprocess.Popen(["stat", "--file-system", "--", path], stdout=-3)  # noqa: S603, S607 - the system's
             with contextlib.suppress(subprocess.TimeoutExpired):
                 if looking.wait(max(1.0, end - time.monotonic())) == 0:
@@ -108,11 +108,11 @@ def upgrade_mount(where: Path) -> None:
     raise DfsError(f"no new process took over {path}: see the log of the mount for the cause")
 
 
-def servers_of(holder: int) -> list[int]:
-    """The process that serves a mount for its holder, if one does."""
+def servers_of(supervisor: int) -> list[int]:
+    """Return the mount process of a supervisor, if one is running."""
     found = []
     with contextlib.suppress(OSError):
-        for child in Path(f"/proc/{holder}/task/{holder}/children").read_text().split():
+        for child in Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text().split():
             name, _, rest = Path(f"/proc/{child}/stat").read_text().rpartition(")")
             if name.endswith("(dfs-serves") and rest.split()[0] != "Z":
                 found.append(int(child))
@@ -146,38 +146,38 @@ def check_mount_point(where: Path) -> Path:
 
 
 def serving(path: Path) -> list[int]:
-    """Processes of mounts at a path without links: also of one that was detached in use."""
+    """Return the mount processes for a canonical path, including those of detached mounts."""
     return [pid for pid in pids() if mount_point(pid) == str(path)]
 
 
 def is_dead(path: Path) -> bool:
-    """Whether nobody serves a FUSE mount any more; must not be called while somebody does."""
+    """Whether a FUSE mount has lost its process. Call it only if no process was found."""
     try:
-        os.statvfs(path)  # unlike attributes, nothing that the kernel would remember
+        os.statvfs(path)  # unlike attributes, this is never cached by the kernel
     except OSError as e:
         return e.errno == errno.ENOTCONN
     return False
 
 
 def forget_dead(directory: ClusterDir) -> None:
-    """Give up the names of the mounts of a place that are gone, process and mount."""
+    """Release the names of mounts whose process and mount point are both gone."""
     if not directory.run.is_dir():
         return
-    with _names(directory):
+    with _name_lock(directory):
         for process, where in directory.mounts():
             if _gone(process, where):
                 forget(process)
 
 
 def _gone(process: ManagedProcess, where: str) -> bool:
-    """Whether nothing is left; a dead mount keeps its name, by which `cluster down` finds it."""
+    """Whether process and mount are gone. `dfs cluster down` finds a dead mount by its name."""
     return process.pid() is None and not any(m.kind == KIND for m in mounts_at(where)[-1:])
 
 
 def runtime_dir_of(file: Path) -> ClusterDir:
-    """Where pid files and logs of a cluster's mounts go.
+    """Return the directory for the pid files and logs of a cluster's mounts.
 
-    That is next to the cluster file, or in the user's own place.
+    It is the cluster file's directory if that is writable, and otherwise the user's own.
     """
     directory = ClusterDir.of_file(file.absolute())
     if os.access(directory.path, os.W_OK):
@@ -190,13 +190,13 @@ def _own_place() -> Path:
 
 
 def sessions_dir() -> Path:
-    """Where mounts without a pid file remember their sessions, until the machine starts again."""
+    """Return the directory in which mounts without a pid file record their sessions."""
     return Path("/run/dfs") if os.geteuid() == 0 else _own_place()
 
 
 @contextlib.contextmanager
-def _names(directory: ClusterDir) -> Iterator[None]:
-    """Only one command at a time takes or gives up names of mounts, which is done in moments."""
+def _name_lock(directory: ClusterDir) -> Iterator[None]:
+    """Hold the lock under which a command takes or releases mount names."""
     directory.run.mkdir(parents=True, exist_ok=True)
     with locked(directory.run, NAMES_TIMEOUT, "`dfs mount` or `umount`"):
         yield
@@ -235,7 +235,7 @@ def _wait_ready(reader: int, child: subprocess.Popen[bytes], timeout: float) -> 
 
 
 def forget(process: ManagedProcess) -> None:
-    """Give up a mount's name."""
+    """Release a mount's name by removing its pid file and mount point file."""
     process.pid_file.unlink(missing_ok=True)
     process.pid_file.with_suffix(".mountpoint").unlink(missing_ok=True)
 

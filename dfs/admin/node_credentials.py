@@ -1,4 +1,4 @@
-"""What a cluster directory has of credentials: the papers of its nodes, and its operator's."""
+"""Issues, stores and reads the credential files of nodes and of the operator."""
 
 import os
 from pathlib import Path
@@ -13,23 +13,23 @@ from dfs.daemon.datadir import DIRECTORIES, MARKER
 
 
 class NodeCredentials(NamedTuple):
-    """What a node is given: file contents."""
+    """The contents of a node's credential files."""
 
     credential: bytes
-    authority: bytes  # of a node that is to hold metadata, else b""
+    authority: bytes  # the CA's key and certificate for a metadata node, else b""
 
 
 def issue(authority: CertificateAuthority, node: ClusterNode) -> NodeCredentials:
-    """The papers of a node."""
+    """Issue the credentials of a node."""
     credential = authority.credential(PeerIdentity(NODE, node.node_id.hex()).uri())
     return NodeCredentials(credential, authority.pem if node.metadata_addr else b"")
 
 
 def issue_all(directory: Path, cluster: ClusterMap) -> None:
-    """Make a new cluster's authority, and with it the papers of all nodes and of the operator.
+    """Create a new cluster's CA, and issue credentials for all nodes and the operator.
 
-    Where nodes have no data directories in `directory` yet, the authority is kept there as well, to
-    make the first of them (`dfs node format --authority`); it invites the others.
+    If some nodes have no data directories here, the CA is also saved in `directory`. It is needed
+    to format the first of them (`dfs node format --authority`), which then invites the others.
     """
     made = CertificateAuthority.create(cluster.cluster_id)
     for node in cluster.nodes:
@@ -40,13 +40,13 @@ def issue_all(directory: Path, cluster: ClusterMap) -> None:
 
 
 def operator(cluster: ClusterMap) -> PeerIdentity:
-    """As whom the map lets an operator in."""
+    """Return an operator identity that the map accepts."""
     good = min(cluster.operators)
     return PeerIdentity(OPERATOR, "" if good == FIRST_OPERATOR else good.hex())
 
 
 def subject_of(papers: NodeCredentials) -> PeerIdentity:
-    """Whom papers are made out to."""
+    """Return the identity in the certificate."""
     from cryptography import x509
 
     certificate = x509.load_pem_x509_certificate(papers.credential)
@@ -56,7 +56,7 @@ def subject_of(papers: NodeCredentials) -> PeerIdentity:
 
 
 def store(directory: Path, papers: NodeCredentials) -> None:
-    """Put papers into the data directories of a node, for whoever they belong to."""
+    """Write credentials into a node's data directories, owned by the directories' user."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
         if (data / MARKER).exists():
@@ -64,9 +64,9 @@ def store(directory: Path, papers: NodeCredentials) -> None:
 
 
 def store_role(data: Path, role: str, papers: NodeCredentials) -> None:
-    """Likewise, for one of its daemons.
+    """Write credentials into one daemon's data directory.
 
-    One that has a credential of this authority keeps it: with another it would start again.
+    An existing credential from the same CA is kept, because a new one would restart the daemon.
     """
     own = data / FILE
     if not own.exists() or _authority(own.read_bytes()) != _authority(papers.credential):
@@ -76,12 +76,12 @@ def store_role(data: Path, role: str, papers: NodeCredentials) -> None:
 
 
 def _authority(credential: bytes) -> bytes:
-    """Its certificate, which is the last one."""
+    """Return the CA's certificate, which is the last one in a credential."""
     return credential.rpartition(b"-----BEGIN")[2]
 
 
 def read(directory: Path) -> NodeCredentials | None:
-    """The papers of a node that has some."""
+    """Read a node's credentials, or return None if it has none."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
         if (data / FILE).exists():

@@ -1,4 +1,4 @@
-"""Talking to the daemons of a cluster without being a client of its volumes."""
+"""Direct requests to a cluster's daemons, and the creation of its system volume."""
 
 import contextlib
 import logging
@@ -46,10 +46,7 @@ _AGAIN = 0.05  # seconds between attempts to reach a starting daemon
 
 @contextlib.asynccontextmanager
 async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> AsyncIterator[Rpc]:
-    """An RPC endpoint of the cluster for the length of the block.
-
-    Daemons may be those of whom the `directory` belongs to.
-    """
+    """Open an RPC endpoint for the cluster. It also trusts daemons of the directory's owner."""
     rpc = RpcEndpoint(
         cluster_id=cluster.cluster_id,
         name="dfs",
@@ -67,11 +64,10 @@ async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> 
 
 @contextlib.asynccontextmanager
 async def reach(file: Path) -> AsyncIterator[Cluster]:
-    """The cluster of a cluster file, also while nobody answers.
+    """Connect to the cluster of a cluster file, even if no node answers.
 
-    The members are those that the cluster names.  Only when nobody at the file's addresses answers
-    are they taken from the map in the file's directory, which may be as old as the installation;
-    raises `Unreachable` if there is none.
+    If no seed answers, the members come from the map in the file's directory, which may be as old
+    as the installation. Raises `Unreachable` if there is no such map.
     """
     directory = ClusterDir.of_file(file)
     async with contextlib.AsyncExitStack() as stack:
@@ -88,7 +84,7 @@ async def reach(file: Path) -> AsyncIterator[Cluster]:
 
 @contextlib.asynccontextmanager
 async def _from_map(known: ClusterMap, directory: ClusterDir) -> AsyncIterator[Cluster]:
-    """A cluster by a map of it, or by a newer one if one of its members has that."""
+    """Connect with a known map, or with a newer one if one of its members has it."""
     async with endpoint(known, directory) as rpc:
         newest = known
         addresses = tuple(node.metadata_addr for node in known.nodes if node.metadata_addr)
@@ -100,7 +96,7 @@ async def _from_map(known: ClusterMap, directory: ClusterDir) -> AsyncIterator[C
 
 
 async def ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float = PING_TIMEOUT) -> None:
-    """Return when the daemon answers and is who it should be; raises `DfsError` otherwise."""
+    """Check that the daemon answers with the expected identity. Raises `DfsError`."""
     (_, number, node_id, _), _ = await rpc.call(
         node.address(role), "ping", timeout=timeout, priority=Priority.HIGH
     )
@@ -170,9 +166,9 @@ async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: ClusterNode) -> 
 async def statuses(
     rpc: Rpc, cluster: ClusterMap, *, timeout: float = PING_TIMEOUT
 ) -> dict[tuple[int, str], dict[str, Any] | DfsError]:
-    """`node.status` of every daemon by (number, role), or why it did not answer.
+    """Return each daemon's `node.status` or error, by (node number, role).
 
-    If answers were slow, the cluster is busy: the silent daemons then get a second, longer chance.
+    Slow answers mean that the cluster is busy, so timeouts are then retried with a longer limit.
     """
     found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
     slow = False
@@ -199,7 +195,7 @@ async def statuses(
 
 
 def partitions_without_quorum(cluster: ClusterMap, up: Iterable[tuple[int, str]]) -> dict[str, int]:
-    """Per role, how many partitions have too few answering homes to be written."""
+    """Count, for each role, the partitions that have too few live replicas for a write."""
     answering = set(up)
     needed = {METADATA: cluster.n // 2 + 1, CHUNK: cluster.w}
     lost = {}
@@ -215,10 +211,9 @@ def partitions_without_quorum(cluster: ClusterMap, up: Iterable[tuple[int, str]]
 
 
 def system_genesis(cluster: ClusterMap) -> bytes:
-    """The first journal entry of the system volume.
+    """Return the first journal entry of the system volume.
 
-    It follows from the map alone, so that whoever bootstraps a cluster, and however often, proposes
-    the same bytes.
+    It depends only on the map, so every attempt to bootstrap a cluster proposes the same bytes.
     """
     params = {
         "salt": digest_parts(b"system volume", cluster.cluster_id)[:16],
@@ -234,11 +229,11 @@ def system_genesis(cluster: ClusterMap) -> bytes:
 
 
 async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
-    """Give a new cluster its system volume; False if it has one.
+    """Create the system volume of a new cluster. Return False if it already exists.
 
-    While no majority of the homes has the journal it cannot have been used, so the homes without it
-    are given the genesis, all of which must answer.  Once a majority has it nothing is written: a
-    home that lost its journal must not get an empty one.  Raises `NoQuorum`.
+    A journal that no majority has was never used, so the replicas that lack it get the genesis
+    entry. All replicas must answer for that. Once a majority has the journal, nothing is written,
+    because a replica that lost its journal must not get an empty one. Raises `NoQuorum`.
     """
     homes = cluster.volume_replicas(SYSTEM_VOLUME)
     present: dict[int, bool] = {}
@@ -295,16 +290,17 @@ async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
 
 
 async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode) -> str:
-    """Who says that a metadata node may have promised something; "" if it can start blank.
+    """Return a node whose answer shows that `newcomer` must not start empty, or "".
 
-    It may not if the cluster is in use and the node has a share in it, votes, or was seen running.
-    Should all who saw it have forgotten, they still remember its boot number and refuse it.
+    A metadata node may have made promises if the cluster is in use and the node is a replica, is a
+    voter or was seen running. If the gossip has forgotten it, its recorded boot number still stops
+    it.
     """
     holders: list[str] = []
     witnesses: list[str] = []
 
     async def ask(node: ClusterNode) -> None:
-        with contextlib.suppress(DfsError):  # who does not answer proves nothing
+        with contextlib.suppress(DfsError):  # an unresponsive node proves nothing
             if await has_journal(rpc, node.metadata_addr, SYSTEM_VOLUME):
                 holders.append(node.name)
         with contextlib.suppress(DfsError):

@@ -1,4 +1,4 @@
-"""Starting and stopping the processes of a cluster directory."""
+"""Starts and stops the daemons of a cluster directory, for `dfs cluster up` and `down`."""
 
 import logging
 import os
@@ -80,7 +80,7 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
 
 
 def _refuse_blank(directory: ClusterDir, nodes: list[ClusterNode]) -> list[Failure]:
-    """Say so where data is missing; the rest of such a node is started all the same."""
+    """Report missing data directories. The node's other daemon is still started."""
     missing = [(node.name, " and ".join(map(str, directory.missing(node)))) for node in nodes]
     return [
         (name, f"{gone}: the directory or its MARKER file is missing. {AMNESIA}")
@@ -103,7 +103,7 @@ async def _wait_for_all(
                 await until(node, role)
             except DfsError as e:
                 if child is not None:
-                    await trio.sleep(EXIT_TIMEOUT)  # if somebody else has its port, it will tell
+                    await trio.sleep(EXIT_TIMEOUT)  # if its port is taken, it exits and says so
                 why = f"runs, but at {address} it does not {verb}: {reason(e, address)}"
                 failures.append((process.name, f"{why}; see {process.log}"))
             nursery.cancel_scope.cancel()
@@ -134,7 +134,7 @@ async def _wait_for_all(
 
 
 def replacement_advice(said: str, node: ClusterNode, role: str) -> str:
-    """What to add to the last words of a daemon whose data cannot be trusted any more."""
+    """Return advice to append to the error of a daemon whose data can no longer be trusted."""
     if role == METADATA and (LOST_DISK in said or MUST_NOT_VOTE in said):
         return f": `dfs cluster node replace {node.name} NEW` stages a new node in its place"
     return ""

@@ -1,8 +1,7 @@
-"""Forced recovery of a cluster that has lost its majority: the checks, the report and the order.
+"""Checks, plans and requests the forced recovery of a cluster that has lost its majority.
 
-The only change that is made here is one file, the recovered map, in the data directory of a
-surviving metadata node.  Its daemon does the rest (`metadata/maps/recovery.py`), at once if it runs
-and otherwise when it starts.
+This module writes only one file, the recovered map, into the data directory of a surviving metadata
+node. That node's daemon does the rest (`metadata/maps/recovery.py`), at once or at its next start.
 """
 
 import contextlib
@@ -45,7 +44,7 @@ class RecoveryPlan:
     journals: dict[bytes, JournalEnd]  # what the node has
 
     def excluded(self) -> list[str]:
-        """The daemons that can never rejoin, for people."""
+        """Return the names of the daemons that can never rejoin."""
         kept = _daemons(self.after)
         return [_name(self.before, daemon) for daemon in sorted(_daemons(self.before) - kept)]
 

@@ -1,11 +1,11 @@
-"""`dfs cluster credential rotate`: the operator gets another credential; those before it are void.
+"""`dfs cluster credential rotate`: replaces the operator credential and revokes all earlier ones.
 
-1. A metadata node certifies a new key, and the map says that it is good, beside what was.
-2. It is written where the old one is.
-3. With the new one the map is told that nothing else is good.
+1. A metadata node certifies a new key, and a new map accepts it in addition to the old ones.
+2. The new credential is written over the old one.
+3. Using the new credential, the command proposes a map that accepts no other.
 
-So there is a credential that works at any moment, and whoever is interrupted repeats the command.
-Daemons have certificates of their own, which stay as they are.
+One credential is valid at every moment, so an interrupted command can be repeated. The daemons keep
+their own certificates.
 """
 
 import os
@@ -69,16 +69,16 @@ async def rotate(file: Path, output: Path | None, timeout: float) -> list[Path]:
 
 
 def _own(file: Path) -> Path | None:
-    """The file of the operator's credential with which a cluster file is used, if it is his."""
+    """Return the credential file that a cluster file uses, if it is the operator's."""
     credential = ClusterRef.load(file).credential
     if credential is None or credential.path is None:
         return None
-    his = subject_of(NodeCredentials(read_pem(credential.path), b"")).kind == OPERATOR
-    return credential.path if his else None
+    is_operator = subject_of(NodeCredentials(read_pem(credential.path), b"")).kind == OPERATOR
+    return credential.path if is_operator else None
 
 
 async def _finish(file: Path, new: bytes, timeout: float) -> None:
-    """Have all others void; raises `DfsError`."""
+    """Revoke all operator credentials except `new`. Raises `DfsError`."""
     failure: DfsError | None = None
     with trio.move_on_after(PROPAGATION_TIMEOUT):
         while True:
@@ -86,7 +86,7 @@ async def _finish(file: Path, new: bytes, timeout: float) -> None:
                 async with membership(file, timeout) as (_, members):
                     known = await members.newest()
                     await members.propose(known.with_operators({new}), NOTE)
-            except (Forbidden, StaleEpoch, Unreachable) as e:  # they have yet to learn of it
+            except (Forbidden, StaleEpoch, Unreachable) as e:  # the nodes may lack the new map
                 failure = e
             else:
                 return

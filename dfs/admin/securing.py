@@ -1,12 +1,12 @@
-"""`dfs cluster secure`: give a cluster that was made without credentials some, while it is used.
+"""`dfs cluster secure`: adds credentials to a running cluster that was created without them.
 
-1. Each daemon, one after the other, makes a key, gets a certificate for it, and starts again.  From
-   then on it encrypts with whoever can, and still takes plain connections.
-2. Metadata nodes get the authority, over a connection that is encrypted by now.
-3. Once everybody who connects from elsewhere has a credential, `finish` ends plain connections.
+1. Each daemon in turn creates a key, gets a certificate and restarts. It then uses TLS where the
+   peer supports it, and still accepts plain connections.
+2. The metadata nodes receive the CA, over connections that are now encrypted.
+3. Once all remote clients have credentials, `finish` disables plain connections.
 
-Whatever fails, the same command goes on where it stopped.  Until 2. is done the authority lies
-beside the cluster file.
+After a failure, the same command resumes. Until step 2 is done, the CA is kept beside the cluster
+file.
 """
 
 import logging
@@ -64,7 +64,7 @@ async def begin(file: Path) -> None:
             return
         for node, role, address in _daemons(cluster):
             name = f"{node.name} {role}"
-            with _going_on(name):
+            with _explaining(name):
                 try:
                     (public,), _ = await cluster.rpc.call(address, "auth.key", timeout=TIMEOUT)
                 except AlreadyExists:
@@ -81,7 +81,7 @@ async def begin(file: Path) -> None:
     async with _cluster(file) as cluster:  # encrypted now
         for node in cluster.get_map().nodes:
             if node.metadata_addr:
-                with _going_on(f"{node.name} metadata"):
+                with _explaining(f"{node.name} metadata"):
                     await cluster.rpc.call(
                         node.metadata_addr, "auth.keep", (made.pem,), timeout=TIMEOUT
                     )
@@ -93,7 +93,7 @@ async def begin(file: Path) -> None:
 
 
 async def finish(file: Path) -> None:
-    """End plain connections; raises `InUse` naming who has one."""
+    """Disable plain connections. Raises `InUse`, which names the clients that still use one."""
     async with _cluster(file) as cluster:
         daemons = _daemons(cluster)
         without = [name for name, lenient in (await _states(cluster)).items() if lenient is None]
@@ -111,7 +111,7 @@ async def finish(file: Path) -> None:
                 "clients one (`dfs user add`) and restart them"
             )
         for node, role, address in daemons:
-            with _going_on(f"{node.name} {role}"):
+            with _explaining(f"{node.name} {role}"):
                 await cluster.rpc.call(address, "auth.strict", timeout=TIMEOUT)
             await _restarted(cluster, address, f"{node.name} {role}", lenient=False)
             await _let_clients_reconnect(role)
@@ -134,8 +134,8 @@ async def _cluster(file: Path) -> AsyncIterator[Cluster]:
 
 
 @contextmanager
-def _going_on(name: str) -> Iterator[None]:
-    """Say who does not do his part, and how it goes on."""
+def _explaining(name: str) -> Iterator[None]:
+    """Add the daemon's name and the next step to an error."""
     try:
         yield
     except UnknownMethod:
@@ -148,20 +148,20 @@ def _going_on(name: str) -> Iterator[None]:
 
 
 async def _states(cluster: Cluster) -> dict[str, bool | None]:
-    """Of each daemon whether it takes plain connections, too; None: it has no credential.
+    """Return whether each daemon accepts plain connections, or None if it has no credential.
 
-    Raises `Unreachable` if one is down: others start again, and the cluster can spare only one.
+    Raises `Unreachable` if a daemon is down, because the cluster could not spare a restarting one.
     """
     found = {}
     for node, role, address in _daemons(cluster):
-        with _going_on(name := f"{node.name} {role}"):
+        with _explaining(name := f"{node.name} {role}"):
             (status,), _ = await cluster.rpc.call(address, "node.status", timeout=TIMEOUT)
             found[name] = status.get("lenient")
     return found
 
 
 async def _plain(cluster: Cluster) -> set[str]:
-    """Who is connected from elsewhere without a credential."""
+    """Return the remote clients that are connected without a credential."""
     found: set[str] = set()
     for *_, address in _daemons(cluster):
         (plain,), _ = await cluster.rpc.call(address, "auth.plain", timeout=TIMEOUT)
@@ -175,16 +175,16 @@ def _daemons(cluster: Cluster) -> list[tuple[ClusterNode, str, str]]:
 
 
 async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> CertificateAuthority | None:
-    """The one that an earlier attempt has left, or a new one; None if the cluster has one.
+    """Return the CA of an earlier attempt, or a new one. Return None if the cluster has one.
 
-    `begun`: some daemons have credentials, of which others must be of the same authority.
+    `begun` means that some daemons have credentials, so the rest must come from the same CA.
     """
     path = place / authority.FILE
     if path.exists():
         return authority.read(path)
     for node in cluster.get_map().nodes:
         if node.metadata_addr:
-            with _going_on(f"{node.name} metadata"):
+            with _explaining(f"{node.name} metadata"):
                 (certificate,), _ = await cluster.rpc.call(
                     node.metadata_addr, "auth.authority", timeout=TIMEOUT
                 )
@@ -206,7 +206,7 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Certifica
 
 
 async def _restarted(cluster: Cluster, address: str, name: str, *, lenient: bool) -> None:
-    """Wait until a daemon has started again as it was told, and does its work."""
+    """Wait until a daemon has restarted in the requested mode and is healthy."""
     failure: DfsError | None = None
     with trio.move_on_after(START):
         while True:

@@ -1,8 +1,8 @@
-"""Nodes that ask the cluster to take them in, as the pods do that `kubectl scale` adds.
+"""Nodes that add themselves to the cluster, such as the pods that `kubectl scale` creates.
 
-Such a node joins with its weight and is *out* (`dfs/cluster/README.md`): home of nothing, so that
-nobody waits for it before it runs.  Once it was up for a while, a minute unless the cluster is told
-otherwise, the cluster gives it its share by itself.
+Such a node joins with its weight but marked *out*, so it is a replica of nothing and delays no
+request before it runs. After it has been up for a minute (by default), the cluster gives it its
+share.
 """
 
 import contextlib
@@ -25,12 +25,12 @@ from dfs.errors import DfsError, StaleEpoch
 log = logging.getLogger(__name__)
 
 TIMEOUT = 10.0  # seconds for a step that needs a quorum
-_POLL = 1.0  # seconds between looks while another change is under way
+_POLL = 1.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
 class JoiningNode:
-    """One daemon that is to be a node of its own, and where it stands; "" is not known."""
+    """A daemon that is to become a node of its own. An empty zone or host is unknown."""
 
     name: str
     role: str
@@ -39,10 +39,7 @@ class JoiningNode:
     host: str = ""
 
     def node(self, m: ClusterMap) -> NewNode:
-        """As the map is to have it.
-
-        Without a zone it is where others of its host are, or else its host is taken for one.
-        """
+        """Describe the node for the map. The default zone is that of its host, or the host name."""
         host = self.host or self.address.removeprefix("tcp://").rpartition(":")[0]
         zone, rack = inherit_domains(m.nodes, host, self.zone)
         weights = replacement_weights(m, "")  # the usual ones
@@ -60,11 +57,11 @@ class JoiningNode:
 
 
 async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
-    """The map to make the data directory of `who` with; it is in there.
+    """Return a map that contains the node `who`, for formatting its data directory.
 
-    `given` is the map in a cluster directory, maybe an old one.  Who has data already asks nobody,
-    so that a cluster can start as a whole.  Who has none is asked for by name, and taken in if the
-    cluster does not know it.  Raises `DfsError`.
+    `given` is a map file, which may be old. A node that already has data contacts no other node, so
+    that a whole cluster can start at once. Otherwise the node is looked up by name, and added if
+    the cluster does not know it. Raises `DfsError`.
     """
     first = read_map(given)
     if (data / MARKER).exists():
@@ -92,7 +89,7 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
                 return newest
             if newest.transition is None:
                 new = who.node(newest)
-                with contextlib.suppress(StaleEpoch):  # somebody else was first
+                with contextlib.suppress(StaleEpoch):  # another change came first
                     await members.propose(admit_node(newest, new), f"{who.name} joined")
                     log.info(
                         f"{who.name} has joined, in zone {new.zone}: it receives its share of the "

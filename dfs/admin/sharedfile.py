@@ -1,7 +1,7 @@
-"""Files that other programs and users read: replacing one changes its content and nothing else.
+"""Atomic replacement of files that other programs and users read.
 
-The cluster map and `cluster.json` in `/etc/dfs` are written by root and read by daemons and users
-that are not.  What a daemon has for itself goes through `dfs.disk.real.RealDisk.write_atomic`.
+Root writes the map and `cluster.json` in `/etc/dfs`, but unprivileged daemons and users read them.
+A daemon writes its private files with `RealDisk.write_atomic` instead.
 """
 
 import contextlib
@@ -12,10 +12,10 @@ from pathlib import Path
 
 
 def replace_file(path: Path, data: bytes, *, secret: bool = False) -> None:
-    """Write a file so that a crash leaves the old or the new content; raises `OSError`.
+    """Write a file so that a crash leaves the old or the new content. Raises `OSError`.
 
-    A file that is there keeps its owner, mode, access list and labels, and a symbolic link goes on
-    leading to it.  A new one gets the mode that the umask asks for; a `secret` is its owner's only.
+    An existing file keeps its owner, mode, ACL and labels, and a symbolic link keeps pointing to
+    it. A new file gets its mode from the umask, or is private to its owner if it is `secret`.
     """
     path = path.resolve()
     try:
@@ -31,7 +31,7 @@ def _replace(path: Path, data: bytes, *, secret: bool) -> None:
             file.write(data)
             file.flush()
             os.fsync(descriptor)
-        _dress(path, temporary, secret=secret)
+        _copy_permissions(path, temporary, secret=secret)
         os.replace(temporary, path)  # noqa: PTH105 - a name from tempfile
     except BaseException:
         with contextlib.suppress(FileNotFoundError):
@@ -44,8 +44,8 @@ def _replace(path: Path, data: bytes, *, secret: bool) -> None:
         os.close(directory)
 
 
-def _dress(path: Path, temporary: str, *, secret: bool) -> None:
-    """Give a new file what the one it replaces has."""
+def _copy_permissions(path: Path, temporary: str, *, secret: bool) -> None:
+    """Give the temporary file the owner and permissions of the file that it replaces."""
     try:
         old = path.stat()
     except FileNotFoundError:

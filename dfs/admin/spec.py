@@ -1,4 +1,4 @@
-"""Who is to be in a cluster: from a count, or from a file in YAML or JSON.
+"""The initial nodes of a cluster, generated from a count or read from a YAML or JSON file.
 
 A file lists the nodes; everything but `name` and one address has a default:
 
@@ -15,7 +15,7 @@ A file lists the nodes; everything but `name` and one address has a default:
         chunk_weight: 1
         number: 1                      # default: its place in the list
 
-Text is what is written: `zone: no` and `rack: 010` are "no" and "010".
+Values are read as text: `zone: no` and `rack: 010` mean "no" and "010".
 """
 
 import dataclasses
@@ -50,12 +50,10 @@ SHOWN = 60  # characters of a value in a message
 def local_nodes(
     count: int, zones: int, base_port: int, address: str | None = None
 ) -> list[ClusterNode]:
-    """`count` nodes on ports of this machine from `base_port` on, two each, in `zones` zones.
+    """Describe `count` nodes in `zones` zones, each with two ports from `base_port` upwards.
 
-    They listen at `address`, or on loopback.
-
-    Their hosts get different names although they are one machine: the point of such a cluster is
-    to behave like one of many machines.
+    They listen on `address`, or on loopback. Each gets its own host name, so that the cluster
+    behaves like one with many machines.
     """
     if not (base_port >= 1 and base_port + 2 * count <= 65536):
         raise ConfigError(
@@ -80,9 +78,9 @@ def local_nodes(
 
 
 def read_spec(path: Path) -> tuple[list[ClusterNode], ReplicationParams | None]:
-    """Nodes (with fresh node ids) and replication of a file; raises `ConfigError`.
+    """Read the nodes, with fresh IDs, and the replication parameters. Raises `ConfigError`.
 
-    What a cluster cannot be made of is refused here, so that every command says the same.
+    The members are validated here, so that every command reports the same errors.
     """
     spec = read_document(path)
     if not isinstance(spec, dict) or not isinstance(spec.get("nodes"), list) or not spec["nodes"]:
@@ -169,7 +167,7 @@ def _node(path: Path, position: int, fields: Any) -> ClusterNode:
 
 
 def _text(where: str, value: Any) -> str:
-    """What is written there; blanks around it and ways to write an accent make no difference."""
+    """Return a value as text, without surrounding blanks and in Unicode normal form C."""
     if isinstance(value, bool):
         raise ConfigError(f"{where} must be text, not {str(value).lower()}: put it in quotes")
     if not isinstance(value, str | int | float):

@@ -1,4 +1,4 @@
-"""The status of a cluster: everything the daemons say about themselves, put together."""
+"""`dfs cluster status`: combines the status of all daemons into one report."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -45,7 +45,7 @@ async def collect(file: Path) -> dict[str, Any]:
 
 
 async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
-    """The map and what its nodes say; again by a newer map, if one of them has it."""
+    """Return the map and its nodes' status. Ask again if a node has a newer map."""
     node_map = cluster.get_map()
     answers = await statuses(cluster.rpc, node_map)
     epochs = {
@@ -62,7 +62,7 @@ async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
 
 
 async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
-    """Add what the registry knows: all volumes, also those that no node has in use."""
+    """Add the registry's data on all volumes, including those that no node has open."""
     seen = {entry["id"]: entry for entry in report["volumes"]}
     try:
         with trio.fail_after(REGISTRY_TIMEOUT):
@@ -77,7 +77,7 @@ async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
         return
     for entry in seen.values():
         if not entry["system"]:
-            entry["state"] = "deleted"  # unless the registry knows better, as it does of most
+            entry["state"] = "deleted"  # overwritten below if the registry lists it
     used = await survey(cluster, [v.volume_id for v in volumes if v.state == CREATED])
     for info in volumes:
         new = {"id": info.volume_id.hex(), "system": False}
@@ -172,7 +172,7 @@ def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
 
 
 def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
-    """What the node that sees to redundancy says of who is away; None as long as nobody is."""
+    """Return the report on nodes that are down or still out, or None if there are none."""
     said = (x.get("redundancy") for x in answers.values() if isinstance(x, dict))
     told = next(filter(None, said), None)
     if told is None:
@@ -231,7 +231,7 @@ def _error(node: str, role: str, text: str, count: int) -> dict[str, Any]:
 
 
 def _note_volume(volumes: dict[str, dict[str, Any]], key: str, seq: int, owner: Any) -> None:
-    """Keep what the node that knows most says."""
+    """Keep the report of the node with the newest journal entry."""
     known = volumes.setdefault(key, {"seq": seq, "owner": owner})
     if (seq, owner is not None) > (known["seq"], known["owner"] is not None):
         known.update(seq=seq, owner=owner)

@@ -1,9 +1,8 @@
-"""Unmounting: returns when what was written is in the cluster, or says soon what is in the way.
+"""Unmounts a volume and waits until its writes are committed, or reports what prevents that.
 
-An unmount has two parts.  The kernel takes the mount from its place, unless somebody uses it there;
-then the mount's process commits what is left and ends.  It does not end while the file system is
-mounted elsewhere, which nobody may know of: a container that was started with the host's tree has a
-copy of each mount in its own namespace.
+First the kernel removes the mount, unless it is busy. Then the mount process commits its remaining
+writes and exits. The process keeps running while the file system is mounted elsewhere. That is easy
+to miss: a container that was started with the host's tree has its own copy of every mount.
 """
 
 import logging
@@ -33,23 +32,23 @@ log = logging.getLogger(__name__)
 
 TIMEOUT = 60.0  # seconds that a mount may take to commit
 LAZY_TIMEOUT = 2.0  # seconds in which a detached mount ends if nothing uses it
-INSPECT_AFTER = 0.5  # seconds after which it is asked why a mount does not end
-REPORT_AFTER = 3.0  # seconds after which the user learns what is waited for
+INSPECT_AFTER = 0.5  # seconds before looking for other mounts that keep the process alive
+REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
 SYNC_TIMEOUT = 10.0  # seconds to commit by way of another mount of the same file system
 
 
 def unmount(path: Path, *, lazy: bool = False) -> None:
-    """Unmount and wait until the mount's process has ended; raises `DfsError`.
+    """Unmount, and wait until the mount process has exited. Raises `DfsError`.
 
-    `lazy`: detach it even if files are open.  Its process ends after the last of them, whenever
-    that is, so it is not waited for; nor is it when the file system is mounted elsewhere, too.
+    `lazy` detaches the mount even if files are open. The call does not wait for a process that
+    stays alive for such files, or for other mounts of the file system.
     """
     path = canonical(path)
-    mount = _ours(path)
+    mount = _volume_mount(path)
     servers = _servers(mount)
     logs = [log for log in map(_log, servers) if log is not None]
-    _take_away(mount, servers, lazy=lazy)
-    if not _ends(mount, servers, lazy=lazy):
+    _run_umount(mount, servers, lazy=lazy)
+    if not _wait_for_exit(mount, servers, lazy=lazy):
         return
     for log, before in logs:
         said = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
@@ -84,8 +83,8 @@ def _is_volume(where: str) -> bool:
     return any(mount.kind == KIND for mount in mounts_at(where)[-1:])
 
 
-def _ours(path: Path) -> MountEntry:
-    """What is mounted there, which must be a volume."""
+def _volume_mount(path: Path) -> MountEntry:
+    """Return the mount at a path. Raises `ConfigError` unless it is a dfs volume."""
     mounted = mounts_at(path)
     if not mounted:
         raise ConfigError(f"nothing is mounted on {path}")
@@ -98,17 +97,17 @@ def _ours(path: Path) -> MountEntry:
 
 
 def _servers(mount: MountEntry) -> list[int]:
-    """The process that serves a mount; where the kernel does not tell, all that may be it.
+    """Return the process that serves a mount, or all candidates if the kernel does not say.
 
-    Those are more than one if another one was detached from the same place while in use.
+    There are several candidates if an earlier mount at the same path was detached while in use.
     """
     ours = {pid: point for pid in pids() if (point := mount_point(pid)) is not None}
     found = [pid for pid in ours if mount.device in fuse_devices(pid)]
     return found or [pid for pid, point in ours.items() if point == mount.point]
 
 
-def _take_away(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
-    """Have the kernel unmount it; raises `DfsError` that says who uses it."""
+def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
+    """Run the unmount program. Raises `DfsError`, which names the users of a busy mount."""
     # Without -c it looks at the path first, which takes as long as a mount waits for a quorum; and
     # without -i it would call us (`dfs.cli.mount_helper`).
     command = ["umount", "-c", "-i"] if os.geteuid() == 0 else ["fusermount3", "-u"]
@@ -149,11 +148,11 @@ def _take_away(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
     raise DfsError(text or f"{command[0]} {mount.point} failed with status {process.returncode}")
 
 
-def _ends(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
-    """Wait for the end of the process; False if it goes on for good reason, which is told."""
+def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
+    """Wait for the process to exit. Return False, with a warning, if it has a reason to stay."""
     began = time.monotonic()
     looked = told = False
-    # One that was detached from there before may go on, where we cannot tell which one it is.
+    # A candidate may serve an earlier, detached mount, so the first exit ends the wait.
     while servers and all(mount_point(pid) is not None for pid in servers):
         waited = time.monotonic() - began
         _refuse_stopped(f"{mount.point} is unmounted", servers)
@@ -161,7 +160,7 @@ def _ends(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
             looked = True
             elsewhere = copies(mount)
             if elsewhere:
-                _leave(mount, servers, elsewhere)
+                _flush_elsewhere(mount, servers, elsewhere)
                 return False
         if lazy and waited > LAZY_TIMEOUT:
             who = summarize(users(mount))
@@ -193,8 +192,8 @@ def _refuse_stopped(state: str, servers: list[int]) -> None:
             )
 
 
-def _leave(mount: MountEntry, servers: list[int], elsewhere: list[MountCopy]) -> None:
-    """Others have the file system mounted: commit through them, and say who they are."""
+def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[MountCopy]) -> None:
+    """Flush the writes through another mount of the file system, and report those mounts."""
     told = (
         f"{mount.point} is unmounted; process {_list(servers)} keeps running, since the file "
         "system is"

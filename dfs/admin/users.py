@@ -1,7 +1,7 @@
-"""Users of a cluster: what they may do, and the file with which they do it.
+"""Manages the users of a cluster: their grants and their credential files.
 
-That file is all that a user needs: the cluster's addresses in its first line, his credential below
-it.  `dfs --cluster FILE` and `DFS_CLUSTER` take it like a cluster.json.
+A credential file is all that a user needs. Its first line lists the cluster's addresses, and the
+credential follows. `dfs --cluster FILE` and `DFS_CLUSTER` accept it in place of `cluster.json`.
 """
 
 import contextlib
@@ -29,19 +29,19 @@ _ID = 8  # bytes
 
 
 class UserAdmin:
-    """The users of a cluster; made by `users`."""
+    """The operations of `dfs user`. Create it with `users`."""
 
     def __init__(self, cluster: Cluster, timeout: float) -> None:
-        """Over a connection."""
+        """Use an open connection. `timeout` limits each request, in seconds."""
         self._cluster = cluster
         self._timeout = timeout
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
 
     async def list(self) -> dict[str, Grants]:
-        """Everybody, by name."""
+        """Return the grants of all users, by name."""
         found = {}
         async for entry in self._kv.scan(PREFIX):
-            if (grants := _known(entry.values)) is not None:
+            if (grants := _merge_siblings(entry.values)) is not None:
                 found[entry.key.removeprefix(PREFIX).decode()] = grants
         return dict(sorted(found.items()))
 
@@ -53,7 +53,7 @@ class UserAdmin:
     async def add(
         self, name: str, volumes: dict[str, bool], *, keys: tuple[str, ...], admin: bool, until: int
     ) -> bytes:
-        """A new user; returns the content of his file.  `volumes`: name -> may write."""
+        """Add a user and return the credential file. `volumes` maps a name to write permission."""
         _key(name)
         granted = await self._volumes(volumes)
         new = Grants(secrets.token_bytes(_ID), admin, until, granted, _prefixes(keys))
@@ -73,14 +73,14 @@ class UserAdmin:
         return file
 
     async def rotate(self, name: str) -> bytes:
-        """A new credential for a user; the one before is good no more."""
+        """Revoke a user's credential, and return a new credential file."""
         _key(name)
         credential = secrets.token_bytes(_ID)
         file = await self._file(name, credential)
         seen: set[bytes] = set()
 
         def change(there: Grants | None) -> Grants:
-            old = _there(name, there)
+            old = _existing(name, there)
             if seen and old.credential not in seen:
                 raise InUse(
                     f"another command has just issued a new credential file for {name}, and that "
@@ -95,15 +95,12 @@ class UserAdmin:
     async def grant(
         self, name: str, volumes: dict[str, bool], keys: tuple[str, ...], until: int | None = None
     ) -> Grants:
-        """Let a user use more volumes and keys, or the same ones otherwise, or for longer.
-
-        Returns what he may do now.
-        """
+        """Add or change grants of volumes and keys, or the expiry. Return all the user's grants."""
         _key(name)
         granted, prefixes = await self._volumes(volumes), _prefixes(keys)
 
         def change(there: Grants | None) -> Grants:
-            old = _there(name, there)
+            old = _existing(name, there)
             # A grant of the same name and another id is for a volume that was deleted.
             others = {v: given for v, given in old.volumes.items() if given[0] not in volumes}
             return replace(
@@ -116,11 +113,11 @@ class UserAdmin:
         return await self._change(name, change)
 
     async def revoke(self, name: str, volumes: tuple[str, ...], keys: tuple[str, ...]) -> None:
-        """Take volumes and keys from a user, or without any everything: then he is gone."""
+        """Revoke grants of volumes and keys. If none are named, delete the user."""
         if not volumes and not keys:
             entry = await self._kv.get(_key(name))
-            _there(name, _known(entry.values))
-            while entry.values:  # also of what somebody else writes at the same time
+            _existing(name, _merge_siblings(entry.values))
+            while entry.values:  # also delete concurrently written values
                 await self._kv.delete(entry.key, context=entry.context)
                 entry = await self._kv.get(entry.key)
             return
@@ -129,7 +126,7 @@ class UserAdmin:
 
         def change(there: Grants | None) -> Grants:
             nonlocal begun
-            old = _there(name, there)
+            old = _existing(name, there)
             names = {granted for granted, _ in old.volumes.values()}
             missing = [volume for volume in volumes if volume not in names]
             missing += [f"keys {key!r}" for key in keys if os.fsencode(key) not in old.keys]
@@ -142,17 +139,17 @@ class UserAdmin:
         await self._change(name, change)
 
     async def _change(self, name: str, change: Callable[[Grants | None], Grants]) -> Grants:
-        """Change a record until it says so; returns it.
+        """Apply `change` to a user's record until a read confirms it, and return the record.
 
-        Of two operators who write at the same time each finds that the other's change is lacking
-        in what counts then (`dfs.auth.grants.merged`), or his own, and makes his again.
+        Concurrent writes are merged, which may drop a change. Its writer notices and applies it
+        again.
         """
         key, attempt = _key(name), 0
         while True:
             if attempt > 1:
                 await trio.sleep(self._cluster.random.uniform(0.1, 1.0))
             entry = await self._kv.get(key)
-            there = _known(entry.values)
+            there = _merge_siblings(entry.values)
             new = change(there)
             if attempt and len(entry.values) == 1 and new == there:
                 return new
@@ -193,7 +190,7 @@ async def request_credential(
 
 
 def portable_credential_file(known: ClusterMap, credential: bytes) -> bytes:
-    """The content of a file that is all that its holder needs."""
+    """Return a credential file that also lists the cluster's addresses."""
     addresses = [node.metadata_addr for node in known.nodes if node.metadata_addr]
     seeds = [address for address in addresses if not is_local(address)] or addresses
     cluster = {"format": FILE_FORMAT, "cluster_id": known.cluster_id.hex(), "seeds": seeds}
@@ -209,7 +206,7 @@ async def users(file: Path, timeout: float) -> AsyncIterator[UserAdmin]:
 
 
 def _key(name: str) -> bytes:
-    """Of a user's record; raises `InvalidArgument`."""
+    """Return the KV key of a user's record. Raises `InvalidArgument`."""
     check_name(name)
     return PREFIX + name.encode()
 
@@ -218,15 +215,15 @@ def _prefixes(keys: tuple[str, ...]) -> tuple[bytes, ...]:
     return tuple(map(os.fsencode, keys))
 
 
-def _known(values: tuple[bytes, ...]) -> Grants | None:
-    """A record as operators see it: of two credentials made at the same time neither is good."""
+def _merge_siblings(values: tuple[bytes, ...]) -> Grants | None:
+    """Merge the siblings of a record. If they have different credentials, neither is valid."""
     found = [Grants.decode(value) for value in values]
     if len({grants.credential for grants in found}) > 1:
         values = tuple(replace(grants, credential=b"").encode() for grants in found)
     return merge_siblings(values)
 
 
-def _there(name: str, grants: Grants | None) -> Grants:
+def _existing(name: str, grants: Grants | None) -> Grants:
     if grants is None:
         raise NotFound(f"there is no user {name}: `dfs user list` lists the users")
     return grants

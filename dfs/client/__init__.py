@@ -1,1 +1,1 @@
-"""The client library; README.md has its rooms, and how programs use it."""
+"""The client library. README.md describes its packages and layers."""

@@ -1,7 +1,7 @@
-"""How a client reaches a cluster: from a file or seed addresses to a `Cluster`.
+"""Connecting to a cluster, from a cluster file or from seed addresses.
 
-`ClusterRef` names a cluster; `connect` turns it into a live `Cluster` (RPC endpoint, newest map,
-blob client).  Nothing here keeps a connection of its own: the endpoint does.
+A `ClusterRef` names a cluster. `connect` turns it into a `Cluster`, which holds the RPC endpoint,
+the newest map and the blob client. The endpoint owns all network connections.
 """
 
 import contextlib
@@ -37,10 +37,10 @@ SEED_TIMEOUT = 6.0  # seconds a seed is given to answer
 
 @dataclass(frozen=True, slots=True)
 class ClusterRef:
-    """Names a cluster: its id (16 bytes, empty = not known) and addresses to begin with.
+    """Names a cluster by its ID (16 bytes, or empty if unknown) and its seed addresses.
 
-    `owner`: uid of who wrote the file that says so; he may run the daemons, see `dfs.auth.local_trust`.
-    `credential`: who we are to other machines, see `dfs.auth.credentials`.
+    `owner` is the UID that owns the cluster file, whose local daemons are trusted. `credential`
+    authenticates this client to other machines.
     """
 
     seeds: tuple[str, ...]
@@ -96,7 +96,7 @@ class ClusterRef:
             )
         if not seeds:
             raise ConfigError(f"cluster file {path} names no seeds")
-        # A user's file has his credential in it (`dfs user add`).
+        # A user's file includes the credential (`dfs user add`).
         credential = Credential(path, everywhere=True) if pem else Credential.beside(path)
         return cls(seeds, cluster_id, owner, credential)
 
@@ -128,11 +128,10 @@ class Cluster:
         set_map: Callable[[ClusterMap], None] | None = None,
         is_here: Callable[[ClusterNode], bool] = is_here,
     ) -> None:
-        """Compose from parts; `connect` does so for real clusters, tests do with fakes.
+        """Assemble a cluster from its parts. `connect` passes real ones, and tests pass fakes.
 
-        With a `MapKeeper` for `get_map` newer maps are learned by themselves; without one
-        `set_map`, if given, takes those that are asked for.  `is_here`: which nodes run on this
-        machine.
+        If `get_map` is a `MapKeeper`, it learns newer maps by itself. Otherwise `set_map` receives
+        those that `refresh_map` finds. `is_here` says whether a node runs on this machine.
         """
         self.rpc = rpc
         self.get_map = get_map
@@ -149,7 +148,7 @@ class Cluster:
         return isinstance(keeper, MapKeeper) and keeper.learn(error)
 
     async def refresh_map(self, first: str = "") -> None:
-        """Ask for a newer map, `first` before others; keeps the old one when nobody answers."""
+        """Ask for a newer map, starting at `first`. Keep the old map if no node answers."""
         keeper = self.get_map
         if self._set_map is None and not isinstance(keeper, MapKeeper):
             return
@@ -168,10 +167,10 @@ class Cluster:
 async def load_map(
     rpc: Rpc, seeds: tuple[str, ...], silence: UnresponsiveNodes | None = None
 ) -> ClusterMap:
-    """The map of the first seed that answers; `silence` learns who did not.
+    """Return the map of the first seed that answers, and note failed nodes in `silence`.
 
-    Raises `Unreachable` if none does, `WrongCluster` if all that answer are of another cluster, and
-    `Forbidden` if one refuses us, or is refused.
+    Raises `Unreachable` if none answers, `WrongCluster` if all belong to another cluster, and
+    `Forbidden` if authentication fails in either direction.
     """
     failures: dict[str, DfsError] = {}
 

@@ -1,7 +1,7 @@
-"""Why nobody answers: asks the silent ones once more and puts what they say into one line.
+"""Turns timeouts into errors that name the unresponsive nodes and the cause.
 
-Whoever enters a block of `reached` or `answered` gets an answer in time: a cluster that cannot be
-reached, or a volume without a quorum, is an error that says which nodes are silent and why.
+`reached` and `answered` either enter their block in time or raise such an error. To find the cause,
+they ping the nodes once more.
 """
 
 import contextlib
@@ -57,7 +57,7 @@ def silent_volume(error: BaseException | None) -> bytes:
 
 @contextlib.asynccontextmanager
 async def reached(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
-    """The cluster of a cluster file; `name` is what its nodes know us by."""
+    """Connect to the cluster of a cluster file. `name` identifies this client to the nodes."""
     ref = ClusterRef.load(file)
     inside = False
     try:
@@ -119,7 +119,7 @@ def grouped(reasons: Iterable[tuple[str, str]]) -> str:
 
 
 async def ping_all(rpc: Rpc, addresses: Iterable[str]) -> dict[str, DfsError]:
-    """The errors of those that do not answer."""
+    """Ping all addresses, and return the errors of those that do not answer."""
     failures: dict[str, DfsError] = {}
 
     async def ping(address: str) -> None:

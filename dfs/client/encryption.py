@@ -1,15 +1,12 @@
-"""Encrypted volumes: their keys, and where the secrets that open those come from.
+"""The keys of encrypted volumes, and the user secrets that unlock them.
 
-Each has a random key with which its file data is sealed (`dfs.chunks.sealing`).  The key lies in
-the volume itself (`items.SECRET`), sealed with a secret of the user's, so another secret is given
-without writing data anew.  Servers never see either.  Only the item that the volume has now counts,
-also for its past states (`dfs.client.settings`).
+Each volume has a random key that encrypts its file data (`dfs.chunks.sealing`). The volume stores
+that key (`items.SECRET`), wrapped with the user's secret (`dfs.client.keysource`), so changing the
+secret rewrites no data. scrypt makes guessing slow. Servers see neither key nor secret. Only the
+volume's current item counts, even for restore points (`dfs.client.settings`).
 
-A secret (`dfs.client.keysource`) is a passphrase, random bytes, or the answer of a key service.
-scrypt makes guessing it slow.
-
-Small files are chunks here, too, as what lies in items could be read by servers.  Names, sizes,
-times, symbolic links and extended attributes are such items.
+Servers can read items, so small files are stored as chunks and never inline. Names, sizes, times,
+symbolic links and extended attributes remain visible.
 """
 
 import contextlib
@@ -99,10 +96,10 @@ class KeyCache(Protocol):
 async def unlock(
     session: Session, volume: str = "", cache: KeyCache | None = None
 ) -> Sealer | None:
-    """What seals the data of a volume, None if it is not encrypted; raises `DfsError`.
+    """Return the `Sealer` of a volume, or None if it is not encrypted. Raises `DfsError`.
 
-    A past state opens with the key that the volume has now.  `volume`: its name, for errors.
-    If `cache` has the data key, which a rekey does not change, the user's secret is not needed.
+    A restore point opens with the volume's current key. `volume` is the name for errors. If `cache`
+    has the data key, which a rekey does not change, the user's secret is not needed.
     """
     value = await session.read(lambda txn: txn.get(items.SECRET_KEY))
     if value is None:

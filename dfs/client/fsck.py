@@ -1,25 +1,19 @@
-"""`dfs fsck`: prove that a volume is sound, and with `repair` make it so.
+"""`dfs fsck`: checks the consistency of a volume, and optionally repairs it.
 
 1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.tree.check`).
-2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), on the state
-   that the tree and the journal's tail give together at one sequence number.
-3. C1: every chunk that the volume refers to has at least W good copies on its homes
-   (`dfs.client.chunks.replica_check`).
+2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), in the state
+   that the tree and the journal give at one sequence number.
+3. C1: every referenced chunk has at least W good replicas (`dfs.client.chunks.replica_check`).
 4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
-A check only reads, beside mounts that write.  A repair has the volume for itself, by an exclusive
-session: what it decides from the whole volume must not change meanwhile, and files that were
-deleted while they were open are of nobody then.  It commits what `dfs.volume.repair` plans, in
-transactions of a few hundred items, new ones first, so that one that is interrupted has lost
-nothing and is taken up by the next; then it checks again.  Missing copies are made by the servers,
-and waited for.  What nobody can make good is listed with path, range and what to do.
+A check only reads, and can run beside writers. A repair uses an exclusive session, so that the
+volume cannot change and no orphan is still open. It commits the plan of `dfs.volume.repair` in
+small transactions, new items first, so an interrupted repair loses nothing and can be repeated. It
+then checks again, and waits for the chunkservers to restore missing replicas. Unrecoverable data is
+listed with its path, range and advice.
 
-When nodes of the tree are lost on all homes, none of this can be done.  `dfs.client.history.salvage`
-puts the volume together then, from past states and the journal, and the report tells what of it is
-older or gone; with `repair` the rest follows.
-
-The whole metadata of the volume is held in memory while it is checked, about 300 bytes an item, and
-twice while it is repaired.
+If tree nodes are lost on all replicas, `dfs.client.history.salvage` first rebuilds the volume. All
+metadata is held in memory, at about 300 bytes per item, and twice that during a repair.
 """
 
 from collections.abc import Callable
@@ -48,14 +42,14 @@ from dfs.volume.salvage import LOST_CHUNK, RevertedFile
 from dfs.volume.view import Txn
 
 FETCH = 256  # tree nodes asked for at once
-PASSES = 3  # of planning: what one finds may show more
+PASSES = 3  # repair passes, because one repair may reveal further problems
 EFFECTS = 256  # in one transaction of a repair
 EFFECT_BYTES = 256 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Bytes of a file that nobody can make good, and what people can do."""
+    """An unrecoverable byte range of a file, with advice for the user."""
 
     path: str
     offset: int
@@ -64,7 +58,7 @@ class Loss:
     advice: str
 
     def __str__(self) -> str:
-        """For people."""
+        """Describe the loss in one line."""
         if not self.length:
             return f"{self.path}: {self.why}; {self.advice}"
         return (
@@ -132,7 +126,7 @@ class Report:
         }
 
     def lines(self) -> list[str]:
-        """For people."""
+        """Return the report as lines of text."""
         verdict = "sound" if self.ok else _count(len(self.problems), "problem")
         done = f", {_count(len(self.repaired), 'repair')}" if self.repaired else ""
         return [
@@ -182,10 +176,10 @@ async def fsck(
     deadline: float = DEADLINE,
     progress: Progress | None = None,
 ) -> Report:
-    """Check the volume called `name`; with `all_copies`, fewer than N good copies is a problem too.
+    """Check the volume `name`, and with `repair` fix what can be fixed.
 
-    `repair`: make good what can be.  Raises `VolumeNotFound`, `InUse` when somebody else writes to
-    a volume to be repaired, and `DfsError` when the volume cannot be read at all.
+    With `all_copies`, fewer than N good replicas also count as a problem. Raises `VolumeNotFound`,
+    `InUse` if another client writes during a repair, and `DfsError` if the volume is unreadable.
     """
     info = await open_volume_by_name(cluster, name)
     journals = (info.volume_id, SYSTEM_VOLUME, ANY_JOURNAL)
@@ -213,20 +207,20 @@ async def _check(
     saved = await salvage(cluster, info, repair=repair, deadline=deadline, progress=progress)
     if saved is not None and not repair:
         report = Report(info.name, saved.seq)
-        _take(report, saved.outcome.findings)
+        _add_findings(report, saved.outcome.findings)
         report.planned = saved.outcome.done
-        _tell(report, saved, repair=False)
+        _add_salvage(report, saved, repair=False)
         await _check_chunks(cluster, saved.outcome.findings, report, all_copies, False, progress)
         return report
     report = await _fsck(cluster, info, all_copies, repair, deadline, progress)
     if saved is not None:
         report.repaired = saved.outcome.done * (not saved.exact) + report.repaired
-        _tell(report, saved, repair=True)
+        _add_salvage(report, saved, repair=True)
     return report
 
 
-def _tell(report: Report, saved: SalvageResult, *, repair: bool) -> None:
-    """Say what became of a tree that lacked nodes, or will."""
+def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
+    """Add the result of a salvage, or of its dry run, to the report."""
     nodes = _count(saved.lost, "tree node")
     how = "exactly: nothing is lost" if saved.exact else "from restore points"
     if repair:
@@ -265,19 +259,19 @@ async def _fsck(
         findings = await _read_state(session, report, progress)
         if repair:
             findings = await _repair(session, report, findings, progress)
-        _take(report, findings)
+        _add_findings(report, findings)
         await _check_chunks(cluster, findings, report, all_copies, repair, progress)
         return report
 
 
-def _take(report: Report, findings: Findings) -> None:
+def _add_findings(report: Report, findings: Findings) -> None:
     report.problems += findings.problems
     report.inodes, report.directories = findings.inodes, findings.directories
     report.size, report.chunks = findings.file_bytes, len(findings.chunks)
 
 
 def _joined(lost: list[Loss]) -> list[Loss]:
-    """Losses by path and place; those that follow each other for the same reason are one."""
+    """Sort losses by path and offset, and merge adjacent ones that have the same cause."""
     found: list[Loss] = []
     for loss in sorted(lost, key=lambda loss: (loss.path, loss.offset)):
         last = found[-1] if found else None
@@ -302,7 +296,7 @@ async def _read_state(session: Session, report: Report, progress: Progress | Non
         root = session.view.root
         try:
             await _load_tree(session, root, progress)
-        except Missing:  # the collector has been here: there is a newer tree
+        except Missing:  # this tree was collected, so a newer one exists
             continue
         if session.view.root == root:
             break  # no checkpoint came in between: the rest runs without giving up control

@@ -1,4 +1,4 @@
-"""Where the user's secret for an encrypted volume comes from, and which bytes of it count.
+"""Reads and normalizes the user's secret for an encrypted volume.
 
 The secret is the content of the file that `DFS_KEY_FILE` names, or the output of the command in
 `DFS_KEY_COMMAND`.  The command is split into words and run without a shell.

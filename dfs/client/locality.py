@@ -1,4 +1,4 @@
-"""Which nodes are near this machine, by what the map tells of them: on it, or in its zone."""
+"""Determines from the cluster map which nodes are on this machine or in its zone."""
 
 import ipaddress
 import os
@@ -10,9 +10,7 @@ from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import ROLES, ClusterNode
 
-MACHINE_NAME_VARIABLE = (
-    "NODE_NAME"  # of the environment: what an orchestrator calls the machine of a container
-)
+MACHINE_NAME_VARIABLE = "NODE_NAME"  # set by an orchestrator to the name of a container's host
 
 FAR, ZONE, MACHINE = range(3)
 
@@ -23,7 +21,7 @@ def machine_name() -> str:
 
 
 def is_here(node: ClusterNode) -> bool:
-    """Whether a node runs on this machine: it bears its name, or one of its addresses."""
+    """Whether a node's host name or one of its addresses belongs to this machine."""
     if node.host == machine_name():
         return True
     addresses = [address for role in ROLES if (address := node.address(role))]

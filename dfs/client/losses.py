@@ -1,9 +1,7 @@
-"""`dfs fsck --lost`: the files of which bytes are gone, found without reading any data.
+"""`dfs fsck --lost`: finds the files with lost data, without reading any data.
 
-The items of a volume are gone through a page at a time, and servers are asked which of its chunks
-they hold (`dfs.client.chunks.replica_check.missing`).  Only when some are held by nobody a second look at
-the items finds the names.  The volume may change meanwhile: what is written while this runs may be
-told or not.
+It pages through the items of a volume and asks the chunkservers which chunks they have. Only if
+some are missing does a second scan find the file names. Concurrent writes may or may not be seen.
 """
 
 from collections.abc import AsyncIterator, Iterable
@@ -21,12 +19,12 @@ from dfs.volume.check import Findings, Range
 
 PAGE = 4000  # items looked at in one step
 ASKED = 100_000  # chunks that are kept in memory until servers are asked for them
-SHOWN = 5  # servers named to people
+SHOWN = 5  # servers named in a message
 
 
 @dataclass(frozen=True, slots=True)
 class DamagedFile:
-    """A file, and what of it no server that answers has."""
+    """A file, and the ranges of it that no reachable chunkserver has."""
 
     volume: str
     path: str
@@ -39,7 +37,7 @@ class DamagedFile:
         return sum(length for _, length in self.ranges)
 
     def __str__(self) -> str:
-        """For people."""
+        """Describe the loss in one line."""
         if not self.silent:
             advice = "restore it from a backup, or write it again"
         elif len(self.silent) <= SHOWN:
@@ -63,10 +61,10 @@ class DamagedFile:
 async def lost_files(
     cluster: Cluster, name: str, *, deadline: float = DEADLINE
 ) -> list[DamagedFile]:
-    """The files of the volume called `name` that lack bytes, by path.
+    """Return the files of the volume `name` that have lost data, sorted by path.
 
-    A copy that is rotten and was not read since counts as one: only `dfs.client.fsck` reads it.
-    Raises `VolumeNotFound`, and `DfsError` when the volume cannot be read.
+    A corrupt replica counts as present until a read detects it, as `dfs.client.fsck` does. Raises
+    `VolumeNotFound`, or `DfsError` if the volume is unreadable.
     """
     info = await open_volume_by_name(cluster, name)
     async with open_session(
@@ -95,7 +93,7 @@ _Range = tuple[int, int, tuple[int, ...]]  # offset, length, silent servers
 
 
 async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
-    """Inode -> ranges that nobody has."""
+    """Map each inode to its ranges that no chunkserver has."""
     gone: dict[int, list[_Range]] = {}
     uses: dict[bytes, list[Range]] = {}
 

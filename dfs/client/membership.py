@@ -1,9 +1,9 @@
-"""Changing who is in a cluster: staged edits, and the proposal of the map in which they begin.
+"""Stages membership changes, and proposes the cluster map that starts them.
 
-Edits are staged in a register of the cluster's own space, so that operators see each other's, and
-applied together, in two steps: new nodes `join` without data, and once they answer the change may
-`begin`.  Each step names the epoch it makes: if the cluster moved on in between, nothing happens.
-From there on the cluster's own drivers carry the change out.
+Staged edits are stored in a KV entry, so that all operators see them. They are applied together in
+two steps: new nodes `join` without data, and once they answer, the change can `begin`. Each step
+names the epoch that it creates, and does nothing if the map has changed meanwhile. The cluster then
+completes the change by itself.
 """
 
 from collections.abc import Sequence
@@ -50,14 +50,14 @@ _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, Busy)
 
 
 class Staged(NamedTuple):
-    """Edits that wait to be applied; more than one operator may have staged some."""
+    """The edits that wait to be applied, possibly from several operators."""
 
     edits: tuple[Edit, ...]
     context: bytes
 
 
 class Membership:
-    """The members of a cluster, as an operator changes them."""
+    """The operations by which an operator changes the members of a cluster."""
 
     def __init__(self, cluster: Cluster, *, timeout: float = 10.0) -> None:
         """Every step is given `timeout` seconds."""
@@ -107,12 +107,10 @@ class Membership:
         return make_plan(await self.newest(), staged.edits, used, disks)
 
     async def join(self, epoch: int) -> tuple[str, ...]:
-        """Make the new nodes of the staged edits members, without data; returns their names.
+        """Add the staged new nodes with weight 0, and return their names.
 
-        The first of two steps.  A node that took its share before it answers would be a home that
-        is down; so it joins with weight 0, is started, and takes its share in the second step, for
-        which the staged edits are rewritten.  Does nothing if there are no new nodes.  Raises
-        as `begin` does.
+        A node that got its share before it runs would be a replica that is down. The staged edits
+        are therefore rewritten to give it its weight in `begin`. Raises as `begin` does.
         """
         staged = await self.staged()
         present = await self._at(epoch)
@@ -131,10 +129,10 @@ class Membership:
         return tuple(edit.node.name for edit in joining)
 
     async def begin(self, epoch: int) -> ClusterMap:
-        """Propose the map in which the staged edits begin, which must have this epoch.
+        """Propose the map with this epoch, which starts the staged edits.
 
-        Raises `StaleEpoch` when the cluster moved on, `ConfigError` for what cannot be applied,
-        `NoQuorum` when the voters do not answer: then the map may or may not be there; look.
+        Raises `StaleEpoch` if the map has changed, and `ConfigError` for invalid edits. After
+        `NoQuorum`, the map may or may not have been accepted.
         """
         staged = await self.staged()
         present = await self._at(epoch)
@@ -150,9 +148,9 @@ class Membership:
         return new
 
     async def _check_single(self, present: ClusterMap, new: ClusterMap) -> None:
-        """Raise `ConfigError` if a node that leaves has the only copy of what no change moves.
+        """Raise `ConfigError` if a leaving node has the only replica of a chunk that will not move.
 
-        That can be if it stood in for others, or was out.  Who does not answer is taken for dead.
+        That happens if it stood in for others or was out. An unresponsive node counts as dead.
         """
         staying = {node.number for node in new.nodes}
         if new.transition is not None:
@@ -187,16 +185,16 @@ class Membership:
         await self.propose(new, "; ".join(describe(edit) for edit in edits))
 
     async def settings(self, **changes: Any) -> ClusterSettings:
-        """What holds for the whole cluster, once these fields of `ClusterSettings` are changed.
+        """Apply `changes` to the cluster-wide settings, and return the result.
 
-        Raises `NoQuorum`, `WrongVersion`, and `Corrupt` when what is there cannot be read.
+        Raises `NoQuorum`, `WrongVersion`, or `Corrupt` if the stored settings are unreadable.
         """
         entry = await self._kv.get(KEY)
         if not changes:
             return decode_settings(entry.values)
         try:
             found = replace(decode_settings(entry.values), **changes)
-        except Corrupt:  # whoever sets it anew wants what is there gone
+        except Corrupt:  # new values replace unreadable settings
             found = replace(ClusterSettings(), **changes)
         await self._kv.put(KEY, found.encode(), context=entry.context)
         return found
@@ -256,7 +254,7 @@ def _split(present: ClusterMap, edits: Sequence[Edit]) -> tuple[tuple[Add, ...],
         if {new.metadata_addr, new.chunk_addr} & taken or any(
             node.name == new.name for node in present.nodes
         ):
-            rest.append(edit)  # it can only come as the other goes
+            rest.append(edit)  # it reuses a name or address, so it joins as the old node leaves
             continue
         joining.append(Add(replace(new, metadata_weight=0.0, chunk_weight=0.0)))
         if isinstance(edit, Replace):

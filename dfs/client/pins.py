@@ -1,11 +1,11 @@
-"""States that are kept while somebody sends or reads them, and for a while after he has died.
+"""Pins, which retain a restore point while a client sends or reads it.
 
-A pin is a snapshot whose name says until when it is needed, such as
-`sending-until-20261224T180000Z-5f2c`.  Whoever needs it puts that off while he lives.  The
-collector gives up the pins of those who do not.
+A pin is a snapshot whose name contains its expiry time, such as
+`sending-until-20261224T180000Z-5f2c`. The client renews it periodically, and the collector removes
+expired pins.
 
-A reader also has the system volume open meanwhile.  When all who have are asked to commit what they
-hold back, he renews his pin: so `dfs volume delete` finds out which readers live, without clocks.
+A reader also keeps the system volume open, and renews its pin whenever that volume's sessions are
+asked to flush. `dfs volume delete` thus finds the live readers without relying on clocks.
 """
 
 import contextlib
@@ -31,13 +31,13 @@ PIN_AFTER = (
     10.0  # seconds of reading after which a state is pinned: most commands have ended by then
 )
 RETRY_INTERVAL = 60.0  # seconds until another attempt, when that failed
-CLEANUP_TIMEOUT = 5.0  # seconds for giving it up
+CLEANUP_TIMEOUT = 5.0  # seconds for dropping the pin
 SENDING = "sending"
 log = logging.getLogger(__name__)
 
 
 def expired(txn: Txn, volume_id: bytes, now: int) -> list[str]:
-    """The pins of a volume that nobody has renewed."""
+    """Return the names of a volume's expired pins."""
     return [
         state.name
         for state in states.snapshots(txn, volume_id)
@@ -46,7 +46,7 @@ def expired(txn: Txn, volume_id: bytes, now: int) -> list[str]:
 
 
 class Pin:
-    """A state of a volume that is listed until `drop`, or until nobody renews it for a day."""
+    """A restore point that is retained until `drop`, or until a day after its last renewal."""
 
     def __init__(self, volumes: Registry, info: VolumeInfo, state: State) -> None:
         """Use `pin`."""
@@ -55,7 +55,7 @@ class Pin:
         self._info = info
 
     async def renew(self, *, early: bool = False) -> None:
-        """Put off its end, if it is time, or if it is `early`."""
+        """Extend the pin if that is due, or in any case if `early` is set."""
         now = self._volumes.cluster.clock.time_ns()
         end = until(self.state.name)
         if end is None or (end - now > LIFETIME - RENEW and not early):
@@ -73,7 +73,7 @@ class Pin:
         self.state = new
 
     async def drop(self) -> None:
-        """It is not needed any more; a snapshot of somebody else stays."""
+        """Remove the pin. A user's snapshot stays."""
         if until(self.state.name) is None:
             return
         await self._volumes.session.transact(
@@ -84,9 +84,9 @@ class Pin:
 async def pin(
     volumes: Registry, info: VolumeInfo, state: State | None, *, by: str, use: str = SENDING
 ) -> Pin:
-    """Keep a state that is listed, or the one of now; raises `NotFound` if it was given up.
+    """Pin a restore point, or the current state. Raises `NotFound` if it has expired.
 
-    A snapshot of people is taken as it is, and renewing it does nothing.
+    A user's snapshot is used as it is, and renewing it does nothing.
     """
     if state is not None and state.name and until(state.name) is None:
         return Pin(volumes, info, state)
@@ -103,9 +103,9 @@ def _name(volumes: Registry, now: int, use: str) -> str:
 async def reading(
     cluster: Cluster, info: VolumeInfo, state: State, *, by: str
 ) -> AsyncIterator[None]:
-    """Somebody reads a state for the length of the block: history must not thin it out.
+    """Keep a restore point from expiring for the duration of the block.
 
-    If that cannot be seen to, he reads on for as long as it is there.
+    If pinning fails, reading continues for as long as the restore point exists.
     """
     held: list[State] = []
     error: Exception | None = None
@@ -132,7 +132,7 @@ async def reading(
 async def _keep(
     cluster: Cluster, info: VolumeInfo, state: State, by: str, held: list[State]
 ) -> None:
-    """Pin a state, and renew that; `held`: the pin that is listed."""
+    """Pin a restore point and keep renewing it. `held` receives the current pin."""
     pause = PIN_AFTER
     while True:
         await trio.sleep(pause)

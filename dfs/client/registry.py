@@ -1,16 +1,18 @@
-"""The registry of volumes: what names stand for, kept in the system volume (volume 0).
+"""The registry of volumes, which maps names to volumes and is stored in the system volume.
 
-A volume comes to be in four steps, each of which may be repeated after a crash: its name is written
-with state "creating"; `jrnl.genesis` makes its journal at its homes (they accept one only while the
-registry says "creating"); its root directory is committed; the state becomes "created".  Creating a
-volume again that is still "creating", with the same parameters, takes up where the last attempt
-stopped.  If that one still runs, both work on the same volume, and the one that makes it "created"
-has created it: to the other it exists.
+Creation has four steps, each of which can be repeated after a crash:
 
-Deleting ends the volume at its homes, which refuse while somebody uses it
-(`dfs.client.session.volume_deletion`), then removes its name and the list of its kept states.  Between the
-two the name stands for a volume that nobody can open; deleting it again goes on.  The volume's data
-is freed by garbage collection.
+1. The name is written with the state "creating".
+2. `jrnl.genesis` creates the journal on the replicas, which accept it only in that state.
+3. The root directory is committed.
+4. The state becomes "created".
+
+A second attempt with the same parameters resumes the first. If both run at once, the one that
+completes step 4 succeeds, and the other gets `AlreadyExists`.
+
+Deletion first ends the volume on its replicas, which refuse while it is in use. It then removes the
+name and the restore points. In between, the volume cannot be opened, and a repeated deletion
+resumes. Garbage collection frees the data.
 """
 
 import builtins
@@ -51,7 +53,7 @@ CREATING, CREATED, DELETING = "creating", "created", "deleting"
 GENESIS_TIMEOUT = 15.0
 CHUNK_SIZE = 4 << 20
 SEALED_KEY = "secret"  # the parameter with that of an encrypted volume
-# Parameters that each attempt finds by itself.
+# Parameters that each attempt generates anew.
 _OWN = frozenset(("salt", "created", "n", "w", SEALED_KEY))
 ROOT = "root"  # the parameter that names the tree a volume starts from, unless it starts empty
 RECEIVING = "receiving"  # names the tree that a volume is to have when it has arrived
@@ -60,7 +62,7 @@ PENDING = "pending"  # names a received snapshot that the volume has yet to be r
 
 
 class VolumeInfo(NamedTuple):
-    """A volume as the registry knows it."""
+    """The registry entry of a volume."""
 
     name: str
     volume_id: bytes
@@ -83,7 +85,7 @@ def check_name(name: str) -> None:
 
 
 class Registry:
-    """The volumes of a cluster, over a session at the system volume."""
+    """The volumes of a cluster, accessed through a session on the system volume."""
 
     def __init__(self, cluster: Cluster, session: Session) -> None:
         """Use `open_registry`."""
@@ -179,14 +181,11 @@ class Registry:
         return await self.session.transact(partial(complete, info=info, settings=settings))
 
     async def keep(self, name: str, policy: str) -> VolumeInfo:
-        """Change how much history is kept of a volume (`dfs.volume.retention`).
-
-        States that the new policy does not ask for are given up within minutes.
-        """
+        """Set a volume's retention policy. Restore points outside it expire within minutes."""
         return await self.note(name, {retention.PARAMETER: retention.storable(policy)})
 
     async def note(self, name: str, params: dict[str, Any]) -> VolumeInfo:
-        """Change what the registry has of a volume: parameters that sessions do not go by."""
+        """Update a volume's registry parameters. Sessions do not read these."""
 
         def op(txn: Txn) -> VolumeInfo:
             there = _there(txn, name)
@@ -197,9 +196,9 @@ class Registry:
         return await self.session.transact(op)
 
     async def rename(self, name: str, new: str, params: dict[str, Any]) -> VolumeInfo:
-        """Give a volume another name, and see `note`.
+        """Rename a volume and update its registry parameters. Open sessions are not affected.
 
-        Raises `VolumeNotFound`, `AlreadyExists`.  Whoever has it open does not notice.
+        Raises `VolumeNotFound` or `AlreadyExists`.
         """
         check_name(new)
 
@@ -217,12 +216,11 @@ class Registry:
     async def delete(
         self, name: str, *, force: bool = False, by: str = "", volume_id: bytes | None = None
     ) -> VolumeInfo:
-        """End a volume and remove its name; its data goes with the next garbage collection.
+        """End a volume and remove its name. The next GC cycle frees its data.
 
-        Raises `VolumeNotFound`, and `InUse` naming who has it open or reads its past, or saying how
-        many snapshots there are: `force` ends those sessions, and deletes the snapshots.  `by`: who
-        deletes it, for those who have it open.  With `volume_id`, another volume that has taken the
-        name meanwhile is not deleted.
+        Raises `VolumeNotFound`, or `InUse` if the volume has sessions, readers of its history or
+        snapshots. `force` ends those sessions and deletes the snapshots. `by` names the caller to
+        those sessions. With `volume_id`, another volume that has taken the name is not deleted.
         """
         while True:
             info = await self.there(name)
@@ -239,7 +237,7 @@ class Registry:
                 return info
 
     async def _check_past(self, info: VolumeInfo) -> None:
-        """Raise `InUse` if a volume has snapshots, or somebody who lives reads its past."""
+        """Raise `InUse` if a volume has snapshots, or a live client is reading its history."""
         snapshots = partial(states.snapshots, volume_id=info.volume_id)
         found = await self.session.read(snapshots)
         read = {state.name for state in found if states.is_readers(state.name)}
@@ -250,7 +248,7 @@ class Registry:
             )
         if not read:
             return
-        with contextlib.suppress(UnknownMethod):  # who lives gives his pin another name then
+        with contextlib.suppress(UnknownMethod):  # live readers renew, and so rename, their pins
             await flush_sessions(self.cluster, SYSTEM_VOLUME, deadline=self.session.deadline)
             found = [state for state in await self.read(snapshots) if state.name not in read]
         if found:
@@ -390,12 +388,12 @@ def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
 
 
 def complete(txn: Txn, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
-    """The volume is there: from now on it can be opened.  `settings`: those that it was given."""
+    """Mark a volume as created, so that clients can open it, and record its `settings`."""
     there = _get(txn, info.name)
     if there is None or there.volume_id != info.volume_id:
         raise _deleted_meanwhile(info)
     if there.state != CREATING:
-        raise _exists(there)  # somebody else has done it
+        raise _exists(there)  # a concurrent attempt has completed it
     # What it started from is its own tree now, or was followed by one.
     params = {k: v for k, v in there.params.items() if k not in (ROOT, RECEIVING)}
     done = there._replace(state=CREATED, params=settings.in_params(params) if settings else params)
@@ -423,7 +421,7 @@ def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
 
 
 def _chosen(params: dict[str, Any]) -> dict[str, Any]:
-    """What whoever creates a volume decides."""
+    """Return the parameters that the creator of a volume chooses."""
     return {key: value for key, value in params.items() if key not in _OWN}
 
 

@@ -1,18 +1,18 @@
-"""Rollback: a volume holds again what a snapshot of it holds.
+"""Rolls a volume back to one of its snapshots.
 
-What it held before is kept as a snapshot first, so a rollback can be undone by another one.  Nobody
-else may have the volume open, or what programs read would be a mixture of both.
+The previous contents are saved as a snapshot first, so another rollback can undo this one. No other
+client may have the volume open, because it would read a mixture of both states.
 
-1. An exclusive session keeps writers out.  With force it ends theirs.
-2. If the snapshot has other settings than the volume has now (`dfs.client.settings`), the target is
-   a new tree: the snapshot's, with the present settings.  Old settings are never in effect.
-3. One transaction in the system volume lists what the volume holds now, and the target: deleting
-   the snapshot meanwhile cannot have its tree collected.
-4. `vol.rollback` changes the volume.  It may be repeated.
-5. The target's row is removed, unless the outcome is not known: it may come true later.
+1. An exclusive session keeps writers out. With `force` it ends their sessions.
+2. If the snapshot has different settings (`dfs.client.settings`), the target is a new tree with the
+   snapshot's files and the current settings.
+3. One transaction in the system volume lists the current state and the target, so that the target
+   is not collected if the snapshot is deleted meanwhile.
+4. `vol.rollback` changes the volume. The request is idempotent.
+5. The target's entry is removed, unless the outcome is unknown and the rollback may still happen.
 
-Mounts that were ended by force open the volume again, find it on another *timeline*, and drop what
-they had not committed.
+A mount whose session was ended reopens the volume, finds a new *timeline*, and drops its
+uncommitted changes.
 """
 
 from collections.abc import Callable
@@ -44,12 +44,11 @@ async def roll_back(
     force: bool = False,
     adjust: Callable[[VolumeSettings], VolumeSettings] = lambda present: present,
 ) -> State:
-    """Have a volume hold what its snapshot `name` holds; the snapshot of what it held before.
+    """Roll a volume back to the snapshot `name`. Return the snapshot of its previous contents.
 
-    The volume keeps its settings, unless `adjust` makes others of them.
-
-    Raises `VolumeNotFound`, `NotFound`, `InUse` naming who has the volume open; `force` ends their
-    sessions.  After `FsError` EIO it may come true later: to ask for it again does no harm.
+    The volume keeps its settings, unless `adjust` changes them. Raises `VolumeNotFound`,
+    `NotFound`, or `InUse` if other sessions are open and `force` is not set. After `FsError` EIO
+    the rollback may still happen, and repeating it is safe.
     """
     info, target = await volumes.find(volume), await find_snapshot(volumes, volume, name)
     deadline = volumes.session.deadline

@@ -1,9 +1,9 @@
-"""The settings of a volume, which belong to the volume and never to one of its past states.
+"""The settings of a volume, which belong to the volume and never to one of its restore points.
 
-Quotas, the number of copies and the wrapped key are items of the volume's tree, so that every
-client learns of a change from the journal.  Every snapshot therefore holds the values of its time.
-Those old values must never take effect again: a rollback, a clone, a read of the past and a backup
-take the files from a state and the settings from the present, and all of them use this module.
+Quotas, the replication factor and the wrapped key are items in the volume's tree, so clients learn
+of changes from the journal. Every snapshot therefore holds old values, which must never take effect
+again. Rollbacks, clones, reads of the history and backups use this module to combine the files of a
+restore point with the current settings.
 
 The other settings are not in the tree: the history policy is in the registry, and compression is a
 genesis parameter.  `docs/snapshots.md` has the table of what each operation does.

@@ -1,16 +1,14 @@
-"""Snapshots and clones of volumes: states that are kept under a name, and volumes made from them.
+"""Snapshots, which are named restore points, and clones, which are volumes created from them.
 
-Both cost one row in the system volume (`dfs.client.states`) and, if the volume was changed since
-its last checkpoint, that checkpoint.  No data is copied.
+Each costs one row in the system volume (`dfs.client.states`), and a checkpoint if the volume has
+changed since the last one. No data is copied.
 
-A tree is certain to be there while something names it: it is the newest of its volume, or the
-system volume lists it.  Between the answer that names the newest tree and the row that lists it the
-volume may go on, and the collector begin a round in which nothing names that tree.  So the row is
-written in the round in which the question was asked, or the question is asked again.  The home of
-the system volume judges that: the transaction has read the round (`items.ROUND_KEY`), and a MARK
-since then is a conflict.  However long a client sleeps, no row of it lists a tree that has gone.
-
-What is made from a listed state reads its row in the transaction that lists it anew.
+A tree is safe from GC while it is its volume's newest or the system volume lists it. Between
+finding the newest tree and listing it, the volume may change and a GC cycle may begin. The row must
+therefore be written in the same cycle in which the tree was found. The transaction reads
+`items.ROUND_KEY`, so the leader rejects it if a new cycle has begun, and the client starts over.
+This holds however long the client pauses. An operation that starts from a listed restore point
+reads that row in the transaction that writes the new one.
 """
 
 import re
@@ -52,13 +50,11 @@ def check_snapshot_name(name: str) -> None:
 async def create_snapshot(
     volumes: Registry, volume: str, name: str = "", *, by: str = "", state: State | None = None
 ) -> State:
-    """Keep the state of now: all that is committed, by whatever mount, in the order of commits.
+    """Create a snapshot of all that is committed now, or of the restore point `state`.
 
-    Or a kept `state`, which history would give up in time.  Without a name it is called after the
-    time, such as `20261224T180000Z`.  `by`: who makes it.
-
-    Raises `VolumeNotFound`, `AlreadyExists`, `InvalidArgument` for the 10,001st of a volume, and
-    `NotFound` for a state that was given up meanwhile.
+    The default name is the time, such as `20261224T180000Z`. `by` names the creator. Raises
+    `VolumeNotFound`, `AlreadyExists`, `InvalidArgument` beyond 10,000 snapshots, and `NotFound` if
+    `state` has expired.
     """
     if name:
         check_snapshot_name(name)
@@ -94,9 +90,9 @@ async def create_snapshot(
 
 
 async def flush_volume(volumes: Registry, volume: str) -> tuple[str, ...]:
-    """Have all who have a volume open commit what programs wrote before the call, as sync(1) does.
+    """Ask all sessions on a volume to commit their earlier writes, as sync(1) does.
 
-    Takes 10 s at most; returns the names of those that had not answered by then, or could not.
+    Returns the names of the sessions that failed or did not answer within 10 s.
     """
     info = await volumes.find(volume)
     try:
@@ -121,7 +117,7 @@ async def find_snapshot(volumes: Registry, volume: str, name: str) -> State:
 
 
 async def delete_snapshot(volumes: Registry, volume: str, name: str) -> State:
-    """Give a snapshot up: what only it had is collected.  Raises `VolumeNotFound`, `NotFound`."""
+    """Delete a snapshot. Raises `VolumeNotFound` or `NotFound`."""
     info = await volumes.find(volume)
 
     def drop(txn: Txn) -> State:
@@ -186,7 +182,7 @@ async def clone_volume(
 
 
 async def mark_now(volumes: Registry, info: VolumeInfo) -> ForcedCheckpoint:
-    """The state of now as a tree, which is not listed yet."""
+    """Checkpoint the current state and return its tree, which is not listed yet."""
     try:
         return await force_checkpoint(
             volumes.cluster, info.volume_id, deadline=volumes.session.deadline
@@ -205,9 +201,9 @@ async def list_now(
 async def list_found(
     volumes: Registry, find: Callable[[], Awaitable[Tree]], write: Callable[[Txn, Tree], T]
 ) -> T:
-    """Have `write` list a tree that `find` names or stores, in the same round.
+    """Run `write` to list the tree that `find` returns, within a single GC cycle.
 
-    A round takes far longer than this, so it is done at once or the next time.
+    A cycle takes far longer than this, so one retry is normally enough.
     """
     session = volumes.session
     while True:

@@ -1,10 +1,9 @@
-"""Past states of volumes: whole trees that are kept, listed in the system volume.
+"""The rows of the system volume that list the restore points of each volume.
 
-A *state* is a tree as it was at one entry of the volume's journal.  History keeps states by a
-policy and gives them up when room is needed; a *snapshot* is a state with a name, kept until
-somebody deletes it.  Whatever a listed state names is kept (`metadata/gc/README.md`).
-
-The functions here run in transactions at the system volume.
+A restore point (`State`) is a volume's tree at one journal entry. History retains restore points by
+a policy, and expires them early when space is short. A *snapshot* is a named restore point that
+stays until it is deleted. GC keeps everything that a listed restore point refers to. The functions
+here run in transactions on the system volume.
 """
 
 import re
@@ -22,7 +21,7 @@ READING = "reading"  # pins of readers begin with it
 
 
 class State(NamedTuple):
-    """One kept state of a volume; `name` is empty for one that history keeps."""
+    """A restore point of a volume. `name` is empty unless it is a snapshot."""
 
     seq: int  # of the last journal entry in it
     time: int  # ns
@@ -36,13 +35,13 @@ def until(name: str) -> int | None:
     match = _PIN.fullmatch(name)
     try:
         end = datetime.strptime(match[1] if match else "", PIN_TIME).replace(tzinfo=UTC)
-    except ValueError:  # people call snapshots as they like
+    except ValueError:  # a user's snapshot may have any name
         return None
     return int(end.timestamp()) * 10**9
 
 
 def is_readers(name: str) -> bool:
-    """Whether a snapshot is the pin of somebody who reads it."""
+    """Whether a snapshot name is that of a reader's pin."""
     return name.startswith(f"{READING}-") and until(name) is not None
 
 
@@ -61,13 +60,13 @@ def _numbers(volume_id: bytes) -> tuple[bytes, bytes]:
 
 
 def put_history(txn: Txn, volume_id: bytes, state: State) -> None:
-    """Keep a state."""
+    """Add a restore point to the history."""
     value = items.encode_state(state.time, state.root, state.made_by)
     txn.put(items.state_key(volume_id, state.seq), value)
 
 
 def drop_history(txn: Txn, volume_id: bytes, seq: int) -> None:
-    """Give a state up."""
+    """Expire a restore point of the history."""
     txn.delete(items.state_key(volume_id, seq))
 
 
@@ -107,7 +106,7 @@ def is_kept(txn: Txn, volume_id: bytes, state: State) -> bool:
 
 
 def names(txn: Txn, volume_id: bytes, root: bytes) -> bool:
-    """Whether a tree is listed, by whatever state."""
+    """Whether any restore point of the volume has this root."""
     return any(
         state.root == root for state in (*history(txn, volume_id), *snapshots(txn, volume_id))
     )

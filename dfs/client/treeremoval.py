@@ -1,4 +1,4 @@
-"""Removing a directory with all that is in it, while others may work there."""
+"""Recursive removal of a directory, which tolerates concurrent changes by other clients."""
 
 import errno
 from collections.abc import Awaitable, Callable
@@ -14,10 +14,10 @@ PARALLEL = 12  # files removed at once: their commits go out together
 
 
 async def remove_tree(fs: FileSystem, path: bytes, on_error: OnError | None = None) -> int:
-    """rm -r; returns the number of names removed.  What is gone before its turn is no error.
+    """Remove a path like `rm -r`, and return the number of names removed.
 
-    `on_error` is told what stays and why, and the rest is removed all the same; without it, that
-    is raised.
+    Names that disappear meanwhile are ignored. If `on_error` is given, it receives each failure and
+    the removal continues. Otherwise the first failure is raised.
     """
     removal = _TreeRemoval(fs, path, on_error)
     await removal.run()
@@ -25,7 +25,7 @@ async def remove_tree(fs: FileSystem, path: bytes, on_error: OnError | None = No
 
 
 class _TreeRemoval:
-    """The state of one `remove_tree`: no recursion, since people nest deeper than Python calls."""
+    """The state of one `remove_tree`. It does not recurse, because trees can be very deep."""
 
     def __init__(self, fs: FileSystem, path: bytes, on_error: OnError | None) -> None:
         self._fs = fs

@@ -1,4 +1,4 @@
-"""What volumes hold and may hold."""
+"""Reads the usage and quotas of volumes, and changes the quotas."""
 
 import errno
 from itertools import chain
@@ -33,7 +33,7 @@ _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica m
 
 
 class VolumeUsage(NamedTuple):
-    """What a volume holds and may hold; a quota of 0 is no limit, 0 copies are the cluster's."""
+    """A volume's usage and limits. A quota of 0 is unlimited; 0 copies is the cluster's default."""
 
     bytes: int
     inodes: int
@@ -146,11 +146,10 @@ async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> Volume
 async def change_limits(
     volumes: Registry, name: str, size: int | None = None, inodes: int | None = None
 ) -> tuple[int, int]:
-    """Change one limit of a volume or both, 0 = no limit; returns what they are then.
+    """Set one or both quotas of a volume (0: unlimited), and return both.
 
-    Whoever has the volume open hears of it within a second, and nobody is in the way: the session
-    that does it is none that writes, so there may be an exclusive one.  The registry notes them,
-    for who lists volumes.  Raises `VolumeNotFound`.
+    Open sessions learn of the change within a second. It uses a read-only session, so it works
+    beside an exclusive one. The registry gets a copy for listings. Raises `VolumeNotFound`.
     """
     info = await volumes.find(name)
 
@@ -169,7 +168,7 @@ async def change_limits(
     except FsError as e:
         if e.errno != errno.EINVAL:
             raise
-        # a home of an older version takes it from who writes only
+        # An older leader accepts the change only from a writing session.
         after = await change("rw")
     await volumes.note(name, {"quota_bytes": after[0], "quota_inodes": after[1]})
     return after

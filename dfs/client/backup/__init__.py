@@ -1,1 +1,1 @@
-"""Backups: a state of a volume as a stream of bytes, and volumes made from such streams."""
+"""Backups: sending a restore point as a byte stream, and creating volumes from such streams."""

@@ -1,4 +1,4 @@
-"""Checking a stream where it lies, without a cluster: it is whole, and every byte as it was."""
+"""Verifies that a backup stream is complete and intact, without a cluster."""
 
 from collections.abc import Callable
 
@@ -13,9 +13,9 @@ async def check(
     expect: Callable[[int], None] = lambda _: None,
     progress: Callable[[int], None] = lambda _: None,
 ) -> tuple[StreamHead, SendResult]:
-    """Read a stream to its end; what it holds.  Raises what `StreamReader` raises.
+    """Read a stream to its end, and return its header and totals. Raises as `StreamReader` does.
 
-    `expect` and `progress` are told of bytes of file data, as for `receive`.
+    `expect` receives the total bytes of file data, and `progress` each amount that was read.
     """
     head, found = await reader.head(), SendResult()
     expect(head.size)
@@ -37,7 +37,7 @@ async def check(
 
 
 def _add(found: SendResult, frame: StreamChunk | tuple[tuple[bytes, bytes | None], ...]) -> int:
-    """Count a frame; the bytes of file data in it."""
+    """Count a frame, and return the bytes of file data in it."""
     if isinstance(frame, StreamChunk):
         found.chunks += 1
         return ChunkHeader.parse(frame.encoded).length

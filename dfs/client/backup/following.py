@@ -1,8 +1,8 @@
-"""How a received volume follows its source: which increments it applies, and which settings.
+"""The rules by which a received volume applies the increments and settings of its source.
 
-A stream holds a tree exactly, including the settings of that time, so the settings that the source
-has when it sends travel separately, in the head (`SourceSettings`).  The registry entry of the copy records
-what has arrived (`ReceiveRecord`), which makes these rules hold in any order of retries:
+A stream's tree holds the settings of its own time, so the source's current settings travel
+separately in the header (`SourceSettings`). The copy's registry entry records what has arrived
+(`ReceiveRecord`). These rules therefore hold in any order of retries:
 
 - A setting follows the source unless it was changed on the copy.
 - A stream that was written before one that has already arrived changes no setting.
@@ -29,7 +29,7 @@ class SourceSettings(NamedTuple):
 
     @classmethod
     def of(cls, head: StreamHead) -> "SourceSettings | None":
-        """The offer in a stream, or None if it has none.  Raises `InvalidArgument`."""
+        """Return the settings in a stream's header, if it has any. Raises `InvalidArgument`."""
         if SETTINGS_KEY not in head.params:
             return None
         try:
@@ -61,7 +61,7 @@ class ReceiveRecord(NamedTuple):
     snapshot: str = ""
     root: bytes = b""
     time: int = 0
-    # The newest offer:
+    # The newest source settings:
     source: bytes = b""
     seq: int = 0
     # Settings that came from the source, the newest last.  There are several while it is not

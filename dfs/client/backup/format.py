@@ -1,11 +1,11 @@
-"""The stream that `dfs send` writes and `dfs receive` reads.
+"""The format of the stream that `dfs send` writes and `dfs receive` reads.
 
-A stream is one *part* or several, one after the other.  Each begins with
+A stream is a sequence of one or more *parts*. Each part begins with
 
     magic     8   b"\\x89DFS\\r\\n\\x1a\\n"; the line ends tell whether a terminal changed it
     version   u16 1
 
-and goes on in frames, big endian:
+and continues with frames, big endian:
 
     length    u32 of the body
     kind      u8
@@ -21,12 +21,11 @@ and goes on in frames, big endian:
            is the last part (u8), CHUNKs and items in it (u64 each), length (u16) of the last item's
            key, the key filled up with zeros to 512 bytes
 
-Each chunk comes before the first item that names it, or the state that the stream starts from names
-it.  A part goes on after the key `after` of its head, so a stream that was cut is continued by
-another part, whoever made the first one.
+Each chunk precedes the first item that refers to it, unless the base state already has it. A part
+starts after the key `after` in its header, so any sender can continue an interrupted stream.
 
-Nothing in a stream is believed: sizes are checked before room is made for them, and an item is what
-a home would take from any client.
+A stream is untrusted input. Sizes are checked before allocation, and items are validated as a
+leader would validate those of any client.
 """
 
 import struct
@@ -66,30 +65,30 @@ Offload = Callable[..., Awaitable[Any]]
 
 @dataclass(frozen=True, slots=True)
 class StreamHead:
-    """What a stream holds."""
+    """The header of a part, which describes the contents of the stream."""
 
     salt: bytes  # of the volume: ids of chunks and the tree depend on it
     root: bytes  # of the tree that the volume has in the end
     base: bytes | None = None  # of the one that it starts from; None: from nothing
     after: bytes = b""  # the key of the last item before this part
     part: int = 1
-    volume: str = ""  # names are for people
+    volume: str = ""  # the names are informational
     snapshot: str = ""
     base_snapshot: str = ""
     time: int = 0  # ns, of the state
     size: int = 0  # bytes of all files in it
-    params: Mapping[str, Any] = field(default_factory=dict)  # what was chosen for the volume
+    params: Mapping[str, Any] = field(default_factory=dict)  # the volume's options
 
 
 class StreamChunk(NamedTuple):
-    """A chunk as it is stored, verified."""
+    """A verified chunk in its stored encoding."""
 
     chunk_id: bytes
     encoded: Buffer
 
 
 class PartEnd(NamedTuple):
-    """The end of a part."""
+    """The last frame of a part."""
 
     last: bool
     chunks: int
@@ -110,7 +109,7 @@ class PartEnd(NamedTuple):
 
     @classmethod
     def of_tail(cls, tail: bytes) -> "PartEnd | None":
-        """What the last `TAIL` bytes of a file say; None if no part ends there."""
+        """Parse the last `TAIL` bytes of a file. Return None if no part ends there."""
         if len(tail) < TAIL or not tail.startswith(_FRAME.pack(_END.size, END)):
             return None
         return cls.decode(tail[_FRAME.size : -PROOF])
@@ -120,14 +119,14 @@ Frame = StreamHead | StreamChunk | tuple[Change, ...] | PartEnd
 
 
 class Cut(Corrupt):
-    """A stream ends before its end."""
+    """The stream is truncated."""
 
 
 # ---------------------------------------------------------------------------------------- writing
 
 
 class StreamWriter:
-    """Makes the frames of one part: each call returns buffers to be written in order."""
+    """Encodes the frames of one part. Each call returns buffers to be written in order."""
 
     def __init__(self) -> None:
         """`head` comes first."""
@@ -136,14 +135,14 @@ class StreamWriter:
         self._key = b""
 
     def head(self, head: StreamHead) -> list[Buffer]:
-        """The beginning."""
+        """Encode the magic, the version and the header."""
         self._key = head.after
         self._proof = _START.pack(MAGIC, VERSION)
         body = pack({f.name: getattr(head, f.name) for f in fields(head)})
         return [self._proof, *self._frame(HEAD, body)]
 
     def chunk(self, chunk_id: bytes, encoded: Buffer) -> list[Buffer]:
-        """A chunk, which must be a good one."""
+        """Encode a chunk, which the caller has verified."""
         self._chunks += 1
         length = DIGEST_SIZE + len(encoded)
         start = _FRAME.pack(length, CHUNK)
@@ -181,13 +180,13 @@ def _prove(before: bytes, start: bytes, body: Buffer) -> bytes:
 
 
 class StreamReader:
-    """Reads a stream, all parts of it, and checks what it reads.
+    """Reads and verifies all parts of a stream.
 
-    Raises `Corrupt` that says where, `Cut`, and `WrongVersion` for a stream of a later version.
+    Raises `Corrupt` with the position, `Cut`, or `WrongVersion` for a newer format.
     """
 
     def __init__(self, read: Read, name: str, offload: Offload) -> None:
-        """`name`: of what is read, for errors.  `offload`: runs what takes milliseconds."""
+        """`name` identifies the input in errors. `offload` runs CPU-heavy work in a thread."""
         self.at = 0  # bytes read
         self._read = read
         self._name = name
@@ -348,7 +347,7 @@ def check_items(changed: Any, after: bytes) -> None:
 
 
 def effect(key: bytes, value: bytes | None) -> Effect:
-    """What a change does to the volume that receives it."""
+    """Return the transaction effect that applies a change."""
     return (DELETE, key) if value is None else (PUT, key, value)
 
 

@@ -1,9 +1,8 @@
-"""Chunks that arrive with a stream: stored unless the cluster has them, and certain to stay.
+"""Stores the chunks of an incoming stream, and keeps them safe from GC until they are referenced.
 
-On a slow line the items that name a chunk may come minutes after it.  If disks are full, the
-collector has taken it by then.  So chunks are held here until they are named, and put again.
-
-The only place of this package that knows how old chunks may be when a commit names them.
+On a slow link, the items that refer to a chunk may arrive minutes after it. If the disks are full,
+the collector may have deleted the chunk by then. Chunks therefore stay in memory until a commit
+refers to them, and are stored again if necessary.
 """
 
 from collections.abc import Iterable
@@ -19,25 +18,25 @@ if TYPE_CHECKING:
     from dfs.base.codec import Buffer
 
 MAX_REMEMBERED = 100_000  # ids of chunks that are remembered
-MAX_BUFFERED = 64 << 20  # bytes of chunks that nothing names yet; a sender has half of that at most
-REFERENCED = 0  # instead of a stamp: the volume's tree names it, so nobody takes it away
+MAX_BUFFERED = 64 << 20  # bytes of unreferenced chunks; a sender needs at most half of that
+REFERENCED = 0  # in place of a stamp: the volume's tree refers to the chunk
 
 
 class IncomingChunks:
-    """Puts chunks for the commits of one session, and says how old they are."""
+    """Stores chunks for the commits of one session, and tracks their GC epochs."""
 
     def __init__(self, session: Session, chunks: ChunkClient) -> None:
-        """Nothing has arrived."""
+        """Store through `chunks`, for the volume of `session`."""
         self.stored = 0  # bytes that the cluster did not have, as they are stored
         self._session = session
         self._chunks = chunks
         self._known: dict[bytes, int] = {}  # id -> stamp, the latest last
-        self._held: dict[bytes, Buffer] = {}  # encoded, the latest last
-        self._held_bytes = 0
+        self._buffered: dict[bytes, Buffer] = {}  # encoded, the latest last
+        self._buffered_bytes = 0
 
     async def put(self, chunk: StreamChunk) -> None:
         """Store a chunk; raises what `ChunkClient.put` raises."""
-        self._hold(chunk)
+        self._buffer(chunk)
         began, least = self._session.cluster.clock.elapsed_ns(), self._session.least_stamp
         (stamp,) = await self._chunks.renew([chunk.chunk_id], least=least)
         if stamp < least or stamp < 0:
@@ -47,9 +46,9 @@ class IncomingChunks:
         self._note(chunk.chunk_id, stamp or began)
 
     async def make_durable(self, ids: Iterable[bytes]) -> int:
-        """Make all of these chunks durable; the `oldest` for the commit that names them.
+        """Make these chunks durable, and return `oldest` for the commit that refers to them.
 
-        Raises `Corrupt` if there is one that is neither here nor has arrived.
+        Raises `Corrupt` if a chunk is neither in the cluster nor in the stream.
         """
         await self._chunks.sync()
         wanted = dict.fromkeys(ids)
@@ -60,15 +59,16 @@ class IncomingChunks:
             for chunk_id, stamp in zip(others, stamps, strict=True):
                 young = stamp >= max(least, 0)
                 self._note(
-                    chunk_id, (stamp if young else await self._again(chunk_id, least)) or began
+                    chunk_id,
+                    (stamp if young else await self._store_again(chunk_id, least)) or began,
                 )
         stamps = [self._known.get(chunk_id, REFERENCED) for chunk_id in wanted]
         return min((stamp for stamp in stamps if stamp != REFERENCED), default=0)
 
-    async def _again(self, chunk_id: bytes, least: int) -> int:
-        """Put a chunk that fewer servers have than should, or with older stamps; its stamp."""
+    async def _store_again(self, chunk_id: bytes, least: int) -> int:
+        """Store a chunk again that has too few replicas or too old a stamp. Return its stamp."""
         try:
-            encoded = self._held.get(chunk_id) or await self._chunks.read_encoded(chunk_id)
+            encoded = self._buffered.get(chunk_id) or await self._chunks.read_encoded(chunk_id)
         except NotFound as e:
             raise Corrupt(
                 f"a file needs chunk {chunk_id.hex()[:16]}, which is neither in the stream nor in"
@@ -78,21 +78,21 @@ class IncomingChunks:
         return await self._chunks.put_prepared(prepared, durable=True, least=least)
 
     def mark_referenced(self, ids: Iterable[bytes]) -> None:
-        """The commit that names these chunks is done."""
+        """Record that a commit refers to these chunks."""
         for chunk_id in ids:
             self._note(chunk_id, REFERENCED)
-            self._held_bytes -= len(self._held.pop(chunk_id, b""))
+            self._buffered_bytes -= len(self._buffered.pop(chunk_id, b""))
 
     def mark_outdated(self, ids: Iterable[bytes]) -> None:
-        """A commit was refused because these chunks are too old: look at them again."""
+        """Forget the stamps of chunks for which a commit was refused as too old."""
         for chunk_id in ids:
             self._known.pop(chunk_id, None)
 
-    def _hold(self, chunk: StreamChunk) -> None:
-        self._held_bytes += len(chunk.encoded) - len(self._held.pop(chunk.chunk_id, b""))
-        self._held[chunk.chunk_id] = chunk.encoded
-        while self._held_bytes > MAX_BUFFERED:
-            self._held_bytes -= len(self._held.pop(next(iter(self._held))))
+    def _buffer(self, chunk: StreamChunk) -> None:
+        self._buffered_bytes += len(chunk.encoded) - len(self._buffered.pop(chunk.chunk_id, b""))
+        self._buffered[chunk.chunk_id] = chunk.encoded
+        while self._buffered_bytes > MAX_BUFFERED:
+            self._buffered_bytes -= len(self._buffered.pop(next(iter(self._buffered))))
 
     def _note(self, chunk_id: bytes, stamp: int) -> None:
         self._known.pop(chunk_id, None)

@@ -1,18 +1,12 @@
-"""Bringing a received volume forward by a stream that has only what has changed.
+"""Applies an incremental stream to a received volume, atomically.
 
-The volume is not touched before everything is there.  What has changed arrives in a volume of its
-own, which starts as a clone of the state before.  Once its root is proven, it becomes a snapshot of
-the volume, and the volume is rolled to that: all at once, or not at all.
+1. The *staging* volume `NAME.receiving` is cloned from the stream's base state.
+2. The staging volume receives the stream like any volume, and can resume after a crash.
+3. Once its root is verified, it is listed as a snapshot of NAME and deleted. The stream is no
+   longer needed.
+4. NAME is rolled to that snapshot. Local changes since the base are saved as another snapshot.
 
-1. The *staging* volume `NAME.receiving` is created from the state that the stream starts from.
-2. It receives the stream as any volume does; killed, it goes on.
-3. What it has become is listed as a snapshot of NAME, and the staging volume deleted.  From here on
-   the stream is not needed.
-4. NAME is rolled to the snapshot.  If it was changed since the state before, that is a snapshot,
-   too.
-
-A stream that has arrived before, or that holds an older state than one that has, leaves the files
-and settings of NAME as they are (`following`).
+A repeated or outdated stream leaves the files and settings of NAME unchanged (`following.py`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -74,13 +68,12 @@ async def apply_increment(
     force: bool,
     skip: Callable[[], Awaitable[None]],
 ) -> ReceiveResult:
-    """Make the volume `name` what the stream says.
+    """Update the volume `name` to the state in an incremental stream.
 
-    `new`: how the new state is to be listed.  `force`: end the sessions of who has it open.
-    `skip` is called instead of `fill` if the stream is not needed.
-
-    Raises `VolumeNotFound`, `NotFound` if the volume never had the state that the stream starts
-    from, `AlreadyExists` for a snapshot of that name, `InUse`, and what `fill` raises.
+    `new` is the snapshot to create. `force` ends other sessions on the volume. `skip` is called
+    instead of `fill` if the stream is not needed. Raises `VolumeNotFound`, `NotFound` if the volume
+    lacks the base state, `AlreadyExists` for a different snapshot of that name, `InUse`, and the
+    errors of `fill`.
     """
     try:
         info = await volumes.find(name)
@@ -202,9 +195,9 @@ async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: byt
 
 
 async def _staging(volumes: Registry, name: str) -> VolumeInfo | None:
-    """The volume in which changes of `name` arrive, if there is one.
+    """Return the staging volume of `name`, if it exists.
 
-    People may have a volume of that name, too: it has arrived, or did not start from a state.
+    A user's volume may have the same name, but is either complete or has no base state.
     """
     wanted = staging_name(name)
     return next(
@@ -225,7 +218,7 @@ async def _stage(
     chosen = {**params, ROOT: head.base, RECEIVING: head.root}
     stale = await _staging(volumes, info.name)
     if stale is not None and any(stale.params.get(k) != chosen[k] for k in (ROOT, RECEIVING)):
-        await volumes.delete(name)  # a part of other changes is of no use
+        await volumes.delete(name)  # it holds part of a different increment
 
     def start(txn: Txn) -> VolumeInfo:
         there = read_restore_points(txn, info)

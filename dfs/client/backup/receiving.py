@@ -1,13 +1,12 @@
-"""Receiving: a stream (`dfs.client.backup.format`) becomes what a volume holds.
+"""Writes the contents of a backup stream into a volume.
 
-The items of the stream are committed in its order, a frame a transaction, by an exclusive session.
-Each transaction also writes an item of its own, the *cursor*: which tree the volume is to become,
-and how far it is.  So a volume that was cut off at any moment knows where it stands, and a stream
-that begins earlier is passed over up to there.  The last transaction removes the cursor; then the
-volume's tree must have the root that the stream promised.
+An exclusive session commits each frame of items as one transaction, in stream order. Each
+transaction also writes the *cursor*, an item that names the target tree and the last key received.
+After an interruption, the receiver skips the stream up to that key. The last transaction removes
+the cursor, and the volume's root must then equal the root in the header.
 
-If the volume holds a part of another state, which nobody can continue any more, a whole stream is
-laid over it: what it does not have is removed as it goes by, and chunks that are there stay.
+If the volume holds part of a different state, a full stream overwrites it. Items that the stream
+lacks are removed along the way, and existing chunks are reused.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,19 +30,19 @@ from dfs.volume import items
 from dfs.volume.view import Txn, View
 
 PUTS = 8  # chunks that are stored at the same time
-GROUPS = 2  # of items that wait for their turn to be committed
-CHECKPOINT_TIMEOUT = 300.0  # seconds that the homes may take to make a tree of the rest
+GROUPS = 2  # frames of items that may wait to be committed
+CHECKPOINT_TIMEOUT = 300.0  # seconds for the final checkpoint
 SCAN = 1024  # items looked at in one go
 CURSOR = items.xattr_key(items.REGISTRY_INO, b"dfs.receiving")  # no file has this inode number
 
 
 class ReceiveCursor(NamedTuple):
-    """How far a volume is: it has the items of a stream up to `key`."""
+    """The progress of a partly received volume: it has the stream's items up to `key`."""
 
     root: bytes
     base: bytes | None
     key: bytes
-    over: bool  # beyond it there is something else
+    over: bool  # items of another state follow `key`
 
     def encode(self) -> bytes:
         """The value of the item CURSOR."""
@@ -58,7 +57,7 @@ def read_cursor(txn: Txn) -> ReceiveCursor | None:
 
 @dataclass(slots=True)
 class ReceiveResult:
-    """What was received: `size` in plain bytes of file data."""
+    """The result of receiving a stream. `size` is in uncompressed bytes of file data."""
 
     items: int = 0
     chunks: int = 0
@@ -68,14 +67,14 @@ class ReceiveResult:
     resumed: bool = False
     snapshot: str = ""  # under which it is kept
     root: bytes = b""
-    before: str = ""  # the snapshot of what the volume was, if somebody had changed it
+    before: str = ""  # the snapshot that saved local changes, if there were any
     settings: VolumeSettings = field(default_factory=VolumeSettings)  # in the tree that has arrived
     repeated: bool = False  # the volume had this state already
     applied: bool = True  # False: the volume's files were left as they were
 
 
 class _Group(NamedTuple):
-    """Items, and the puts of the chunks before them."""
+    """A frame of items, and the pending puts of the chunks that preceded it."""
 
     changed: Sequence[Change]
     puts: list[trio.Event]
@@ -91,21 +90,21 @@ class StreamReceiver:
         reader: StreamReader,
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """`session`: exclusive, at the volume; `progress` is told of plain bytes that arrived."""
+        """`session` must be exclusive. `progress` receives each amount of file data."""
         self.received = ReceiveResult()
         self._session = session
         self._landing = landing
         self._reader = reader
         self._progress = progress
-        self._at = b""  # the key up to which the volume is as it will be
-        self._over = False  # there is something else beyond it
+        self._at = b""  # the last key that has been committed
+        self._over = False  # items of another state follow that key
         self._failure: DfsError | None = None  # of storing
 
     async def run(self, head: StreamHead) -> ReceiveResult:
-        """Receive what follows the head of the first part.
+        """Receive everything after the first header. Received data stays after an error.
 
-        Raises `Corrupt`, `Cut`, `InvalidArgument` for a stream that begins too late, and what
-        storing raises.  What has arrived stays.
+        Raises `Corrupt`, `Cut`, `InvalidArgument` if the stream starts too late, and storage
+        errors.
         """
         await self._begin(head)
         error: Exception | None = None
@@ -125,7 +124,7 @@ class StreamReceiver:
         return self.received
 
     async def _begin(self, head: StreamHead) -> None:
-        """Find out what is there."""
+        """Determine from the volume's cursor where to start."""
 
         def look(txn: Txn) -> tuple[ReceiveCursor | None, bool]:
             return read_cursor(txn), next(iter(self._session.view.scan()), None) is None
@@ -142,7 +141,7 @@ class StreamReceiver:
                 "the stream resumes at a later point than this volume has received: send it again"
                 " without --resume"
             )
-        if self._over and not self.received.resumed:  # nobody can go on with what was there
+        if self._over and not self.received.resumed:  # the earlier stream can no longer resume
             fresh = ReceiveCursor(head.root, head.base, b"", over=True).encode()
             await self._session.transact(lambda txn: txn.put(CURSOR, fresh))
 
@@ -227,7 +226,7 @@ class StreamReceiver:
         self._progress(inline)
 
     async def _clear(self, end: bytes | None, spared: set[bytes]) -> None:
-        """Remove what the volume has from where it is to `end`, but what is to be there."""
+        """Remove the items between the current position and `end`, except those in `spared`."""
         start = self._at + b"\0"
         while True:
             found = await self._session.read(partial(_scan, self._session.view, start, end))
@@ -244,7 +243,7 @@ class StreamReceiver:
             start = found[-1][0] + b"\0"
 
     async def _finish(self, head: StreamHead) -> None:
-        """Remove the cursor, and prove that everything has arrived."""
+        """Remove the cursor, and verify the root of the volume."""
         if self._over:
             await self._clear(None, set())
         await self._session.transact(lambda txn: txn.delete(CURSOR))

@@ -1,8 +1,8 @@
-"""Sending: what differs between two trees of a volume becomes a stream (see `format`).
+"""Encodes the difference between two trees of a volume as a backup stream.
 
-One task goes through the difference in order of keys and starts to fetch the chunks that it names,
-another writes what has arrived, in the same order.  At most `AHEAD` pieces are between them, so
-memory does not depend on the volume, and a slow reader slows the whole.
+One task walks the difference in key order and starts fetching the chunks. Another task writes the
+results in the same order. At most `AHEAD` pieces are queued between them, so memory use is bounded
+and a slow consumer slows the sender.
 """
 
 import os
@@ -32,7 +32,7 @@ MAX_REMEMBERED = 100_000  # ids of chunks that are remembered: they are not sent
 
 
 class EncodedChunkSource(Protocol):
-    """Where chunks come from."""
+    """The source from which the sender reads chunks."""
 
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
         """A whole chunk as it is stored, verified."""
@@ -40,10 +40,10 @@ class EncodedChunkSource(Protocol):
 
 
 class StreamSink(Protocol):
-    """Where a stream goes."""
+    """The destination of a stream."""
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
-        """Take bytes, all of them."""
+        """Write all the buffers."""
         ...
 
     @property
@@ -52,13 +52,13 @@ class StreamSink(Protocol):
         ...
 
     async def next_part(self, number: int) -> None:
-        """What is written from now on is another part."""
+        """Direct further writes to the part `number`."""
         ...
 
 
 @dataclass(slots=True)
 class SendResult:
-    """What was sent: `size` in plain bytes of file data."""
+    """The totals of a stream. `size` is in uncompressed bytes of file data."""
 
     items: int = 0
     chunks: int = 0
@@ -67,7 +67,7 @@ class SendResult:
 
 @dataclass(slots=True)
 class _Fetched:
-    """A chunk that is on its way here."""
+    """A chunk that is being fetched."""
 
     chunk_id: bytes
     length: int
@@ -78,7 +78,7 @@ class _Fetched:
 
 
 class StreamSender:
-    """Sends one difference."""
+    """Sends the difference between two trees as one stream."""
 
     def __init__(
         self,
@@ -89,9 +89,9 @@ class StreamSender:
         alive: Callable[[], Awaitable[None]],
         progress: Callable[[int], None] = lambda _: None,
     ) -> None:
-        """`there` reads the volume's trees.
+        """`there` reads the trees of the volume.
 
-        `alive` is awaited now and then; `progress` is told of plain bytes that were written.
+        `alive` is awaited after each frame of items. `progress` receives each amount of file data.
         """
         self.sent = SendResult()
         self._there = there
@@ -186,7 +186,7 @@ class StreamSender:
     def _grouped(
         self, found: Sequence[Difference]
     ) -> Iterator[tuple[list[tuple[bytes, int, int]], list[Change]]]:
-        """Items of one frame, and the chunks that have to be there before: id, length, inode."""
+        """Yield the chunks (ID, length, inode) and the items of each frame."""
         wanted: list[tuple[bytes, int, int]] = []
         changed: list[Change] = []
         size = waiting = 0
@@ -215,7 +215,7 @@ class StreamSender:
             del known[next(iter(known))]
 
     async def _unreadable(self, head: StreamHead, ino: int, error: DfsError) -> DfsError:
-        """What to raise when a chunk of a file cannot be read: a part of a state is none."""
+        """Return the error for an unreadable chunk. A partial state must not pass as a backup."""
         try:
             names = await TreePaths(self._there, head.root, {}).path_of(ino)
         except FsError:
@@ -244,13 +244,13 @@ async def differences(
 
 
 def chunk_of(extent: bytes) -> tuple[bytes, int] | None:
-    """(id, plain length) of the chunk that an EXTENT names; None: it holds its bytes itself."""
+    """Return (ID, plain length) of an EXTENT's chunk, or None if the data is inline."""
     _, where, *chunk = items.decode_extent(extent)
     return (chunk[0], chunk[2]) if where == 1 else None
 
 
 def inline_size(changed: Sequence[Change]) -> int:
-    """Bytes of file data that EXTENTs among some items hold themselves."""
+    """Return the bytes of inline file data among these items."""
     extents = [
         items.decode_extent(value)
         for key, value in changed

@@ -1,4 +1,4 @@
-"""What is sent: a state of a volume, held for as long as that takes."""
+"""Selects the restore point to send, and pins it while it is being sent."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -27,23 +27,23 @@ SENT_PARAMS = (
     "quota_bytes",
     "quota_inodes",
     PARAMETER,
-)  # travel
-CLEANUP_TIMEOUT = 5.0  # seconds for giving up what nobody will go on with
+)
+CLEANUP_TIMEOUT = 5.0  # seconds for dropping the pins after a failure
 
 
 class ResumeToken(NamedTuple):
-    """Where a stream was cut: which tree, and the last item that has arrived."""
+    """The position at which a stream was interrupted: its tree, and the last key received."""
 
     root: bytes
     key: bytes
 
     def __str__(self) -> str:
-        """For people to copy."""
+        """Return the text that the user passes to `--resume`."""
         return f"{self.root.hex()}-{self.key.hex()}"
 
     @classmethod
     def parse(cls, text: str) -> "ResumeToken | None":
-        """What `str` made; None for an empty one; raises `InvalidArgument`."""
+        """Parse the text form. Return None for an empty text. Raises `InvalidArgument`."""
         if not text.strip():
             return None
         root, dash, key = text.strip().partition("-")
@@ -56,15 +56,15 @@ class ResumeToken(NamedTuple):
 
 
 class SendSource(NamedTuple):
-    """A state that is held, and the session that reads it."""
+    """A pinned restore point, its stream header, and the session that reads it."""
 
     there: FixedSession
     head: StreamHead
     pins: tuple[Pin, ...]
-    silent: tuple[str, ...]  # who has it open and did not commit what was written before
+    silent: tuple[str, ...]  # clients that did not commit their earlier writes in time
 
     async def renew(self) -> None:
-        """It is still needed."""
+        """Extend the pins, if that is due."""
         for held in self.pins:
             await held.renew()
 
@@ -80,14 +80,12 @@ async def source(
     by: str = "",
     lasting: Callable[[], bool] = lambda: True,
 ) -> AsyncIterator[SendSource]:
-    """A state of a volume for the length of the block.
+    """Pin a state of a volume for the duration of the block.
 
-    `at`: a snapshot or a time, as of `dfs.client.history`; default: now, with all that was written
-    before, which is kept under a name meanwhile.  If the block fails that stays, for a day, so that
-    what was sent can be continued: `resume` is a `ResumeToken`.  `lasting` says then whether anybody has
-    a part of it.  `since`: only what has changed since that state.
-
-    Raises `VolumeNotFound`, `NotFound` and `InvalidArgument` for states that are not there.
+    `at` is a snapshot name or a time. The default is the current state, including all earlier
+    writes. `since` selects the base of an increment, and `resume` is a `ResumeToken`. If the block
+    fails and `lasting()` says that part of the stream was delivered, the pins stay for a day so
+    that it can be resumed. Raises `VolumeNotFound`, `NotFound` or `InvalidArgument`.
     """
     token, info = ResumeToken.parse(resume), await volumes.find(volume)
     there = await volumes.read(partial(read_restore_points, info=info))
@@ -100,7 +98,7 @@ async def source(
     pins: list[Pin] = []
     try:
         if token is not None and wanted is not None and until(wanted.name) is not None:
-            pins.append(Pin(volumes, info, wanted))  # of who began to send it
+            pins.append(Pin(volumes, info, wanted))  # take over the first sender's pin
         else:
             pins.append(await pin(volumes, info, wanted, by=by))
         if base is not None:
@@ -141,12 +139,12 @@ async def _drop(pins: list[Pin]) -> None:
 
 
 def _shown(state: State | None) -> str:
-    """The name of a snapshot that somebody made."""
+    """Return the name of a user's snapshot, or "" for a pin or an unnamed restore point."""
     return state.name if state is not None and until(state.name) is None else ""
 
 
 def _resumed(there: RestorePoints, token: ResumeToken, wanted: State | None, at: str) -> State:
-    """The state that was sent before; raises `NotFound` if it was given up."""
+    """Return the restore point that was partly sent. Raises `NotFound` if it has expired."""
     if wanted is not None:
         if wanted.root != token.root:
             raise InvalidArgument(
@@ -155,7 +153,7 @@ def _resumed(there: RestorePoints, token: ResumeToken, wanted: State | None, at:
             )
         return wanted
     found = [state for state in there.by_time() if state.root == token.root]
-    if found:  # the pin before others: it goes when all is sent
+    if found:  # prefer the pin, which is dropped when the stream is complete
         return min(found, key=lambda state: until(state.name) is None)
     raise NotFound(
         f"volume {there.volume} no longer has the restore point that was partly sent: omit"

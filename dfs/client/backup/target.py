@@ -1,4 +1,4 @@
-"""Where a stream goes: a volume that is there once all of it has arrived."""
+"""The entry point of `dfs receive`. A new volume becomes visible only when it is complete."""
 
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
@@ -39,7 +39,7 @@ _CHOSEN = {
     "compress": bool,
     "class": str,
     retention.PARAMETER: str,
-}  # what travels, besides numbers
+}  # with their types
 _NUMBERS = ("chunk_size", "quota_bytes", "quota_inodes")
 
 
@@ -54,13 +54,12 @@ async def receive(
     expect: Callable[[int], None] = lambda _: None,
     progress: Callable[[int], None] = lambda _: None,
 ) -> ReceiveResult:
-    """Make the volume `name` from a stream, or go on with one that was cut.
+    """Create the volume `name` from a stream, or resume an interrupted one.
 
-    Nobody can open it before all of it is there.  A stream that has only what has changed brings a
-    volume forward that has the state before (`increment`); `force` ends the sessions of who has it
-    open then.  `expect` is told how many bytes there will be, as far as is known, `progress` of
-    those that arrived.  Raises `AlreadyExists`, `InUse` while somebody else receives it, and what
-    `StreamReceiver.run` raises.
+    An incremental stream updates an existing volume (`increment.py`), and `force` then ends other
+    sessions on it. `expect` receives the total bytes, if known, and `progress` each amount that
+    arrives. Raises `AlreadyExists`, `InUse` if another receiver is running, and the errors of
+    `StreamReceiver.run`.
     """
     check_name(name)
     head = await reader.head()
@@ -128,7 +127,7 @@ async def _check_new(volumes: Registry, name: str, head: StreamHead) -> None:
     known: list[State] = []
     if there.params["salt"] == head.salt:  # it may have been received before
         known = await volumes.read(partial(states.snapshots, volume_id=there.volume_id))
-        known = [state for state in known if until(state.name) is None]  # that no sender keeps
+        known = [state for state in known if until(state.name) is None]  # leave out pins
     if not known:
         raise AlreadyExists(f"volume {name} exists: receive this one under another name")
     names = ", ".join(state.name for state in sorted(known, key=lambda state: -state.time)[:5])
@@ -148,9 +147,9 @@ async def _fill(
     name: str,
     info: VolumeInfo,
 ) -> ReceiveResult:
-    """Have a volume hold what the stream says; `name`: of the one that people know."""
+    """Receive the stream into the volume `info`. `name` is the target's name, for errors."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
-    try:  # in the end it is needed, and then it would be late to find out
+    try:  # the last step needs this request, so fail early if it is unsupported
         await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     except UnknownMethod as e:
         raise UnknownMethod(
@@ -171,7 +170,7 @@ async def _fill(
 
 
 async def token(volumes: Registry, name: str) -> str:
-    """Where to go on with a volume that has not arrived completely; "" if there is none."""
+    """Return the resume token of a partly received volume, or "" if there is none."""
     check_name(name)
     there = {found.name: found for found in await volumes.list() if RECEIVING in found.params}
     info = there.get(name) or there.get(staging_name(name))
@@ -186,7 +185,7 @@ async def token(volumes: Registry, name: str) -> str:
 
 
 def _params(head: StreamHead) -> dict[str, Any]:
-    """What was chosen for the volume that was sent, as far as we know what it means."""
+    """Return the validated options of the source volume. Unknown options are ignored."""
     found: dict[str, Any] = {"salt": head.salt, FOREIGN: True}
     for key in (*_CHOSEN, *_NUMBERS):
         if key in head.params:
@@ -196,7 +195,7 @@ def _params(head: StreamHead) -> dict[str, Any]:
             found[key] = value
     if (offer := SourceSettings.of(head)) is not None and offer.settings.secret:
         found[SEALED_KEY] = offer.settings.secret  # marks the volume as encrypted
-    retention.policy_of(found)  # or the collector would find out
+    retention.policy_of(found)  # validate it now, not in the collector
     return found
 
 
@@ -205,7 +204,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _state(head: StreamHead, by: str) -> State:
-    """The state that has arrived, under its old name, or one after its time."""
+    """Return the snapshot for the received state, with its original name or a timestamp."""
     name = head.snapshot
     if name:
         check_snapshot_name(name)

@@ -1,1 +1,1 @@
-"""The past of a volume: the states of it that are kept, what changed between them, restoring."""
+"""The history of a volume: reading, comparing and restoring its restore points."""

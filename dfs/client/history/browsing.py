@@ -1,11 +1,10 @@
-"""`.snapshots`: the volume's past as a directory of its root, for mounts.
+"""The hidden directory `.snapshots`, through which a mount shows the restore points of its volume.
 
-Whoever asks for the name finds a directory with an entry for each kept state: snapshots by their
-names, the others by their times.  Listing the root does not show it, so what walks a tree never
-comes here unless it is told to.  If the root has something of that name, that is what is found.
+It lists snapshots by name and other restore points by time. The root's listing omits it, so
+programs that walk the tree do not enter it. A real entry of that name takes precedence.
 
-Numbers of inodes and handles from `HISTORY_INO` on are of the past; all others are as in `FileSystem`,
-which refuses to change what is past.
+Inode numbers and handles from `PAST_INO` upwards belong to restore points. `FileSystem` handles all
+others, and refuses changes to these.
 """
 
 import errno
@@ -37,7 +36,7 @@ TOP = HISTORY_INO  # its inode number
 
 
 class _Handle:
-    """An open file or directory of a past state; of the directory of states if there is none."""
+    """An open file or directory of a restore point. `place` is None for `.snapshots` itself."""
 
     __slots__ = ("inner", "opened", "place")
 
@@ -50,40 +49,40 @@ class _Handle:
 
 
 class BrowsingFileSystem(FileSystem):
-    """A `FileSystem` whose root also leads to the past of its volume."""
+    """A `FileSystem` that adds the directory `.snapshots` to the root."""
 
     def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
         """As `FileSystem`."""
         super().__init__(session, chunks, **options)
         self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
-        self._shelf = RestorePointPool(session, chunks)
+        self._pool = RestorePointPool(session, chunks)
         self._past_handles: dict[int, _Handle] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """See `FileSystem.run`."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._shelf.run)
+            await nursery.start(self._pool.run)
             await nursery.start(super().run)
             task_status.started()
 
     # ------------------------------------------------------------------ attributes and names
 
     def _top(self) -> Attr:
-        """The directory of states; one link says that nobody counted what is in it."""
+        """Return the attributes of `.snapshots`. A link count of 1 means "not counted"."""
         made = self.session.params["created"]
         return Attr(TOP, Inode(DIR, 0o555, nlink=1, atime=made, mtime=made, ctime=made, btime=made))
 
-    def _shown(self, attr: Attr, place: HistoryInode) -> Attr:
-        """Attributes of an inode of the same state as `place`, with the number that it has here."""
+    def _renumbered(self, attr: Attr, place: HistoryInode) -> Attr:
+        """Renumber attributes from the restore point of `place` for this mount."""
         attr.ino = self.numbers.of(place._replace(ino=attr.ino))
         return attr
 
     async def _at(self, ino: int, work: Callable[[FileSystem, int], Awaitable[T]]) -> T:
-        """Have something done in the state of an inode, with the number that it has there."""
+        """Run `work` on an inode's restore point, with the inode's original number."""
         if ino == TOP:
             raise fs_error(errno.EINVAL)
         place = self.numbers.resolve(ino)
-        async with self._shelf.reading(place.state) as fs:
+        async with self._pool.reading(place.state) as fs:
             return await work(fs, place.ino)
 
     async def getattr(self, ino: int) -> Attr:
@@ -108,22 +107,22 @@ class BrowsingFileSystem(FileSystem):
             return self._top()
         attr = await self._at(parent, lambda fs, ino: fs.find(ino, name))
         self.numbers.prune()
-        return None if attr is None else self._shown(attr, place)
+        return None if attr is None else self._renumbered(attr, place)
 
     async def _find_state(self, name: bytes) -> Attr | None:
         if name == b".":
             return self._top()
         if name == b"..":
             return await super().getattr(ROOT_INO)
-        state = (await self._shelf.states(name)).get(name)
+        state = (await self._pool.states(name)).get(name)
         if state is None:
             return None
         attr = await self._root_of(state)
         self.numbers.prune()
-        return self._shown(attr, HistoryInode(name, state, ROOT_INO))
+        return self._renumbered(attr, HistoryInode(name, state, ROOT_INO))
 
     async def _root_of(self, state: State) -> Attr:
-        return await self._shelf.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
+        return await self._pool.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """See `FileSystem.find_held`; nobody removes what is past."""
@@ -131,14 +130,14 @@ class BrowsingFileSystem(FileSystem):
             return await super().find_held(parent, name)
         return await self.find(parent, name), None
 
-    async def _own(self, parent: int, name: bytes) -> None:
-        """Raise EROFS for the directory of states, which is no entry of the root."""
+    async def _refuse_snapshots_dir(self, parent: int, name: bytes) -> None:
+        """Raise EROFS for `.snapshots`, unless the root has a real entry of that name."""
         if (parent, name) == (ROOT_INO, NAME) and await super().find(parent, name) is None:
             raise fs_error(errno.EROFS)
 
     async def rmdir(self, parent: int, name: bytes) -> Attr:
         """See `FileSystem.rmdir`."""
-        await self._own(parent, name)
+        await self._refuse_snapshots_dir(parent, name)
         return await super().rmdir(parent, name)
 
     async def rename(
@@ -151,8 +150,8 @@ class BrowsingFileSystem(FileSystem):
         known: tuple[int, int] = (0, 0),
     ) -> tuple[int, int]:
         """See `FileSystem.rename`."""
-        await self._own(parent, name)
-        await self._own(new_parent, new_name)
+        await self._refuse_snapshots_dir(parent, name)
+        await self._refuse_snapshots_dir(new_parent, new_name)
         return await super().rename(parent, name, new_parent, new_name, flags, known)
 
     async def readlink(self, ino: int) -> bytes:
@@ -177,17 +176,19 @@ class BrowsingFileSystem(FileSystem):
 
     # ------------------------------------------------------------------ handles
 
-    async def _hold(self, ino: int, work: Callable[[FileSystem, int], Awaitable[int]]) -> int:
-        """Open something of the past, whose file system stays until `_release`."""
+    async def _open_historic(
+        self, ino: int, work: Callable[[FileSystem, int], Awaitable[int]]
+    ) -> int:
+        """Open an inode of a restore point, whose file system stays open until `release`."""
         if ino == TOP:
             handle = _Handle(None)
         else:
             place = self.numbers.resolve(ino)
-            opened = await self._shelf.acquire(place.state)
+            opened = await self._pool.acquire(place.state)
             try:
                 handle = _Handle(place, opened, await work(opened.fs, place.ino))
             except BaseException:
-                self._shelf.release(opened)
+                self._pool.release(opened)
                 raise
         number = HISTORY_INO | self.handles.reserve()
         self._past_handles[number] = handle
@@ -202,7 +203,7 @@ class BrowsingFileSystem(FileSystem):
         if place is None:
             self._past_handles[handle] = _Handle(None)
             return
-        opened = await self._shelf.acquire(place.state)
+        opened = await self._pool.acquire(place.state)
         fs = opened.fs
         if directory:
             inner = fs.handles.add(DirHandle(place.ino))
@@ -217,8 +218,8 @@ class BrowsingFileSystem(FileSystem):
             raise fs_error(errno.EBADF, f"handle {handle:x}")
         return held
 
-    def _held(self, handle: int) -> tuple[FileSystem, int, HistoryInode]:
-        """(file system, handle there, what is open) of an open file or directory of a state."""
+    def _inner(self, handle: int) -> tuple[FileSystem, int, HistoryInode]:
+        """Return (file system, its own handle, inode) for a handle in a restore point."""
         held = self._past(handle)
         if held.opened is None or held.place is None:
             raise fs_error(errno.EBADF, f"handle {handle:x}")
@@ -228,7 +229,7 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.open_file`; each past state has a session of its own."""
         if handle < HISTORY_INO:
             return super().open_file(handle)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return fs.open_file(inner)
 
     async def open(
@@ -247,20 +248,20 @@ class BrowsingFileSystem(FileSystem):
             )
         if writable or truncate:
             self._writable(ino)
-        return await self._hold(ino, FileSystem.open)
+        return await self._open_historic(ino, FileSystem.open)
 
     async def read(self, handle: int, offset: int, length: int) -> Buffer:
         """See `FileSystem.read`."""
         if handle < HISTORY_INO:
             return await super().read(handle, offset, length)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return await fs.read(inner, offset, length)
 
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
         """See `FileSystem.read_whole_nowait`."""
         if handle < HISTORY_INO:
             return super().read_whole_nowait(handle, limit, held)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return fs.read_whole_nowait(inner, limit, held)
 
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
@@ -268,24 +269,24 @@ class BrowsingFileSystem(FileSystem):
         if handle < HISTORY_INO:
             await super().flush(handle, owner=owner)
         elif owner is not None:
-            fs, inner, _ = self._held(handle)
+            fs, inner, _ = self._inner(handle)
             await fs.flush(inner, owner=owner)
 
     async def lock(
         self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
     ) -> None:
-        """See `FileSystem.lock`; what is past is locked for this client only."""
+        """See `FileSystem.lock`. Locks in a restore point are local to this client."""
         if handle < HISTORY_INO:
             await super().lock(handle, claim, shared=shared, wait=wait)
         else:
-            fs, inner, _ = self._held(handle)
+            fs, inner, _ = self._inner(handle)
             await fs.lock(inner, claim, shared=shared, wait=wait)
 
     def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
         """See `FileSystem.unlock_nowait`."""
         if handle < HISTORY_INO:
             return super().unlock_nowait(handle, claim)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return fs.unlock_nowait(inner, claim)
 
     async def unlock(self, handle: int, claim: LockClaim) -> None:
@@ -293,7 +294,7 @@ class BrowsingFileSystem(FileSystem):
         if handle < HISTORY_INO:
             await super().unlock(handle, claim)
         else:
-            fs, inner, _ = self._held(handle)
+            fs, inner, _ = self._inner(handle)
             await fs.unlock(inner, claim)
 
     async def find_lock(
@@ -302,11 +303,11 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.find_lock`."""
         if handle < HISTORY_INO:
             return await super().find_lock(handle, claim, shared=shared)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return await fs.find_lock(inner, claim, shared=shared)
 
     async def copy(self, source: int, start: int, handle: int, at: int, length: int) -> int:
-        """See `FileSystem.copy`; a state may be given up at any moment, with its chunks."""
+        """See `FileSystem.copy`. The chunks of a restore point may expire, so it is no source."""
         if source >= HISTORY_INO:
             raise fs_error(errno.EOPNOTSUPP)
         return await super().copy(source, start, handle, at, length)
@@ -315,14 +316,14 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.find_data`."""
         if handle < HISTORY_INO:
             return await super().find_data(handle, start)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return await fs.find_data(inner, start)
 
     async def find_hole(self, handle: int, start: int) -> int:
         """See `FileSystem.find_hole`."""
         if handle < HISTORY_INO:
             return await super().find_hole(handle, start)
-        fs, inner, _ = self._held(handle)
+        fs, inner, _ = self._inner(handle)
         return await fs.find_hole(inner, start)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
@@ -344,7 +345,7 @@ class BrowsingFileSystem(FileSystem):
             try:
                 await held.opened.fs.release(held.inner)
             finally:
-                self._shelf.release(held.opened)
+                self._pool.release(held.opened)
 
     # ------------------------------------------------------------------ directories
 
@@ -352,7 +353,7 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.opendir`."""
         if ino < HISTORY_INO:
             return await super().opendir(ino)
-        return await self._hold(ino, FileSystem.opendir)
+        return await self._open_historic(ino, FileSystem.opendir)
 
     async def releasedir(self, handle: int) -> None:
         """See `FileSystem.releasedir`."""
@@ -372,14 +373,14 @@ class BrowsingFileSystem(FileSystem):
             return await super().readdir(handle, cookie, limit)
         if self._past(handle).opened is None:
             return await self._list_states(cookie, limit)
-        fs, inner, place = self._held(handle)
+        fs, inner, place = self._inner(handle)
         entries = await fs.readdir(inner, cookie, limit)
         self.numbers.prune()
-        return [(name, at, self._shown(attr, place)) for name, at, attr in entries]
+        return [(name, at, self._renumbered(attr, place)) for name, at, attr in entries]
 
     async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
-        """The states after a cookie; one that was given up meanwhile is left out."""
-        known = await self._shelf.states()
+        """List the restore points after a cookie, omitting those that have expired meanwhile."""
+        known = await self._pool.states()
         order = self.namespace.cookie
         names = sorted((at, name) for name in known if (at := order(name)) > cookie)[:limit]
         found: dict[bytes, Attr] = {}
@@ -399,7 +400,7 @@ class BrowsingFileSystem(FileSystem):
             raise failed[0]
         self.numbers.prune()
         return [
-            (name, at, self._shown(found[name], HistoryInode(name, known[name], ROOT_INO)))
+            (name, at, self._renumbered(found[name], HistoryInode(name, known[name], ROOT_INO)))
             for at, name in names
             if name in found
         ]
@@ -408,7 +409,7 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.readdir_names`."""
         if handle < HISTORY_INO:
             return await super().readdir_names(handle, cookie, limit)
-        fs, inner, place = self._held(handle)
+        fs, inner, place = self._inner(handle)
         names = await fs.readdir_names(inner, cookie, limit)
         self.numbers.prune()
         number = self.numbers.of
@@ -419,7 +420,7 @@ class BrowsingFileSystem(FileSystem):
         if handle < HISTORY_INO:
             super().returned(handle, name, cookie)
         elif self._past(handle).opened is not None:
-            fs, inner, _ = self._held(handle)
+            fs, inner, _ = self._inner(handle)
             fs.returned(inner, name, cookie)
 
     async def list(
@@ -433,4 +434,4 @@ class BrowsingFileSystem(FileSystem):
         place = self.numbers.resolve(ino)
         entries = await self._at(ino, lambda fs, inner: fs.list(inner, cookie, limit, taken))
         self.numbers.prune()
-        return [(name, at, self._shown(attr, place)) for name, at, attr in entries]
+        return [(name, at, self._renumbered(attr, place)) for name, at, attr in entries]

@@ -1,8 +1,8 @@
-"""What differs between two states of a volume, as paths.
+"""`dfs diff`: the differences between two restore points, by path.
 
-Reads what differs (`dfs.volume.paged_diff`), and directories on the way to it, to know their names.
-Inodes tell what is the same thing: one with another name was renamed, and what is below a renamed
-directory did not change.
+It reads only the tree nodes that differ, and the directories above them for their names. Inode
+numbers establish identity: an inode with a new name was renamed, and the contents of a renamed
+directory count as unchanged.
 """
 
 from functools import partial
@@ -34,7 +34,7 @@ Entry = tuple[int, bytes]  # a directory and a name in it
 
 
 class PathChange(NamedTuple):
-    """What one path became."""
+    """The change of one path."""
 
     what: str  # CREATED, CHANGED, ATTRIBUTES, RENAMED or REMOVED
     path: Names  # where it is now; of what was removed, where it was
@@ -43,7 +43,7 @@ class PathChange(NamedTuple):
 
 
 class _Side:
-    """What only one of two states has."""
+    """The entries and inodes that only one of the two restore points has."""
 
     def __init__(self, places: TreePaths) -> None:
         self.places = places
@@ -93,7 +93,7 @@ def _page(txn: Txn, old: bytes, after: bytes) -> list[Difference]:
 
 
 async def _names(was: _Side, now: _Side) -> list[PathChange]:
-    """What came, went and moved, and what stands where something else did."""
+    """Return the paths that were created, removed, renamed or replaced."""
     found: list[PathChange] = []
     left: dict[int, list[Entry]] = {}  # names that inodes do not have any more
     gone: dict[Names, FoundInode] = {}
@@ -124,7 +124,7 @@ async def _names(was: _Side, now: _Side) -> list[PathChange]:
 
 
 async def _contents(was: _Side, now: _Side) -> list[PathChange]:
-    """Which inodes changed that were there before, each by one of its names."""
+    """Return the changes of inodes that exist in both trees, each under one of its names."""
     moved = set(now.entries.values())
     found: list[PathChange] = []
     wanted: dict[int, dict[int, str]] = {}  # directory -> inode -> what happened
@@ -136,10 +136,10 @@ async def _contents(was: _Side, now: _Side) -> list[PathChange]:
         elif what and inode.nlink:
             wanted.setdefault(inode.parent, {})[ino] = what
     for parent, inodes in wanted.items():
-        await was.places.names(parent, inodes)  # by which it is looked for then: no new link's
+        await was.places.names(parent, inodes)  # record the old names as hints, to avoid new links
         for ino, name in (await now.places.names(parent, inodes)).items():
             entry = (parent, name)
-            if entry in now.entries and now.inodes[ino].nlink > 1:  # that is told already
+            if entry in now.entries and now.inodes[ino].nlink > 1:  # reported as a new name
                 links = await now.places.links(ino)
                 entry = next((link for link in links if link not in now.entries), entry)
             path = await now.places.path(*entry)
@@ -149,7 +149,7 @@ async def _contents(was: _Side, now: _Side) -> list[PathChange]:
 
 
 def _change(old: Inode, new: Inode, *, moved: bool) -> str:
-    """What happened to an inode that its names do not tell, "" if nothing."""
+    """Classify the change of an inode apart from its names. Return "" if there is none."""
     words = changes_of(old, new)
     if CHANGED in words and new.kind != DIR:
         return CHANGED

@@ -1,9 +1,8 @@
-"""Numbers of a mount's own for inodes of past states.
+"""The inode numbers under which a mount shows the inodes of restore points.
 
-A past state has the inode numbers of its volume, which use 63 bits, and a kernel must not take the
-one for the other.  So each is shown under a number from `HISTORY_INO` on: a hash, or the next one that
-is free.  What a number stands for is remembered as long as the kernel holds the inode; names that
-were listed and not looked at are forgotten when there are many.
+A restore point has the same 63-bit inode numbers as its volume, and the kernel must not confuse
+them. Each inode therefore gets a number from `PAST_INO` upwards: a hash, or the next free number.
+The mapping is kept while the kernel references the inode. Others are pruned when there are many.
 """
 
 from typing import TYPE_CHECKING, NamedTuple
@@ -16,11 +15,11 @@ from dfs.client.states import State
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-FEW = 10_000  # that are remembered without a look at whether the kernel holds them
+FEW = 10_000  # mappings that are kept without pruning
 
 
 class HistoryInode(NamedTuple):
-    """An inode of a past state, which is listed by a name."""
+    """An inode of a restore point. `name` is the restore point's entry in `.snapshots`."""
 
     name: bytes
     state: State
@@ -28,10 +27,10 @@ class HistoryInode(NamedTuple):
 
 
 class HistoryInodeNumbers:
-    """What the numbers that were given out stand for."""
+    """Maps the inode numbers that a mount has handed out to inodes of restore points."""
 
     def __init__(self, salt: bytes, errno: int) -> None:
-        """None yet; `errno` is raised for one that is not known."""
+        """Start empty. An unknown number raises `FsError` with `errno`."""
         self.held: Callable[[int], bool] = lambda _: True  # whether the kernel holds an inode
         self._salt = salt
         self._errno = errno
@@ -56,16 +55,16 @@ class HistoryInodeNumbers:
         self._places[number] = place
 
     def prune(self) -> None:
-        """Forget what the kernel does not hold, if it is time for that.
+        """Forget the numbers that the kernel does not reference, if there are many.
 
-        To be called before numbers are given out, which the kernel is told in the same step.
+        Call it before handing out numbers, because the kernel does not reference those yet.
         """
         if len(self._places) > self._look_at:
             self._places = {n: place for n, place in self._places.items() if self.held(n)}
             self._look_at = 2 * len(self._places) + FEW
 
     def resolve(self, number: int) -> HistoryInode:
-        """What a number stands for."""
+        """Return the inode that a number stands for."""
         place = self._places.get(number)
         if place is None:
             raise fs_error(self._errno, f"inode {number:x}")

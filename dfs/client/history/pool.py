@@ -1,10 +1,11 @@
-"""The kept states of one volume as whoever browses them has them at hand.
+"""The list of a volume's restore points and their open file systems, for `.snapshots`.
 
-The list is read from the system volume when it is asked for, and taken as it was for some seconds.
-While that has no quorum or is slow, what was known last is an answer, too: a state never changes.
-But only a new list can tell that there is no state of a name.
-A state is read through a `FileSystem` of its own; those that were used last are kept for a while,
-and so are their states (`dfs.client.pins`).  All of them share one cache of tree nodes.
+The list is read from the system volume on demand, and cached for a few seconds. If that volume is
+slow or has no quorum, the old list is used, because restore points never change. Only a fresh list
+can show that a name does not exist.
+
+Each restore point is read through its own `FileSystem`. Recently used ones stay open and pinned
+(`dfs.client.pins`), and all share one cache of tree nodes.
 """
 
 import contextlib
@@ -28,8 +29,8 @@ from dfs.errors import DfsError
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import Txn
 
-LIST_TTL = 5.0  # seconds for which the list is taken as it was
-LIST_TIMEOUT = 3.0  # seconds without an answer after which what was known before will do
+LIST_TTL = 5.0  # seconds for which the list is cached
+LIST_TIMEOUT = 3.0  # seconds after which the previous list is used
 MAX_IDLE = 4  # file systems that are kept besides those in use
 IDLE = 300.0  # seconds after which they are closed, too
 CACHE = 16 << 20  # bytes of file data, for each of them
@@ -37,32 +38,31 @@ NODES = 32 << 20  # bytes of tree nodes, for all
 
 
 class OpenRestorePoint:
-    """The file system of one state, how many use it now, and when the last one did."""
+    """The file system of one restore point, with its user count and time of last use."""
 
     __slots__ = ("fs", "last", "scope", "users")
 
     def __init__(self, fs: FileSystem) -> None:
-        """Nobody uses it."""
+        """Start without users."""
         self.fs = fs
         self.scope = trio.CancelScope()
         self.users = 0
         self.last = 0.0
 
 
-class _Question:
-    """A list that was asked for, by whoever needs one meanwhile."""
+class _ListRequest:
+    """A pending request for the list, which concurrent callers share."""
 
     __slots__ = ("done", "error", "until")
 
     def __init__(self) -> None:
-        """It was asked for just now."""
         self.until = trio.current_time() + LIST_TIMEOUT
         self.done = trio.Event()
         self.error: DfsError | None = None
 
 
 class RestorePointPool:
-    """The states of the volume of a session, by name."""
+    """Lists the restore points of a session's volume, and opens them on demand."""
 
     def __init__(self, session: Session, chunks: ChunkStore) -> None:
         """Nothing is read before `run`."""
@@ -72,7 +72,7 @@ class RestorePointPool:
         self._nodes = NodeCache(NODES)
         self._states: dict[bytes, State] = {}
         self._listed_at = -inf
-        self._question: _Question | None = None
+        self._request: _ListRequest | None = None
         self._opened: dict[State, OpenRestorePoint] = {}  # what was used last is the last
         self._opening = trio.Lock()
         self._nursery: trio.Nursery | None = None
@@ -89,25 +89,25 @@ class RestorePointPool:
                         self._close(state)
 
     async def states(self, wanted: bytes | None = None) -> dict[bytes, State]:
-        """All that are kept or read: snapshots by name, the others by time.
+        """Return the retained and the open restore points, by snapshot name or time.
 
-        If no answer comes for `LIST_TIMEOUT`, those that were known last; but if `wanted` is none of
-        them, whether there is one of that name is waited for.  Raises `FsError`.
+        After `LIST_TIMEOUT` the previous list is returned, unless it lacks `wanted`. Raises
+        `FsError`.
         """
         if self._clock.monotonic() - self._listed_at <= LIST_TTL:
             return self._states
-        question = self._question
-        if question is None:
-            question = self._question = _Question()
-            self._background.start_soon(self._ask, question)
+        request = self._request
+        if request is None:
+            request = self._request = _ListRequest()
+            self._background.start_soon(self._ask, request)
         known = self._listed_at > -inf and (wanted is None or wanted in self._states)
-        with trio.CancelScope(deadline=question.until if known else inf):
-            await question.done.wait()
-            if question.error is not None and not known:
-                raise question.error
+        with trio.CancelScope(deadline=request.until if known else inf):
+            await request.done.wait()
+            if request.error is not None and not known:
+                raise request.error
         return self._states
 
-    async def _ask(self, question: _Question) -> None:
+    async def _ask(self, request: _ListRequest) -> None:
         session = self._session
         try:
             async with open_session(
@@ -117,9 +117,9 @@ class RestorePointPool:
                 self._states = await system.read(self._list)
             self._listed_at = self._clock.monotonic()
         except DfsError as e:
-            question.error = e
-        self._question = None
-        question.done.set()
+            request.error = e
+        self._request = None
+        request.done.set()
 
     @property
     def _background(self) -> trio.Nursery:
@@ -129,10 +129,10 @@ class RestorePointPool:
 
     def _list(self, txn: Txn) -> dict[bytes, State]:
         volume = self._session.volume
-        read = [state for state in self._opened if not state.name]  # that history may have given up
+        read = [state for state in self._opened if not state.name]  # open, but perhaps expired
         found = {utc_name(s.time): s for s in (*read, *states.history(txn, volume))}
         found |= {s.name: s for s in states.snapshots(txn, volume) if until(s.name) is None}
-        # Who wrote is told anew when the state before goes: that makes no other state of it.
+        # `made_by` changes when the preceding restore point expires, and must not affect identity.
         return {name.encode(): state._replace(made_by=()) for name, state in found.items()}
 
     def session(self, state: State) -> FixedSession:
@@ -155,7 +155,7 @@ class RestorePointPool:
             self.release(opened)
 
     async def acquire(self, state: State) -> OpenRestorePoint:
-        """The file system of a state, until it is given back."""
+        """Return the file system of a restore point, which stays open until `release`."""
         if state not in self._opened:
             async with self._opening:
                 if state not in self._opened:
@@ -165,7 +165,7 @@ class RestorePointPool:
         return opened
 
     def release(self, opened: OpenRestorePoint) -> None:
-        """It is not used any more by one who took it."""
+        """End one use, and close the oldest idle file systems if there are too many."""
         opened.users -= 1
         opened.last = self._clock.monotonic()
         idle = [state for state, other in self._opened.items() if not other.users]

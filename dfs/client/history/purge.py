@@ -1,11 +1,10 @@
-"""Purging: giving up every state that has a file which must be gone.
+"""`dfs purge`: expires every restore point in the history that contains a given file.
 
-Only whole states can be given up.  The file is known by the inodes that its path ever led to, so
-what it was called before and after counts as well.  Copies, and what clones have, are other files.
+The file is identified by all inodes that its path ever led to, so earlier and later names count
+too. Copies and clones are different files.
 
-The state of now is listed first.  A round of the collector may have looked at the volume before the
-file was deleted, and not have listed that state yet: it lists none that is older than what is there
-(`dfs.metadata.gc.cycle`).
+The current state is listed first. A GC cycle may have seen the volume before the file was deleted
+and not yet have listed that state, but it never lists a state older than the newest listed one.
 """
 
 import os
@@ -27,16 +26,17 @@ AT_ONCE = 256  # states given up in one transaction
 
 
 class PurgeResult(NamedTuple):
-    """What became of the states that had the file."""
+    """The restore points that contained the file."""
 
     given_up: list[State]
-    snapshots: list[str]  # that have it still: only people delete those
+    snapshots: list[str]  # these still contain it: a purge deletes no snapshot
 
 
 async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult:
-    """Give up the states of history that have what a path leads to, or led to.
+    """Expire the history that contains the file which a path leads to or once led to.
 
-    Raises `InUse` if the file is still there, by whatever name, and `NotFound` if no state has it.
+    Raises `InUse` if the file still exists under any name, and `NotFound` if no restore point has
+    it.
     """
     now, new = await _list_now(volumes, info)
     past = await volumes.read(partial(read_restore_points, info=info))
@@ -58,15 +58,15 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
     try:
         await _check_gone(TreePaths(session, now.root, hints), inos)
     except InUse:
-        await _give_up(volumes, info, [now] if new else [])  # it has the file
+        await _expire(volumes, info, [now] if new else [])  # it has the file
         raise
     having = [state for state in everything if await _has(session, state, inos)]
     gone = [state for state in having if not state.name]
-    await _give_up(volumes, info, gone)
+    await _expire(volumes, info, gone)
     return PurgeResult(gone, [state.name for state in having if state.name])
 
 
-async def _give_up(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -> None:
+async def _expire(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -> None:
     for start in range(0, len(gone), AT_ONCE):
         part = gone[start : start + AT_ONCE]
 
@@ -78,7 +78,7 @@ async def _give_up(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -
 
 
 async def _list_now(volumes: Registry, info: VolumeInfo) -> tuple[State, bool]:
-    """Have history keep the volume as it is; that state, and whether it is new there."""
+    """Add the current state to the history. Return it, and whether it was newly added."""
 
     async def find() -> State:
         return await current_state(
@@ -90,7 +90,7 @@ async def _list_now(volumes: Registry, info: VolumeInfo) -> tuple[State, bool]:
         if states.is_kept(txn, info.volume_id, now):
             return now, False
         time = max(volumes.cluster.clock.time_ns(), now.time)
-        listed = now._replace(time=time, made_by=())  # the next round tells who wrote
+        listed = now._replace(time=time, made_by=())  # the next GC cycle adds the writers
         states.put_history(txn, info.volume_id, listed)
         return listed, True
 

@@ -1,16 +1,12 @@
-"""Restoring a file or a whole tree from a past state: names and references, no file data.
+"""Restores a file or a directory tree from a restore point, without copying file data.
 
-Whatever the past state names is stored already, so a restore copies items: each inode anew, under a
-number of its own, with the attributes, links, extended attributes and extents that it had.  Only
-the time of change (ctime) is now, by which backups see that there is something new.
+A restore copies the items of each inode under a new inode number. Only ctime changes, so that
+backup tools notice the file. The tree is built under the name `.dfs-restore-*` and renamed at the
+end, so the target never shows a partial tree. Every transaction leaves a consistent volume. A file
+with unreadable data is reported and skipped.
 
-It is made under another name, `.dfs-restore-*`, and renamed in the end, so that no half a tree ever
-has the right name, and what it replaces is there until then.  Every step leaves a sound volume.
-
-A file of which no server has all bytes is left out, told, and the rest restored.
-
-The chunks may be in no tree of today, and then the collector would be free to delete them as soon
-as the state is given up: each is renewed before a commit names it, as an upload would be new.
+No current tree may refer to the chunks, so the collector could delete them once the restore point
+expires. Each chunk is therefore renewed before a commit refers to it.
 """
 
 import contextlib
@@ -48,7 +44,7 @@ CLEANUP_TIMEOUT = 30.0  # seconds for removing what was not finished
 
 @dataclass(slots=True)
 class RestoreProgress:
-    """What a restore did, or has done so far."""
+    """The running totals of a restore."""
 
     files: int = 0  # and whatever else is no directory
     directories: int = 0
@@ -56,7 +52,7 @@ class RestoreProgress:
 
 
 class _Node(NamedTuple):
-    """One inode to be made."""
+    """An inode that is to be created."""
 
     parent: int
     name: bytes
@@ -68,7 +64,7 @@ class _Node(NamedTuple):
 
 @dataclass(slots=True)
 class _Batch:
-    """What the next transaction makes."""
+    """The contents of the next transaction."""
 
     nodes: list[_Node] = field(default_factory=list)
     links: list[tuple[int, int, bytes, bytes]] = field(default_factory=list)
@@ -79,7 +75,7 @@ class _Batch:
 
 
 class Restore:
-    """One restore: from the volume as `past` shows it into `fs`, of the same volume or a clone."""
+    """One restore from the read-only `past` into `fs`, which is the same volume or a clone."""
 
     def __init__(
         self,
@@ -90,12 +86,10 @@ class Restore:
         *,
         unreadable: Callable[[bytes, FsError], None],
     ) -> None:
-        """`chunks` of `fs`; `done` is kept up while it runs.
+        """`chunks` is the chunk client of `fs`. `done` is updated as the restore proceeds.
 
-        `unreadable` is told of each file that is left out because its data cannot be read: its path
-        below what is restored, and why.  What it raises ends the restore.
-
-        Raises `InvalidArgument` for volumes that cannot share chunks.
+        `unreadable(relative path, error)` is called for each skipped file, and may raise to abort.
+        Raises `InvalidArgument` if the volumes cannot share chunks.
         """
         if past.session.params["salt"] != fs.session.params["salt"]:
             raise InvalidArgument(
@@ -117,10 +111,10 @@ class Restore:
         self._begun: _Node | None = None  # the last file of which only a part was in one batch
 
     async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
-        """Make `target` what `source` was in the past.
+        """Restore the inode `source` to the path `target`.
 
-        Raises `AlreadyExists` if there is something, unless `force` replaces it, and `FsError`.
-        What lacks files replaces nothing.
+        Raises `FsError`, or `AlreadyExists` if the target exists and `force` is not set. A restore
+        that has skipped files never replaces an existing target.
         """
         fs = self._fs
         parent, name = await resolve_parent(fs, target)
@@ -144,10 +138,7 @@ class Restore:
             raise
 
     async def restore_parents(self, path: bytes) -> None:
-        """Make the directories above a path as they were in the past, if they are missing now.
-
-        The path leads over no links.  Raises `FsError`.
-        """
+        """Recreate the missing ancestors of a path that has no symbolic links. Raises `FsError`."""
         then = now = ROOT_INO
         for name in split(path)[:-1]:
             then = (await self._past.lookup(then, name)).ino
@@ -177,7 +168,7 @@ class Restore:
             flags = RENAME_NOREPLACE if there is None else RENAME_EXCHANGE
             try:
                 await fs.rename(parent, temporary, parent, name, flags)
-            except FsError as e:  # somebody else made or removed it in between
+            except FsError as e:  # another client created or removed the target meanwhile
                 if e.errno not in (errno.EEXIST, errno.ENOENT):
                     raise
                 if await fs.find(parent, temporary) is None:
@@ -205,7 +196,7 @@ class Restore:
         await self._set_times()
 
     async def _set_times(self) -> None:
-        """Give directories their times, which what was made in them has changed."""
+        """Restore the mtime of directories, which creating their entries has changed."""
         while self._directories:
             part, self._directories = self._directories[:BATCH], self._directories[BATCH:]
 
@@ -221,7 +212,7 @@ class Restore:
         return await self._past.session.read(lambda txn: txn.scan(group, after, most))
 
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
-        """Have an inode made, or one more name of it; returns its old and its new number."""
+        """Queue an inode, or another link to it. Return its old and its new number."""
         batch, ino = self._batch, self._linked.get(old)
         if ino is not None and ino in self._lost:
             self._unreadable(path, self._lost[ino])
@@ -251,7 +242,7 @@ class Restore:
         return old, ino
 
     def _count(self, inode: Inode, sign: int = 1) -> None:
-        """Note what was made, or is no more."""
+        """Add an inode to the totals, or subtract it."""
         if inode.kind == DIR:
             self._done.directories += sign
         else:
@@ -328,9 +319,9 @@ class Restore:
         return made
 
     async def _leave_out(self, batch: _Batch, lost: dict[bytes, DfsError]) -> None:
-        """Take the files out of a batch that need chunks which cannot be read, and tell them.
+        """Remove the files with unreadable chunks from a batch, and report them.
 
-        Raises the error of what is to be restored itself.
+        Raises the error instead if it concerns the restored file itself.
         """
         files: dict[int, FsError] = {}
         for key, value in batch.items:

@@ -1,4 +1,4 @@
-"""What is kept of a volume, and which of it somebody means by a time or a name."""
+"""The restore points of a volume, and their selection by name or time."""
 
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple
@@ -14,36 +14,35 @@ from dfs.client.states import State, until
 from dfs.errors import InvalidArgument, NotFound
 from dfs.volume.view import Txn
 
-SNAPSHOT, TIME = "snapshot:", "time:"  # say what is meant, where a snapshot is called like a time
+SNAPSHOT, TIME = "snapshot:", "time:"  # prefixes for a snapshot name that looks like a time
 SHOWN = 5  # names of snapshots in a message
 
 When = str | datetime
 
 
 def reference(state: State) -> str:
-    """What `RestorePoints.find` finds exactly this state by."""
+    """Return the text for which `RestorePoints.find` selects exactly this restore point."""
     if state.name:
         return SNAPSHOT + state.name
     return f"@{state.time // SECOND}.{state.time % SECOND:09}"
 
 
 class RestorePoints(NamedTuple):
-    """The past states of one volume."""
+    """The restore points of one volume: its history and its snapshots."""
 
     volume: str
     history: list[State]  # the oldest first
     snapshots: list[State]  # by name
 
     def by_time(self) -> list[State]:
-        """All of them, the oldest first; what history keeps comes after a snapshot of the same."""
+        """Return all restore points, oldest first. A snapshot precedes equal history."""
         return sorted((*self.snapshots, *self.history), key=lambda state: (state.seq, state.time))
 
     def find(self, when: When, now: int, zone: tzinfo | None = None) -> State:
-        """The state that is meant by a snapshot's name, or else the newest one of a time.
+        """Return the snapshot with this name, or the newest restore point at or before this time.
 
-        `now` and `zone` as of `moments.parse`.  Raises `InvalidArgument` for what is neither, or
-        both, and `NotFound` for a snapshot or a time of which there is nothing; both say what
-        there is.
+        `now` is in ns, and `zone` defaults to the local one. Raises `InvalidArgument` for a text
+        that is neither or both, and `NotFound` if nothing matches. Both errors say what exists.
         """
         if isinstance(when, datetime):
             past = when.astimezone(UTC) - datetime.fromtimestamp(0, UTC)
@@ -86,7 +85,7 @@ class RestorePoints(NamedTuple):
         return known[-1]
 
     def __str__(self) -> str:
-        """What there is, for messages."""
+        """Summarize the restore points for an error message."""
         found = self.by_time()
         if not found:
             return "it has no restore points yet"
@@ -102,7 +101,7 @@ class RestorePoints(NamedTuple):
 
 
 def read_restore_points(txn: Txn, info: VolumeInfo) -> RestorePoints:
-    """What the system volume lists of a volume."""
+    """Read a volume's restore points in a transaction on the system volume."""
     volume_id = info.volume_id
     return RestorePoints(
         info.name, states.history(txn, volume_id), states.snapshots(txn, volume_id)
@@ -110,12 +109,9 @@ def read_restore_points(txn: Txn, info: VolumeInfo) -> RestorePoints:
 
 
 async def current_state(cluster: Cluster, volume_id: bytes, *, deadline: float = DEADLINE) -> State:
-    """The volume as it is now, as a state that nobody keeps for long.
-
-    It has what any client has synced or closed.
-    """
+    """Return the current state, with all synced or closed writes. It is not retained."""
     async with open_session(cluster, volume_id, mode="ro", deadline=deadline) as session:
-        await session.refresh()  # who holds the delegation hands over what was done under it
+        await session.refresh()  # a lease holder commits its pending changes
     marked = await force_checkpoint(cluster, volume_id, deadline=deadline)
     _, writers = await recent_writers(cluster, volume_id)
     return State(marked.seq, marked.time_ns, marked.root, made_by=writers)

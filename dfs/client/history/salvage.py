@@ -1,9 +1,7 @@
-"""What lost nodes of a volume's newest tree held, from past states and the journal.
+"""Rebuilds a volume whose current tree has lost nodes, from restore points and the journal.
 
-README.md here says how homes and sessions behave meanwhile, and what is done; `dfs.volume.salvage`
-does all that needs no cluster.  Here nodes and entries are fetched, and the outcome is stored.
-
-The whole metadata of the volume is held in memory, about 1 KB an item.
+This module fetches the inputs and stores the result, and `dfs.volume.salvage` computes it. "Lost
+tree nodes" in README.md has the steps. All metadata is held in memory, at about 1 KB per item.
 """
 
 import contextlib
@@ -48,7 +46,7 @@ _NOTHING = TreeNode(0, (), ())
 
 
 class SalvageResult(NamedTuple):
-    """What became of a damaged tree, or would become of it."""
+    """The result of a salvage, or of its dry run."""
 
     lost: int  # nodes
     exact: bool  # they could be made again as they were
@@ -58,7 +56,7 @@ class SalvageResult(NamedTuple):
 
 
 def lost_nodes(error: FsError) -> tuple[bytes, ...]:
-    """Tree nodes that are on none of their homes, if an error of a session is about that."""
+    """Return the tree nodes that no replica has, if they caused this error."""
     cause = error.__cause__
     if not isinstance(cause, NotFound | Corrupt):
         return ()
@@ -73,10 +71,10 @@ async def salvage(
     deadline: float = DEADLINE,
     progress: Progress | None = None,
 ) -> SalvageResult | None:
-    """Put a volume together whose newest tree lacks nodes; None if it lacks none now.
+    """Rebuild a volume whose current tree has lost nodes. Return None if it has lost none.
 
-    With `repair` the volume holds the outcome then.  Raises `InUse` while others have it open, and
-    `NoQuorum` while a home is silent that may have a lost node, and `Corrupt` if nothing is left.
+    `repair` installs the result. Raises `InUse` if the volume is open elsewhere, `NoQuorum` if an
+    unresponsive replica may have a lost node, and `Corrupt` if nothing is left.
     """
     nodes = _Holes()
     async with (
@@ -87,9 +85,9 @@ async def salvage(
 
 
 class _Holes(NodeCache):
-    """Nodes of any number; `lost` ones look like leaves without items.
+    """An unbounded node cache in which `lost` nodes appear as empty leaves.
 
-    A session needs that to open: it applies the journal to whatever the tree has.
+    A session needs this to open, because it applies the journal to the tree.
     """
 
     __slots__ = ("lost",)
@@ -135,7 +133,7 @@ def _newest_first(root: bytes, past: Iterable[State]) -> list[State]:
 
 
 class _Job:
-    """One salvage, over a session at the volume."""
+    """One salvage, which uses a session on the volume."""
 
     def __init__(
         self,
@@ -167,7 +165,7 @@ class _Job:
         job = Salvage(found, gaps, fills, journal, covered)
         _, built = tree.build(job.checkpoint(), salt)
         mended = job.prove(built)
-        await session.refresh()  # a sign of life, since computing takes a while
+        await session.refresh()  # a heartbeat, because the computation takes a while
         now = self._volumes.cluster.clock.time_ns()
         exact = not job.gaps
         if not exact and EVERYTHING in fills[-1].spans and not fills[-1].time:
@@ -189,7 +187,7 @@ class _Job:
     # ------------------------------------------------------------------------- reading
 
     async def _look(self, root: bytes, span: Span = EVERYTHING) -> tuple[list[Item], list[Gap]]:
-        """What can be read of a part of a tree, and what nobody has."""
+        """Return the readable items and the lost ranges in a span of a tree."""
         while True:
             try:
                 return read_surviving(self._nodes.get, root, self._nodes.lost, span)
@@ -227,14 +225,14 @@ class _Job:
         return JournalEffects(floor, done, opened), checkpoints
 
     async def _listed(self) -> list[State]:
-        """The states that are kept, but for the outcome of a repair that came to nothing."""
+        """Return the volume's restore points, except the result of an unfinished repair."""
         found = await self._volumes.read(lambda txn: read_restore_points(txn, self._info))
         return [state for state in found.by_time() if state.name != PIN]
 
     async def _fill(
         self, gaps: Sequence[Gap], past: Sequence[State]
     ) -> tuple[list[Fill], list[State]]:
-        """What was in lost ranges, each from the newest state that has it; and those states."""
+        """Fill each lost range from the newest restore point that has it. Also return those."""
         fills: list[Fill] = []
         used: list[State] = []
         for state in past:
@@ -258,7 +256,7 @@ class _Job:
         return fills, used
 
     async def _reach_in(self, root: bytes, fill: Fill, span: Span) -> None:
-        """Add what a state has before a span of the file that goes on in it: size, and data."""
+        """Add the size and the overlapping extents of a file that begins before a span."""
         if len(span.low) < items.GROUP_SIZE:
             return
         ino, kind, _ = items.split_key(span.low)
@@ -270,7 +268,7 @@ class _Job:
         start = items.suffix_u64(span.low) + 1
         first = items.extent_key(ino, max(0, start - items.MAX_EXTENT))
         pieces, missing = await self._look(root, Span(first[:-1], span.low))
-        if missing:  # then nobody knows what was a hole
+        if missing:  # holes cannot be told from lost extents
             fill.sizes[ino] = 0
         for extent in decode(pieces):
             if extent.end > start:
@@ -305,7 +303,7 @@ class _Job:
     async def _replace(
         self, root: bytes, outcome: SalvagedVolume, used: Sequence[State], now: int
     ) -> None:
-        """Have the volume hold the outcome; `root` names the tree that it has now."""
+        """Install the result as the volume's tree in place of `root`."""
         volumes, info, session = self._volumes, self._info, self._session
         new_root, built = tree.build(outcome.content, session.params["salt"])
         here: set[bytes] = set()

@@ -1,4 +1,4 @@
-"""Where inodes stand in one past state: a name leads to its inode, the way back is a search."""
+"""Translates between paths and inodes in one restore point. Finding an inode's path is a search."""
 
 import contextlib
 import errno
@@ -32,10 +32,10 @@ class FoundInode(NamedTuple):
 
 
 class TreePaths:
-    """The tree `root` of a session's volume.
+    """Path lookups in the tree `root` of a session's volume.
 
-    `hints`: names by which inodes were found elsewhere, shared by the states that one question is
-    about.  They are tried first, so that only what was renamed is searched for.
+    `hints` holds the names that inodes had in other restore points of the same query. They are
+    tried first, so that only renamed inodes need a search.
     """
 
     def __init__(self, session: FixedSession, root: bytes, hints: dict[int, bytes]) -> None:
@@ -90,9 +90,9 @@ class TreePaths:
         return await self._session.read_tree(self._root, lambda txn: get_target(txn, ino))
 
     async def names(self, parent: int, wanted: Collection[int], most: int = 0) -> dict[int, bytes]:
-        """The names that inodes have in a directory, one each; those it does not have are left out.
+        """Find one name in a directory for each wanted inode that has one.
 
-        Looks at no more than `most` entries, 0: at all that it takes.
+        The search stops after `most` entries, unless that is 0.
         """
         left = set(wanted)
         found: dict[int, bytes] = {}
@@ -148,7 +148,7 @@ class TreePaths:
         return await self._session.read_tree(self._root, lambda txn: txn.scan(group, after, PAGE))
 
     async def path(self, parent: int, name: bytes, most: int = 0) -> Names | None:
-        """The path of an entry; None if that takes a look at more than `most` entries somewhere."""
+        """Return the path of an entry, or None if a search exceeds `most` entries."""
         names = [name]
         while parent != ROOT_INO:
             above = self._above.get(parent)
@@ -165,7 +165,7 @@ class TreePaths:
         return tuple(reversed(names))
 
     async def path_of(self, ino: int, most: int = 0) -> Names | None:
-        """The path of an inode, by its first name; None if it has none, and as for `path`."""
+        """Return the path of an inode's first name, or None if it is not found."""
         if ino == ROOT_INO:
             return ()
         inode = await self.inode(ino)
@@ -176,9 +176,9 @@ class TreePaths:
 
 
 async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) -> Names:
-    """The names of a path, without `..` and without links above what it leads to.
+    """Split a path into names, resolving `..` and symbolic links in all but the last one.
 
-    As in the first of the states that has what is above; as they stand if none has.
+    The first restore point that has the parent directory decides. If none has, the names stay.
     """
     names = tuple(split(path))
     above, last = (names, ()) if names[-1:] == (b"..",) else (names[:-1], names[-1:])
@@ -186,13 +186,13 @@ async def names_of(session: FixedSession, path: bytes, states: Iterable[State]) 
         try:
             real = await real_path(TreePaths(session, state.root, {}), b"/" + b"/".join(above))
         except FsError:
-            continue  # not there yet, or not any more; what cannot be read is told later
+            continue  # absent in this restore point; read errors are reported later
         return (*split(real), *last)
     return names
 
 
 async def prefetch_path(session: FixedSession, names: Names, states: Iterable[State]) -> None:
-    """Fetch what leads to a path in all of these states; what cannot be had is told later."""
+    """Prefetch the tree nodes along a path in all these restore points, ignoring errors."""
     roots = dict.fromkeys(state.root for state in states)
     with contextlib.suppress(FsError):
         await session.prefetch([*roots])

@@ -1,9 +1,9 @@
-"""The versions of one path: what happened to it from each kept state to the next.
+"""`dfs log`: the versions of one path across the restore points of a volume.
 
-Goes back in time, state by state, and looks the path up in each: a few tree nodes, most of which
-neighbours share.  Where the path begins, its inode may have stood elsewhere before: that was a
-rename, and the search goes on there.  A state says which sessions wrote since the one before it,
-not which of them wrote this file.
+The search goes back in time and looks the path up in each restore point, which reads a few mostly
+shared tree nodes. If the path's inode was elsewhere before, the file was renamed, and the search
+continues at the old path. A restore point records which sessions wrote to the volume, not to a
+file.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ CHANGED, ATTRIBUTES, OLDEST = "changed", "attributes", "oldest"
 
 
 class PathVersion(NamedTuple):
-    """What a path became between two states."""
+    """The change of a path between two restore points."""
 
     state: State  # the first one that shows it
     what: tuple[str, ...]  # the words above
@@ -44,9 +44,9 @@ class PathHistory(NamedTuple):
 
 
 def changes_of(old: Inode, new: Inode) -> tuple[str, ...]:
-    """How an inode became another one: CHANGED its content, or ATTRIBUTES; () if not at all.
+    """Classify the changes of an inode as CHANGED (content) and ATTRIBUTES.
 
-    The content of a directory are its names.  Access times do not count.
+    The content of a directory is its names. Access times are ignored.
     """
     content = new.mtime != old.mtime or new.size != old.size
     words = []
@@ -61,16 +61,16 @@ def changes_of(old: Inode, new: Inode) -> tuple[str, ...]:
 async def compare_replacement(
     older: TreePaths, was: FoundInode, newer: TreePaths, found: FoundInode
 ) -> str:
-    """How another inode differs that a path leads to now: CHANGED, ATTRIBUTES, or "".
+    """Compare an inode with the one that replaced it: CHANGED, ATTRIBUTES or "".
 
-    One that was restored does not, but for its number and ctime.
+    A restored file counts as unchanged, although its number and ctime differ.
     """
     old, new = was.inode, found.inode
     if old.kind != new.kind:
         return CHANGED
     if new.kind != DIR and (
         (old.size, old.mtime) != (new.size, new.mtime)
-        or not await _same_data(older, was.ino, newer, found.ino)  # times are set by people, too
+        or not await _same_data(older, was.ino, newer, found.ino)  # users can set mtime
     ):
         return CHANGED
     return ATTRIBUTES if attributes_of(old) != attributes_of(new) else ""
@@ -88,7 +88,7 @@ async def _same_data(older: TreePaths, was: int, newer: TreePaths, found: int) -
 
 
 def attributes_of(inode: Inode) -> tuple[int, ...]:
-    """What people set."""
+    """Return the attributes that users set."""
     return inode.mode, inode.uid, inode.gid, inode.rdev, holes.plain(inode.flags)
 
 
@@ -168,9 +168,9 @@ async def _leads(places: TreePaths, path: Names | None, to: FoundInode) -> bool:
 
 
 def _writers(later: Sequence[State]) -> tuple[str, ...]:
-    """Who wrote before the first of these: a snapshot does not say, the next of history does.
+    """Return the sessions that wrote before the first of these restore points.
 
-    That one names those who came in between, too: they are left out.
+    A snapshot records no writers, so they come from the next history entry, minus later sessions.
     """
     names = next((state.made_by for state in later if not state.name), ())
     return tuple(name for name in names if session_start_time(name) <= later[0].time)

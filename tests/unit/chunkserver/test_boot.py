@@ -31,7 +31,7 @@ async def started(cluster, disk, kind=ChunkBoot, seed=1):
     env = Env(cluster.clock, disk, endpoint, SimProcesses(rnd), rnd)
     keeper = cluster.machines[1].keeper
     boot = kind(env, keeper().node(101), keeper, next_boot(disk))
-    while await boot.tell():
+    while await boot.register():
         pass
     return boot
 
@@ -52,8 +52,8 @@ async def test_the_older_of_two_processes_stops():
         with pytest.raises(
             ChunkserverSuperseded, match="another process was started as the same chunkserver"
         ):
-            await first.tell()
-        assert not await second.tell()
+            await first.register()
+        assert not await second.register()
 
     await run_cluster(body)
 
@@ -65,16 +65,16 @@ async def test_a_restored_directory_takes_a_new_number_and_ends_the_other(kind, 
         old = copy.deepcopy(disk)
         for _ in range(3):
             running = await started(cluster, disk, kind)
-            assert not await running.tell()
+            assert not await running.register()
         restored = await started(cluster, old, kind, seed=4)
         assert restored.started
         assert (restored.boot == running.boot + 1) == noticed
         if noticed:
             assert next_boot(old) == restored.boot + 1
             with pytest.raises(ChunkserverSuperseded):
-                await running.tell()
+                await running.register()
         else:
-            assert not await running.tell()
+            assert not await running.register()
 
     await run_cluster(body)
 
@@ -87,7 +87,7 @@ async def test_without_metadata_nodes_it_goes_on_and_tells_later():
         assert not boot.started
         for machine in cluster.machines.values():
             await machine.start()
-        assert not await boot.tell()
+        assert not await boot.register()
         assert boot.started
 
     await run_cluster(body)

@@ -476,7 +476,7 @@ async def spoil(cluster, chunk_id, numbers):
     for number in numbers:
         with pytest.raises(Corrupt):
             await cluster.nodes[number].store.check(chunk_id)
-        await cluster.nodes[number].bad(chunk_id, "spoilt")
+        await cluster.nodes[number].handle_corrupt(chunk_id, "spoilt")
 
 
 def moving(cluster, ids, new):

@@ -258,7 +258,7 @@ async def test_a_mute_server_delays_repairs_once_and_not_for_each_chunk():
 
         node.peers.call = mute
         for chunk_id in ids:
-            await node.bad(chunk_id, "spoilt")
+            await node.handle_corrupt(chunk_id, "spoilt")
         await trio.sleep(30)
         assert all(map(node.store.has, ids))
 

@@ -40,11 +40,11 @@ class Busy:
             answers[name] = await call()
 
         async with trio.open_nursery() as nursery:
-            await self.store._turn.acquire()
+            await self.store._append_lock.acquire()
             for name, call in calls.items():
                 nursery.start_soon(run, name, call)
                 await wait_all_tasks_blocked()
-            self.store._turn.release()
+            self.store._append_lock.release()
         return answers
 
 
@@ -72,9 +72,9 @@ async def test_a_delete_of_the_unwanted_spares_what_was_touched_while_it_waited(
 class JudgesEarly(SegmentStore):
     """A mutant that looks at the stamps before it waits for its turn."""
 
-    async def _kill(self, kind, chunk_ids, stamp, goes):
+    async def _remove(self, kind, chunk_ids, stamp, goes):
         gone = {i for i in chunk_ids if goes(i, self.index.get(i))}
-        return await super()._kill(kind, chunk_ids, stamp, lambda i, _: i in gone)
+        return await super()._remove(kind, chunk_ids, stamp, lambda i, _: i in gone)
 
 
 @pytest.mark.parametrize("store_class", [SegmentStore, JudgesEarly])
@@ -160,7 +160,7 @@ async def test_a_bad_copy_that_is_replaced_meanwhile_is_not_dropped_for_the_old_
     chunk = busy.chunk()
     await store.put(*chunk, 10)
 
-    async with trio.open_nursery() as nursery, store._turn:
+    async with trio.open_nursery() as nursery, store._append_lock:
         nursery.start_soon(store.quarantine_chunk, chunk[0], "rotten")
         await trio.sleep(1)  # it has listed the copy
         await store._write([PendingRecord(DROP, chunk[0], 0, 0)])
@@ -192,7 +192,7 @@ async def test_nobody_counts_on_a_chunk_whose_space_is_needed_to_delete_it(busy,
 
     async def full_once(writes):
         if writes[0].kind != PUT and not refused:
-            refused.append(store._turn.locked())
+            refused.append(store._append_lock.locked())
             raise DiskFull("no space for a tombstone")
         return await write(writes)
 
