@@ -217,7 +217,7 @@ def only_chunks(again):
 MUTANTS = {
     "unlinks what is not durable elsewhere": (SegmentStore, "reap", without_sync),
     "frees what is not durable elsewhere": (Compaction, "_free", without_sync),
-    "forgets tombstones": (writes, "_again", only_chunks),
+    "forgets tombstones": (writes, "_resolve_moved", only_chunks),
 }
 
 

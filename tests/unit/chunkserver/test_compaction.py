@@ -149,7 +149,7 @@ async def test_a_dead_copy_is_answered_when_the_newer_one_dies(mutant, monkeypat
 async def test_a_torn_copy_gives_way_to_the_older_one(torn, mutant, monkeypatch):
     """A power loss in the middle of it: the segment that was to go is still there."""
     if mutant:
-        monkeypatch.setattr(recovery, "_good", lambda *_: None)
+        monkeypatch.setattr(recovery, "_newest_good_copy", lambda *_: None)
     kit = Kit()
     store = await kit.open()
     ids = [await kit.put(stamp=n) for n in range(3)]
