@@ -47,12 +47,13 @@ class CatchUp(Worker):
         env: Env,
         store: SegmentStore,
         peers: ChunkPeers,
+        peer_status: Callable[[int], str],
         *,
         interval: float = 180.0,
         first: float = 2.0,
         rate: float = MOVE_RATE,
     ) -> None:
-        """Compare `store` with `peers`; `rate` in bytes a second."""
+        """`peer_status` returns a server's gossip status. `rate` is in bytes per second."""
         super().__init__(env, interval, first=first)
         self._store = store
         self._peers = peers
@@ -65,7 +66,7 @@ class CatchUp(Worker):
         self._copies: dict[int, int] = {}  # partition that moved here -> live copies it had then
         self._silence = LostNodes()
         self._unresponsive: set[int] = set()  # servers that did not answer in the last pass
-        self.peer_status: Callable[[int], str] = lambda _number: "alive"  # as `GossipDriver.status`
+        self.peer_status = peer_status
         self._present: dict[int, int] = {}  # server -> transition in which it was alive
         self._factors: set[int] = set()  # replication factors in use on other servers
 

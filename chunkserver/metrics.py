@@ -1,12 +1,9 @@
-"""The numbers of a chunkserver for Prometheus; see `dfs.daemon.metrics`."""
+"""The Prometheus metrics of a chunkserver."""
 
-from typing import TYPE_CHECKING
-
+from dfs.chunkserver.presence import ChunkPresence
+from dfs.chunkserver.status import ChunkserverStatus
 from dfs.cluster.map import CHUNK
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_disk_level
-
-if TYPE_CHECKING:
-    from dfs.chunkserver.service import ChunkNode
 
 STORE = (
     MetricSpec("puts", COUNTER, "chunks_put", "Chunks written"),
@@ -25,8 +22,8 @@ GOSSIP = (
 )
 
 
-def measure(page: MetricsPage, node: "ChunkNode") -> None:
-    """Everything a running chunkserver counts."""
+def measure(page: MetricsPage, node: ChunkserverStatus, presence: ChunkPresence | None) -> None:
+    """Write the current metrics of a chunkserver to a page."""
     store = node.store
     m = node.peers.map()
     page.gauge("map_epoch", "Epoch of this daemon's cluster map", m.epoch)
@@ -60,8 +57,8 @@ def measure(page: MetricsPage, node: "ChunkNode") -> None:
     text = "Partitions that this node is a replica of"
     page.gauge("partitions", text, sum(node.peers.own_partitions()) - incomplete, state="complete")
     page.gauge("partitions", text, incomplete, state="incomplete")
-    if node.presence is not None:
-        page.table(GOSSIP, node.presence.gossip.statistics())
+    if presence is not None:
+        page.table(GOSSIP, presence.gossip.statistics())
     page.table(STORE, store.statistics())
     page.workers(node.workers)
     measure_disk_level(page, store.disk_watch.level().label)

@@ -26,7 +26,6 @@ class ChunkPresence(membership.DaemonMembership):
         """`boot` is higher at every start; `load` counts requests under way."""
         super().__init__(env, number, CHUNK, keeper, boot=boot, load=load)
         self._catch_up = catch_up
-        catch_up.peer_status = lambda other: self.gossip.status(other, CHUNK)
 
     def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
         """Start a catch-up pass when a chunkserver returns, or dies during a transition.

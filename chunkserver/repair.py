@@ -10,13 +10,18 @@ returns. It does wait for a server that is being removed, until that has been un
 hour.
 """
 
+import logging
+from collections import Counter
+
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
 from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK
 from dfs.daemon.workers import Worker
 from dfs.env import Env
-from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
+from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, NotFound, StoreFailed
+
+log = logging.getLogger(__name__)
 
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
@@ -35,6 +40,7 @@ class Repair(Worker):
         self.queue: dict[bytes, tuple[str, int, float]] = {}
         self.lost: set[bytes] = set()  # chunks that no server has
         self.repaired = 0
+        self.errors: Counter[str] = Counter()  # for `node.status`
         self._failed: dict[bytes, int] = {}  # chunk -> failed attempts
         self._may_have: dict[bytes, tuple[int, ...]] = {}  # chunk -> servers that may have it
         self._silence = LostNodes()
@@ -47,6 +53,30 @@ class Repair(Worker):
         if chunk_id not in self.queue:
             self.queue[chunk_id] = (reason, 0, 0.0)
         self.wake()
+
+    async def verify(self, chunk_id: bytes) -> str:
+        """Verify the local copy and queue any repair. Return "ok", "absent" or "quarantined"."""
+        try:
+            await self._store.check(chunk_id)
+        except NotFound:
+            if self._peers.is_replica(chunk_id):
+                self.add(chunk_id, "a reader did not find it on this chunkserver")
+            return "quarantined" if chunk_id in self._store.quarantine.ids else "absent"
+        except Corrupt as e:
+            await self.handle_corrupt(chunk_id, f"reported by a reader: {e}")
+            return "quarantined"
+        return "ok"
+
+    async def handle_corrupt(self, chunk_id: bytes, reason: str) -> None:
+        """Report and quarantine a corrupt local copy, and queue its repair."""
+        log.error("chunk %s is bad: %s", chunk_id.hex(), reason)
+        self.errors["a corrupt chunk replica is quarantined until a good replica is fetched"] += 1
+        try:
+            await self._store.quarantine_chunk(chunk_id, reason)
+        except StoreFailed as e:  # the copy stays, but readers verify it
+            self.errors[str(e)] += 1
+            return
+        self.add(chunk_id, reason)
 
     def pending(self) -> set[bytes]:
         """Return the queued chunks that a membership change must wait for."""

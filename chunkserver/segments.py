@@ -60,7 +60,7 @@ class ChunkStoreOptions:
         return DiskLimits(self.near, self.backfill, self.full, self.reserve)
 
 
-RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # decides, under the append lock
+RemovalCheck = Callable[[bytes, ChunkEntry | None], bool]  # runs under the append lock
 
 
 class SegmentSpace(NamedTuple):
@@ -80,7 +80,13 @@ class SegmentStore:
     """The store of encoded chunks on one disk. Create it with `open`."""
 
     def __init__(
-        self, env: Env, options: ChunkStoreOptions, ledger: SegmentLedger, found: StoreRecovery
+        self,
+        env: Env,
+        options: ChunkStoreOptions,
+        ledger: SegmentLedger,
+        found: StoreRecovery,
+        on_put: Callable[[bytes], None] | None,
+        on_unlink: Callable[[int], None] | None,
     ) -> None:
         """Use `open`."""
         self._disk = env.disk
@@ -100,17 +106,23 @@ class SegmentStore:
         self.recovery = found
         self.failed = ""  # why writes are refused
         self._broken = trio.Event()
-        self.on_put: Callable[[bytes], None] | None = (
-            None  # told the id of a chunk that is new here
-        )
-        self.on_unlink: Callable[[int], None] | None = None  # told the number of a removed segment
+        self._on_put = on_put
+        self._on_unlink = on_unlink
         self._puts = self._touches = self._bytes = self._moved = 0
 
     @classmethod
-    async def open(cls, env: Env, options: ChunkStoreOptions | None = None) -> "SegmentStore":
+    async def open(
+        cls,
+        env: Env,
+        options: ChunkStoreOptions | None = None,
+        *,
+        on_put: Callable[[bytes], None] | None = None,
+        on_unlink: Callable[[int], None] | None = None,
+    ) -> "SegmentStore":
         """Recover the store under the disk's `segments/`; an empty directory is an empty store.
 
-        `.recovery` tells what was found.  Raises `StoreFailed` or `DiskFull`.
+        `on_put` receives the ID of each new chunk, and `on_unlink` the number of each removed
+        segment. `recovery` holds the findings. Raises `StoreFailed` or `DiskFull`.
         """
         options = options or ChunkStoreOptions()
         ledger = SegmentLedger(options.remember)
@@ -120,7 +132,7 @@ class SegmentStore:
             first = await env.disk.run(create_segment, env.disk, 1, nonce)
             found.segments[1] = first
             ledger.segments[1] = SegmentUsage()
-        store = cls(env, options, ledger, found)
+        store = cls(env, options, ledger, found, on_put, on_unlink)
         for segment in list(found.segments.values()):
             if segment is store._active:
                 continue
@@ -170,8 +182,8 @@ class SegmentStore:
         new = await self._append([write])
         self._puts += new
         self._bytes += size * new
-        if new and self.on_put is not None:
-            self.on_put(chunk_id)
+        if new and self._on_put is not None:
+            self._on_put(chunk_id)
         return bool(new)
 
     async def renew(self, chunk_id: bytes, stamp: int) -> bool:
@@ -430,8 +442,8 @@ class SegmentStore:
             for number in numbers:
                 await self._files.unlink(number)
                 self._ledger.forget(number)
-                if self.on_unlink is not None:
-                    self.on_unlink(number)
+                if self._on_unlink is not None:
+                    self._on_unlink(number)
                 self._files.forget(number)
 
     # ------------------------------------------------------------ rewriting, see `compaction`

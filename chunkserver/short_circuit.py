@@ -7,36 +7,35 @@ client detects that when it verifies the data, and asks again.
 
 import contextlib
 import os
-from collections.abc import Callable
 from typing import Any
 
 from dfs.chunkserver.recovery import segment_name
-from dfs.chunkserver.segments import SegmentStore
 from dfs.disk.real import RealDisk, translate
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
 
-LOCATE_LIMIT = 1000
-
 
 class ShortCircuitServer:
     """Passes read-only descriptors of segment files to clients. A simulated disk has none."""
 
-    def __init__(self, env: Env, store: SegmentStore, run_id: Callable[[], int]) -> None:
-        """Give away what is in `store`."""
+    def __init__(self, env: Env, run_id: int) -> None:
+        """`run_id` identifies this process in the replies."""
         self._disk = env.disk
-        self._store = store
         self._run_id = run_id
         self.server: DescriptorServer | None = None
         if isinstance(env.disk, RealDisk):
             trust = env.rpc.trust if isinstance(env.rpc, RpcEndpoint) else None
             self.server = DescriptorServer(self._open, env.random, trust)
-            store.on_unlink = self.server.revoke
+
+    def revoke(self, number: int) -> None:
+        """Ask all clients to close a segment that was unlinked."""
+        if self.server is not None:
+            self.server.revoke(number)
 
     def handlers(self) -> dict[str, Handler]:
-        """The methods, see `dfs.wire.catalogue`."""
-        return {"chunk.door": self._door, "chunk.locate": self._locate}
+        """Return the handler of `chunk.door`."""
+        return {"chunk.door": self._door}
 
     async def run(self) -> None:
         """Serve the socket until cancelled."""
@@ -57,12 +56,5 @@ class ShortCircuitServer:
     def _door(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         server = self.server
         if server is None or ctx.grants is not None:  # segments hold the chunks of all volumes
-            return (self._run_id(), b"", "", b""), b""
-        return (self._run_id(), boot_id(), server.name, server.token), b""
-
-    def _locate(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        (ids,) = args
-        get = self._store.index.get
-        found = [get(chunk_id) for chunk_id in ids[:LOCATE_LIMIT]]
-        places = tuple((e.segment, e.offset, e.stored, e.plain) if e else None for e in found)
-        return (self._run_id(), places), b""
+            return (self._run_id, b"", "", b""), b""
+        return (self._run_id, boot_id(), server.name, server.token), b""

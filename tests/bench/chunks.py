@@ -28,6 +28,7 @@ from dfs.disk.real import RealDisk
 from dfs.env import Env
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.system.allocator import tune_allocator
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 
 PORT = 17450
 CLUSTER = b"benchmark chunks"
@@ -60,7 +61,7 @@ async def serve(number: int, directory: str) -> None:
     env = Env(clock, RealDisk(Path(directory)), rpc, None, rng)
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
-        node = ChunkNode(env, number, lambda: cluster)
+        node = ChunkNode(env, number, FixedMapKeeper(lambda: cluster), gossip=False)
         await nursery.start(node.run, cluster.node(number).chunk_addr)
         print("ready", flush=True)
         await trio.sleep_forever()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.chunks import format as chunks
+from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
@@ -64,8 +65,10 @@ class _Resurrect(SegmentStore):
     """A mutant that forgets every deletion record."""
 
     @classmethod
-    async def open(cls, env: Env, options: ChunkStoreOptions | None = None) -> SegmentStore:
-        return await super().open(env, replace(options or ChunkStoreOptions(), remember=0))
+    async def open(
+        cls, env: Env, options: ChunkStoreOptions | None = None, **hooks: Any
+    ) -> SegmentStore:
+        return await super().open(env, replace(options or ChunkStoreOptions(), remember=0), **hooks)
 
 
 class _NoSyncNode(ChunkNode):
@@ -76,11 +79,15 @@ class _ResurrectNode(ChunkNode):
     store_class: type[SegmentStore] = _Resurrect
 
 
-class _TrustingNode(ChunkNode):
+class _TrustingHandlers(ChunkHandlers):
     async def _verify(
         self, chunk_id: bytes, data: memoryview
     ) -> tuple[chunks.ChunkHeader, memoryview | None]:
         return chunks.ChunkHeader.parse(data), None
+
+
+class _TrustingNode(ChunkNode):
+    handlers_class: type[ChunkHandlers] = _TrustingHandlers
 
 
 class _IgnoresBoot(ChunkClient):

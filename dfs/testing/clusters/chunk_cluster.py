@@ -12,6 +12,8 @@ from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
 from dfs.env import Env
+from dfs.rpc.mapkeeper import MapKeeper
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.simulator.disk import UNLIMITED, SimDisk
 from dfs.testing.simulator.host import ended_by_disk
 from dfs.testing.simulator.network import SimNetwork
@@ -77,6 +79,7 @@ class ChunkCluster:
         options: ChunkStoreOptions | None = None,
         capacity: int = UNLIMITED,
         node_class: type[ChunkNode] = ChunkNode,
+        gossip: bool = False,
         n: int = 3,
         w: int = 2,
         per_host: int = 1,
@@ -89,14 +92,15 @@ class ChunkCluster:
         self.disks = {i: SimDisk(random, capacity=capacity) for i in range(1, count + 1)}
         self.nodes: dict[int, ChunkNode] = {}
         self.node_class = node_class
+        self.gossip = gossip
         self.options = options or ChunkStoreOptions(
             segment_size=1 << 20, reserve=0, hint_every=1 << 16, least_dead=1 << 16
         )
         self._scopes: dict[int, trio.CancelScope] = {}
 
-    def map_source(self, number: int, env: Env) -> Callable[[], ClusterMap]:
+    def map_source(self, number: int, env: Env) -> MapKeeper:
         """Where a node has its map from."""
-        return lambda: self.map
+        return FixedMapKeeper(lambda: self.map)
 
     async def start(self, number: int) -> ChunkNode:
         """Start (or restart) a node on its disk; returns when it serves."""
@@ -107,7 +111,8 @@ class ChunkCluster:
             processes=SimProcesses(self.random),
             random=self.random,
         )
-        node = self.node_class(env, number, self.map_source(number, env), options=self.options)
+        keeper = self.map_source(number, env)
+        node = self.node_class(env, number, keeper, options=self.options, gossip=self.gossip)
         await self.nursery.start(self._run, node, number)
         self.nodes[number] = node
         return node

@@ -28,6 +28,7 @@ from dfs.metadata.leader.checkpoint import inline_builder
 from dfs.metadata.node import MetadataNode
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
@@ -78,7 +79,8 @@ class WholeClusterMachine:
                 options = ChunkStoreOptions(
                     segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16
                 )
-                service = world.chunk_node(env, self.number, world.get_map, options=options)
+                keeper = FixedMapKeeper(world.get_map)
+                service = world.chunk_node(env, self.number, keeper, options=options, gossip=False)
             self.services[role] = service
             scope = trio.CancelScope()
             self._scopes.append(scope)

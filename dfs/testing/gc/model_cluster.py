@@ -13,8 +13,6 @@ from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from dfs.base.hashing import partition_of
-from dfs.chunkserver.catchup import CatchUp
-from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.service import ChunkNode
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
 from dfs.daemon.gc_cycle import GcCycleKeeper
@@ -22,6 +20,7 @@ from dfs.env import Buffer, Buffers, Endpoint, Env, Handler, Processes, RequestC
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.metadata.blobs import PREFIX, BlobService
 from dfs.rpc.mapkeeper import stale_epoch_error
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.gc.fast_loop import Event, Loop, Task, at_once, sleep
 from dfs.testing.gc.model_machines import BlobRows, QuickDisk, WrongClock
 from dfs.testing.sync.small_maps import member
@@ -79,19 +78,11 @@ class SweepServer:
         cluster = self.cluster
         if self.role == CHUNK:
             env = cluster.env(self.disk)
-            self.chunks = node = ChunkNode(env, self.number, lambda: cluster.map)
-            self.rounds = node.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
+            self.chunks = node = ChunkNode(env, self.number, FixedMapKeeper(lambda: cluster.map))
+            self.rounds = node.cycles = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(node.recover())
-            self.catch_up = CatchUp(env, node.store, node.peers)
-            self.hand_over = HandOver(env, node.store, node.peers, node._look_at)
-            self.handlers = {
-                "chunk.put": node._put,
-                "chunk.touch": node._touch,
-                "chunk.sync": node._sync,
-                "chunk.get": node._get,
-                "chunk.delete": node._delete,
-                "chunk.arrived": node._arrived,
-            }
+            self.catch_up, self.hand_over = node.catch_up, node.hand_over
+            self.handlers = node.chunk_handlers.table()
         else:
             self.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(self.rounds.load())

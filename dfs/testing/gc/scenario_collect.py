@@ -20,7 +20,7 @@ from typing import Any
 import trio
 
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
-from dfs.chunkserver.service import ChunkNode
+from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.client import states
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.chunks.store import PreparedChunk
@@ -381,7 +381,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
             (SessionState, "min_gc_epoch", 0),
         ],
         "this_round": [(GcCycle, "SPARED", -1)],
-        "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
+        "no_recheck": [(ChunkHandlers, "_delete", _trusting(ChunkHandlers._delete))],
         "no_states": [(states, "history", lambda txn, volume_id: [])],
     }
     changed = changes[mutant] if mutant else []
@@ -396,7 +396,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
 
 
 def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
-    async def trusting(self: ChunkNode, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
+    async def trusting(self: ChunkHandlers, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
         return await delete(self, ctx, args[:1], data)
 
     return trusting

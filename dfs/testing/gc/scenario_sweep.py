@@ -23,8 +23,8 @@ from typing import Any
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.chunkserver import ledger, segmentfiles, segments, writes
+from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
-from dfs.chunkserver.service import ChunkNode
 from dfs.client import registry, rollback, snapshots, states
 from dfs.client.chunks import client as chunkclient
 from dfs.client.chunks import dedup, put, touch
@@ -364,7 +364,7 @@ def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
         "no_day": [(collecting, "DAY", 0)],
         "no_states": [(states, "history", lambda txn, volume_id: [])],
         "given_up": [(GcCycle, "_listed", _listing_nothing)],
-        "no_recheck": [(ChunkNode, "_delete", _trusting(ChunkNode._delete))],
+        "no_recheck": [(ChunkHandlers, "_delete", _trusting(ChunkHandlers._delete))],
         "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
         "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
         "unjudged": [(GcCycle, "_judge", _doing_nothing)],
@@ -382,7 +382,7 @@ async def _listing_nothing(*_: Any) -> dict[bytes, bytes]:
 
 
 def _trusting(delete: Callable[..., Any]) -> Callable[..., Any]:
-    async def trusting(self: ChunkNode, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
+    async def trusting(self: ChunkHandlers, ctx: Any, args: tuple[Any, ...], data: Any) -> Any:
         return await delete(self, ctx, args[:1], data)
 
     return trusting

@@ -49,7 +49,7 @@ def misplaced(cluster, ids):
 async def test_each_is_at_its_homes_and_can_be_read():
     async with some_of_each() as (cluster, client, ids):
         assert not misplaced(cluster, ids)
-        assert all(n.to_move() == 0 for n in cluster.nodes.values())
+        assert all(n.status()["to_move"] == 0 for n in cluster.nodes.values())
         for chunk_id, data in ids.items():
             assert bytes(await client.read(chunk_id, 0, 2000)) == data
 

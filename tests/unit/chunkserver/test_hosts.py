@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dfs.chunkserver.service import ChunkNode
 from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
 from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
@@ -67,7 +66,7 @@ async def test_a_cluster_of_two_machines_writes_while_one_is_down():
 
 
 async def test_a_server_whose_disk_failed_is_seen_as_gone_and_still_serves_reads():
-    async with kept_cluster(4, node_class=ChunkNode) as (cluster, client):
+    async with kept_cluster(4, gossip=True) as (cluster, client):
         chunk_id = await client.put(b"old data", durable=True)
         await trio.sleep(10)
         seen_by_2 = cluster.nodes[2].presence.gossip

@@ -10,7 +10,6 @@ import trio
 from dfs.base.hashing import partition_of
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.handover import HandOver
-from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster import lost_nodes, mark_out
 from dfs.cluster.joint_quorum import ChunkProgress, blockers_of, has
@@ -20,12 +19,6 @@ from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock, inline
 from dfs.testing.simulator.network import SimNetwork
 from tests.pinned import violates
-
-
-class Quiet(ChunkNode):
-    """Without gossip, which costs time and is a test of its own."""
-
-    presence_class = None
 
 
 class KeptCluster(ChunkCluster):
@@ -86,11 +79,11 @@ class KeptCluster(ChunkCluster):
 
 
 @asynccontextmanager
-async def kept_cluster(count=5, *, node_class=Quiet, **options):
+async def kept_cluster(count=5, **options):
     rng = random.Random(7)
     clock = SimClock()
     async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:
-        cluster = KeptCluster(rng, network, clock, nursery, count, node_class=node_class, **options)
+        cluster = KeptCluster(rng, network, clock, nursery, count, **options)
         await cluster.start_all()
         client = cluster.client()
         await nursery.start(client.run)
@@ -126,7 +119,7 @@ async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
         cluster.publish(cluster.map.finish_chunks())
         await trio.sleep(60)
         assert not cluster.misplaced(ids)
-        assert all(n.to_move() == 0 for n in cluster.nodes.values())
+        assert all(n.status()["to_move"] == 0 for n in cluster.nodes.values())
         assert sum(n.hand_over.pushed for n in cluster.nodes.values()) == 0  # all were there
         for chunk_id, data in ids.items():
             assert bytes(await client.read(chunk_id, 0, 2000)) == data
@@ -447,7 +440,7 @@ async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check, vio
 
 @pytest.mark.full
 async def test_gossip_spreads_the_map_and_who_is_there():
-    async with kept_cluster(node_class=ChunkNode) as (cluster, _client):
+    async with kept_cluster(gossip=True) as (cluster, _client):
         await trio.sleep(20)
         gossip = cluster.nodes[1].presence.gossip
         assert all(gossip.is_up(i, CHUNK) for i in (2, 3, 4, 5))
@@ -476,7 +469,7 @@ async def spoil(cluster, chunk_id, numbers):
     for number in numbers:
         with pytest.raises(Corrupt):
             await cluster.nodes[number].store.check(chunk_id)
-        await cluster.nodes[number].handle_corrupt(chunk_id, "spoilt")
+        await cluster.nodes[number].repair.handle_corrupt(chunk_id, "spoilt")
 
 
 def moving(cluster, ids, new):

@@ -10,8 +10,8 @@ from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver import quarantine
+from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.segments import ChunkStoreOptions
-from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks import client as chunkio
 from dfs.cluster.map import CHUNK
 from dfs.errors import (
@@ -258,7 +258,7 @@ async def test_a_mute_server_delays_repairs_once_and_not_for_each_chunk():
 
         node.peers.call = mute
         for chunk_id in ids:
-            await node.handle_corrupt(chunk_id, "spoilt")
+            await node.repair.handle_corrupt(chunk_id, "spoilt")
         await trio.sleep(30)
         assert all(map(node.store.has, ids))
 
@@ -496,8 +496,8 @@ async def test_servers_of_a_version_without_rounds_count_as_young(monkeypatch):
 
         return answer
 
-    monkeypatch.setattr(ChunkNode, "_put", without_round(ChunkNode._put))
-    monkeypatch.setattr(ChunkNode, "_touch", without_round(ChunkNode._touch))
+    monkeypatch.setattr(ChunkHandlers, "_put", without_round(ChunkHandlers._put))
+    monkeypatch.setattr(ChunkHandlers, "_touch", without_round(ChunkHandlers._touch))
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         for least in (0, gc_epoch_of(5)):
@@ -511,8 +511,8 @@ async def test_copies_of_earlier_rounds_do_not_count():
     async with chunk_cluster(4) as cluster:
         client = await connected(cluster)
         for number in (1, 2, 3):
-            await cluster.nodes[number].rounds.hear(5)
-        await cluster.nodes[4].rounds.hear(3)
+            await cluster.nodes[number].cycles.hear(5)
+        await cluster.nodes[4].cycles.hear(3)
         for i in range(20):
             prepared = await client.prepare(b"some bytes %d" % i)
             stamp = await client.put_prepared(prepared, durable=True, least=gc_epoch_of(5))
@@ -604,7 +604,7 @@ async def spoilt(cluster, client):
     cluster.disks[1].flip("segments/00000001.seg", node.store.index.get(chunk_id).offset + 70)
     for number in others:
         cluster.network.isolate(f"n{number}")  # nobody mends it yet
-    await node._look_at(chunk_id)
+    await node.repair.verify(chunk_id)
     assert node.store.quarantine.ids == {chunk_id}
     return chunk_id, others
 

@@ -21,6 +21,7 @@ from dfs.env import Env
 from dfs.errors import InvalidArgument, NotFound
 from dfs.rpc.descriptors import DescriptorServer, boot_id
 from dfs.rpc.endpoint import RpcEndpoint
+from dfs.testing.clusters.fixed_map import FixedMapKeeper
 
 pytestmark = pytest.mark.realtime
 ID = b"shortcut tests.."
@@ -61,7 +62,8 @@ class World:
         options = ChunkStoreOptions(
             segment_size=4 << 20, reserve=0, remember=0, full=99.9, backfill=99.8
         )
-        node = self.nodes[number] = ChunkNode(env, number, lambda: self.map, options=options)
+        keeper = FixedMapKeeper(lambda: self.map)
+        node = self.nodes[number] = ChunkNode(env, number, keeper, options=options, gossip=False)
 
         async def run(*, task_status):
             with trio.CancelScope() as scope:

@@ -17,14 +17,14 @@ async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
     async with standing() as stand:
         await stand.round(2)
         server = stand.world.nodes("chunk")[0]
-        hear = server.rounds.hear
+        hear = server.cycles.hear
 
         async def deaf(_number):
             return await hear(0)
 
-        server.rounds.hear = deaf
+        server.cycles.hear = deaf
         number = (await stand.round(4)).round
-        server.rounds.hear = hear
+        server.cycles.hear = hear
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
             chunk_id = await fs.files._chunks.put(b"uploaded, not yet committed", durable=True)
             if overtaken:

@@ -1,0 +1,275 @@
+"""The `chunk.*` requests: the entry points of every write and read on a chunkserver.
+
+A put verifies every block before it stores or acknowledges anything. A get verifies nothing,
+because the client does so and can try another replica.
+
+Each request carries the epoch of the caller's cluster map. A write from before the partition's last
+change is refused, so that no caller counts a former replica towards its quorum. Chunks never
+change, so a read is served at any epoch. If the chunk is absent, a reader with an old map gets the
+new map instead of `NotFound`.
+"""
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import trio
+
+from dfs.auth.grants import Grants
+from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
+from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
+from dfs.chunks import format as chunks
+from dfs.chunkserver.accounts import UserAccounts
+from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.repair import Repair
+from dfs.chunkserver.segments import SegmentStore, allocate_record
+from dfs.cluster.map import CHUNK
+from dfs.daemon.arrivals import ArrivalLog
+from dfs.daemon.gc_cycle import GcCycleKeeper
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.errors import Corrupt, DiskFull, InvalidArgument, NotFound
+from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
+
+INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
+LIST_LIMIT = 10_000
+LOCATE_LIMIT = 1000
+MAX_CLOCK_SKEW = 3600 * 10**9  # ns; a stamp further in the future comes from a broken clock
+
+
+@dataclass(slots=True)
+class _PendingCheck:
+    """A verification in progress. `found` is its result, for `chunk.report`."""
+
+    done: trio.Event = field(default_factory=trio.Event)
+    found: str = ""
+
+
+@dataclass(slots=True)
+class ChunkHandlers:
+    """One method for each `chunk.*` request. `dfs.wire.catalogue` defines their arguments."""
+
+    env: Env
+    run_id: int
+    keeper: MapKeeper
+    peers: ChunkPeers
+    store: SegmentStore
+    cycles: GcCycleKeeper
+    arrivals: ArrivalLog
+    accounts: UserAccounts
+    repair: Repair
+    catch_up: CatchUp
+    _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
+
+    def table(self) -> dict[str, Handler]:
+        """Return the handlers by RPC name. The map keeper guards and counts the writes."""
+
+        def one(args: tuple[Any, ...]) -> list[int]:
+            return [_partition(args[0])]
+
+        def many(args: tuple[Any, ...]) -> list[int]:
+            return [_partition(i) for i in args[0]]
+
+        return {
+            "chunk.put": self.keeper.guard(self._put, one, role=CHUNK),
+            "chunk.touch": self.keeper.guard(self._touch, many, role=CHUNK),
+            "chunk.delete": self.keeper.guard(self._delete, many, role=CHUNK),
+            "chunk.sync": self._sync,
+            "chunk.get": self._get,
+            "chunk.locate": self._locate,
+            "chunk.report": self._report,
+            "chunk.list": self._list,
+            "chunk.summary": self._summary,
+            "chunk.arrived": self._arrived,
+            "chunk.accounts": self._list_accounts,
+            "chunk.fence": self._fence,
+            "chunk.progress": self._progress,
+        }
+
+    async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        """Store a chunk, or renew its stamp if it exists. Sync it if the caller asks for that."""
+        chunk_id, durable, stamp, *more = args
+        self._check_write(ctx, chunk_id)
+        store = self.store
+        copy, cycle = bool(more and more[0]), self.cycles.now
+        # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
+        stamp = self._stamp(stamp if copy else 0)
+        if copy and store.condemned(chunk_id, stamp):
+            return (False, self.run_id, cycle), b""  # a copy of garbage counts as stored
+        if ctx.grants is not None:
+            self.accounts.check(ctx.grants, chunk_id, len(data))
+        new = False
+        if not await store.renew(chunk_id, stamp):
+            header, pages = await self._verify(chunk_id, data)
+            # A nearly full disk refuses such chunks, and the client tries the next fallback.
+            moved = copy or not self.peers.is_replica(chunk_id)
+            plain = header.length
+            new = await store.put(
+                chunk_id, [data], len(data), plain, stamp, moved=moved, copy=copy, pages=pages
+            )
+        if ctx.grants is not None:
+            self.accounts.add(ctx.grants, chunk_id, len(data), new=new)
+        if durable:
+            await store.sync()
+        if chunk_id in store.quarantine.ids:
+            await store.sync()
+            await store.release_quarantine(chunk_id)
+        return (new, self.run_id, cycle), b""
+
+    async def _verify(
+        self, chunk_id: bytes, data: memoryview
+    ) -> tuple[chunks.ChunkHeader, memoryview | None]:
+        """Verify a chunk and return its header. A large chunk is also copied to aligned pages."""
+        if len(data) <= INLINE:
+            return chunks.verify(data, chunk_id), None
+        return await self.env.disk.run(_verify, chunk_id, data)
+
+    async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        ids, _, *more = args
+        for chunk_id in ids:
+            self._check_write(ctx, chunk_id)
+        if more and len(more[0]) != len(ids):
+            raise InvalidArgument(f"{len(more[0])} GC epochs for {len(ids)} chunks")
+        if more:  # from another server: older releases expect a reply without the GC cycle
+            stamps = [self._stamp(s) for s in more[0]]
+            return (tuple(await self.store.touch(ids, stamps)),), b""
+        cycle = self.cycles.now
+        if ctx.grants is not None:
+            return (await self._touch_for(ctx.grants, ids), cycle), b""
+        return (tuple(await self.store.touch(ids, self._stamp(0))), cycle), b""
+
+    async def _touch_for(self, user: Grants, ids: Sequence[bytes]) -> tuple[bool, ...]:
+        """Touch chunks for a restricted user. A chunk that exceeds the account counts as absent."""
+        get, renewed = self.store.index.get, []
+        for chunk_id in ids:
+            if (entry := get(chunk_id)) is None:
+                continue
+            with contextlib.suppress(DiskFull):
+                self.accounts.check(user, chunk_id, entry.stored)
+                self.accounts.add(user, chunk_id, entry.stored, new=False)
+                renewed.append(chunk_id)
+        there = await self.store.touch(renewed, self._stamp(0))
+        found = {i for i, held in zip(renewed, there, strict=True) if held}
+        return tuple(i in found for i in ids)
+
+    async def _sync(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        await self.store.sync()
+        return (self.run_id,), b""
+
+    async def _get(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Return the header and a range of blocks of a chunk."""
+        chunk_id, first, count = args
+        partition = _partition(chunk_id)
+        entry = self.store.index.get(chunk_id)
+        try:
+            plain, buffers = await self.store.read(chunk_id, first, count)
+        except NotFound:
+            self._check_epoch(ctx, partition)
+            raise
+        except Corrupt as e:
+            await self.repair.handle_corrupt(chunk_id, str(e))
+            raise
+        return (plain, entry.stamp if entry else 0), buffers
+
+    def _locate(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Return the positions of chunks, for short-circuit reads."""
+        found = map(self.store.index.get, args[0][:LOCATE_LIMIT])
+        places = tuple((e.segment, e.offset, e.stored, e.plain) if e else None for e in found)
+        return (self.run_id, places), b""
+
+    async def _report(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        """Verify a chunk that a reader has reported. Concurrent reports share one verification."""
+        (chunk_id,) = args
+        while (check := self._checks.get(chunk_id)) is not None:
+            await check.done.wait()
+            if check.found:  # otherwise that request was cancelled
+                return (check.found,), b""
+        check = self._checks[chunk_id] = _PendingCheck()
+        try:
+            check.found = await self.repair.verify(chunk_id)
+        finally:
+            del self._checks[chunk_id]
+            check.done.set()
+        return (check.found,), b""
+
+    def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        after, limit, *more = args
+        last = more[0] if more else 0
+        page = self.store.index.after(after, max(1, min(limit, LIST_LIMIT)), last)
+        return (tuple((i, e.plain, e.stored, e.stamp) for i, e in page),), b""
+
+    def _summary(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        index = self.store.index
+        copies = args[0] if args else 0
+        return (PARTITIONS, index.replication_factors()), index.summary(copies)
+
+    async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        ids, *more = args
+        before = more[0] if more else 0
+        for chunk_id in ids:
+            self._check_write(ctx, chunk_id)
+        if before:  # chunks that were touched after the collector's decision stay
+            await self.store.delete(ids, before - 1, unwanted=True)
+        else:
+            await self.store.delete(ids, self.env.clock.time_ns())
+        left = tuple(i for i in ids if self.store.has(i))
+        self.accounts.release(set(ids).difference(left))
+        self.accounts.note_spared(left)
+        return (left,), b""
+
+    def _list_accounts(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        at, limit, named = args
+        self.accounts.release(named)
+        at, found = self.accounts.page_for_gc(at, max(1, min(limit, LIST_LIMIT)))
+        return (at, tuple(found)), b""
+
+    def _arrived(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        cursor, upto, limit = args
+        after, names = self.arrivals.after(cursor, upto, max(1, min(limit, LIST_LIMIT)))
+        get = self.store.index.get
+        return (after, tuple((i, e.stored if (e := get(i)) else 0) for i in names)), b""
+
+    async def _fence(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Return the oldest epoch of any write in progress, and the partitions under repair."""
+        (epoch,) = args
+        if epoch > self.keeper().epoch:
+            await self.keeper.catch_up(epoch)
+        doubtful = sorted({partition_of(chunk_id) for chunk_id in self.repair.pending()})
+        return (self.keeper.fenced, tuple(doubtful)), b""
+
+    def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return self.catch_up.complete(), b""
+
+    def _check_write(self, ctx: RequestContext, chunk_id: Any) -> None:
+        self._check_epoch(ctx, _partition(chunk_id))
+
+    def _check_epoch(self, ctx: RequestContext, partition: int) -> None:
+        node_map = self.keeper()
+        if ctx.epoch and ctx.epoch < node_map.epoch:
+            changed = node_map.last_change(CHUNK, partition)
+            if ctx.epoch < changed:
+                raise stale_epoch_error(node_map, ctx.epoch, changed)
+
+    def _stamp(self, stamp: Any) -> int:
+        """Return the stamp of another server's copy if it is plausible, or else the current one."""
+        now, cycle = self.env.clock.time_ns(), self.cycles.now
+        if isinstance(stamp, int) and (0 < stamp < now + MAX_CLOCK_SKEW or stamp >= CYCLE_BASE):
+            return stamp
+        return gc_epoch_of(cycle) if cycle else now
+
+
+def _verify(chunk_id: bytes, data: memoryview) -> tuple[chunks.ChunkHeader, memoryview]:
+    """Verify a large chunk while copying it into aligned pages for O_DIRECT."""
+    pages, chunk = allocate_record(len(data))
+    return chunks.verify(data, chunk_id, chunk), pages
+
+
+def _partition(chunk_id: Any) -> int:
+    if not isinstance(chunk_id, bytes) or len(chunk_id) != DIGEST_SIZE:
+        raise InvalidArgument("a chunk id has 32 bytes")
+    return partition_of(chunk_id)

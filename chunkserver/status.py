@@ -1,0 +1,89 @@
+"""The state of a running chunkserver, as `node.status` and the metrics report it."""
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+from dfs.chunkserver.accounts import UserAccounts
+from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.handover import HandOver
+from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.repair import Repair
+from dfs.chunkserver.scrub import Scrub
+from dfs.chunkserver.segments import SegmentStore
+from dfs.daemon import credential_rollout
+from dfs.daemon.health import Health
+from dfs.daemon.workers import Worker, lines
+from dfs.env import Env
+from dfs.system.git_commit import COMMIT
+from dfs.version import VERSION
+
+ROLE = "chunkserver"
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkserverStatus:
+    """A read-only view of the parts of a chunkserver."""
+
+    env: Env
+    started: float  # monotonic seconds
+    health: Health
+    peers: ChunkPeers
+    store: SegmentStore
+    accounts: UserAccounts
+    repair: Repair
+    catch_up: CatchUp
+    hand_over: HandOver
+    scrub: Scrub
+    workers: tuple[Worker, ...]
+
+    def to_move(self) -> int:
+        """Count the chunks that this server has yet to hand over or to pull."""
+        return self.hand_over.foreign() + self.catch_up.waiting
+
+    def fields(self, metrics_address: str) -> dict[str, Any]:
+        """Return the fields of `node.status`."""
+        total, free = self.env.disk.usage()
+        node_map = self.peers.map()
+        store = self.store
+        errors = [*(Counter(store.recovery.errors) + self.repair.errors).items()]
+        if self.health.exit_reason:
+            errors.append((self.health.exit_reason, 1))
+        if self.repair.lost:
+            errors.append(("chunks with no good replica on any chunkserver", len(self.repair.lost)))
+        number, silent = self.repair.missing()
+        if number:
+            names = ", ".join(node_map.node(n).name for n in silent)
+            text = f"chunks with no good replica, unless {names} has one: bring {names} back"
+            errors.append((text, number))
+        return {
+            "role": ROLE,
+            "number": self.peers.number,
+            "name": node_map.node(self.peers.number).name,
+            "map_epoch": node_map.epoch,
+            "version": VERSION,
+            "commit": COMMIT,
+            "uptime": self.env.clock.monotonic() - self.started,
+            "disk_total": total,
+            "disk_free": free,
+            "disk_level": store.disk_watch.level().label,
+            "disk_room": store.disk_watch.room(),
+            "disk_path": self.env.disk.path(),
+            "lenient": credential_rollout.is_lenient(self.env.rpc),
+            "used": store.index.stored_bytes,
+            "errors": tuple(errors),
+            "unhealthy": str(self.health),
+            "metrics": metrics_address,
+            "workers": lines(self.workers),
+            "chunks": len(store.index),
+            "copies": store.index.replication_factors(),
+            "seals": True,  # accepts encrypted chunks
+            "chunk_bytes": store.index.stored_bytes,
+            "to_move": self.to_move(),
+            "single": self.hand_over.foreign_single_copies(),
+            "incomplete": self.catch_up.incomplete(),
+            "quarantined": len(store.quarantine.ids),
+            "repair_queue": len(self.repair.queue),
+            "lost": len(self.repair.lost),
+            "store": store.statistics(),
+        }
