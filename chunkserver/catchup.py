@@ -192,7 +192,6 @@ class CatchUp(Worker):
         """Whether a listing made after this fence includes every write from before the change."""
         return fenced >= change
 
-    # ------------------------------------------------------------------------------------- rounds
 
     async def run_once(self) -> int:
         """Pull the missing chunks, and return their number."""
@@ -323,8 +322,9 @@ class CatchUp(Worker):
             self.last_error = str(e)
             return 0
         size = len(copy.data)
-        place = (chunk_id, [copy.data], size, copy.plain, copy.stamp)
-        if await store.put(*place, moved=True, copy=True):
+        if await store.put(
+            chunk_id, [copy.data], size, copy.plain, copy.stamp, moved=True, copy=True
+        ):
             self.pulled += 1
             self.did(1, size)
         return size

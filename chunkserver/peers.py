@@ -1,7 +1,7 @@
 """The other chunkservers, as the background workers of one server see them."""
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from dfs.base.hashing import PARTITIONS
 from dfs.chunks import format as chunks
@@ -15,17 +15,12 @@ TIMEOUT = 10.0
 BACKOFF = 60.0  # seconds for which a server that timed out is not asked for chunks
 
 
-class FetchedChunk:
+class FetchedChunk(NamedTuple):
     """A verified, encoded chunk that was fetched from another server."""
 
-    __slots__ = ("data", "plain", "source", "stamp")
-
-    def __init__(self, data: Buffer, plain: int, stamp: int, source: int) -> None:
-        """`plain` is the uncompressed length, and `source` the number of the server."""
-        self.data = data
-        self.plain = plain
-        self.stamp = stamp
-        self.source = source
+    data: Buffer
+    plain: int  # uncompressed length
+    stamp: int
 
 
 class ChunkPeers:
@@ -123,6 +118,7 @@ class ChunkPeers:
                 may_have.append(number)
                 replies.append(f"{name(number)}: {e}")
             else:
-                return FetchedChunk(data, header.length, stamp, number)
-        text = f"no good replica of chunk {chunk_id.hex()[:16]}: {'; '.join(replies) or 'no other node'}"
+                return FetchedChunk(data, header.length, stamp)
+        why = "; ".join(replies) or "no other node"
+        text = f"no good replica of chunk {chunk_id.hex()[:16]}: {why}"
         raise NoQuorum(text, *may_have) if may_have else NotFound(text)

@@ -149,8 +149,9 @@ class Repair(Worker):
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
             copy = await self._peers.fetch(chunk_id)
             size = len(copy.data)
-            place = (chunk_id, [copy.data], size, copy.plain, copy.stamp)
-            self.repaired += await store.put(*place, copy=True)
+            self.repaired += await store.put(
+                chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
+            )
             await store.sync()
         await store.release_quarantine(chunk_id)
         return True

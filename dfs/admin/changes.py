@@ -9,7 +9,6 @@ import trio
 
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
-from dfs.admin.losses import report_lost_chunks
 from dfs.admin.members import change_blockers, membership
 from dfs.admin.node_credentials import read, store
 from dfs.admin.nodes import statuses, wait_for_ping
@@ -243,3 +242,18 @@ async def _comparing(cluster: Cluster, newest: ClusterMap) -> list[str]:
                 f"{name} is comparing {count(waiting, 'partition')} with the other replicas"
             )
     return found
+
+
+async def report_lost_chunks(cluster: Cluster, newest: ClusterMap) -> None:
+    """Warn about chunks that the change could not move because no server has them."""
+    answers = await statuses(cluster.rpc, newest)
+    lost = [
+        f"{newest.node(number).name} is missing {count(answer['lost'], 'chunk')}"
+        for (number, _), answer in sorted(answers.items())
+        if isinstance(answer, dict) and answer.get("lost")
+    ]
+    if lost:
+        log.warning(
+            f"no server has an intact replica of some data ({', '.join(lost)}); it was lost "
+            "before this change: `dfs fsck --lost` lists the files"
+        )

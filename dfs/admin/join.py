@@ -5,7 +5,6 @@ The map determines the node's roles and addresses. The node runs under systemd
 """
 
 import logging
-import os
 import sys
 import tempfile
 from pathlib import Path
@@ -90,13 +89,8 @@ def _check_machine(directory: Path | None) -> None:
     """Raise `ConfigError` unless a node can be made and started here."""
     if directory is None:
         machine.check()
-        return
-    path = directory.absolute()
-    there = next(around for around in (path, *path.parents) if around.exists())
-    if not os.access(there, os.W_OK):
-        raise ConfigError(
-            f"{there} cannot be written: run the command as root, or choose a directory with --dir"
-        )
+    else:
+        machine.check_writable(directory.absolute())
 
 
 async def join_directory(

@@ -41,7 +41,12 @@ def check() -> None:
             f"{missing[0]} is not available on this machine: use --dir DIR to start the node "
             "without it"
         )
-    there = next(around for around in (ETC, *ETC.parents) if around.exists())
+    check_writable(ETC)
+
+
+def check_writable(path: Path) -> None:
+    """Raise `ConfigError` unless this user can write to the directory, or create it."""
+    there = next(around for around in (path, *path.parents) if around.exists())
     if not os.access(there, os.W_OK):
         raise ConfigError(
             f"{there} cannot be written: run the command as root, or choose a directory with --dir"

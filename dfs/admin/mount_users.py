@@ -102,7 +102,7 @@ def _same(one: MountEntry, other: MountEntry) -> bool:
 
 
 def fuse_devices(pid: int) -> set[str]:
-    """Devices (as in `MountEntry`) of the FUSE mounts that a process serves; empty before Linux 6.18."""
+    """Return the devices of the FUSE mounts that a process serves; empty before Linux 6.18."""
     found = set()
     for info in _entries(pid, "fdinfo"):
         number = re.search(rb"^fuse_connection:\s*(\d+)", _read(info), re.MULTILINE)

@@ -88,7 +88,7 @@ async def _from_map(known: ClusterMap, directory: ClusterDir) -> AsyncIterator[C
     async with endpoint(known, directory) as rpc:
         newest = known
         addresses = tuple(node.metadata_addr for node in known.nodes if node.metadata_addr)
-        with contextlib.suppress(Unreachable, WrongCluster):  # the caller will see who is down
+        with contextlib.suppress(Unreachable, WrongCluster):  # the caller reports the failures
             newest = max(known, await load_map(rpc, addresses), key=lambda m: m.epoch)
         clock = SystemClock()
         blobs = BlobClient(rpc, lambda: newest, clock)

@@ -33,17 +33,7 @@ from dfs.cluster.map import ClusterNode, ReplicationParams
 from dfs.cluster.mapformat import validate_members
 from dfs.errors import ConfigError
 
-_FIELDS = {
-    "name",
-    "zone",
-    "rack",
-    "host",
-    "metadata_addr",
-    "chunk_addr",
-    "metadata_weight",
-    "chunk_weight",
-    "number",
-}
+_FIELDS = {field.name for field in dataclasses.fields(ClusterNode)} - {"node_id"}
 SHOWN = 60  # characters of a value in a message
 
 

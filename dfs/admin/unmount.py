@@ -187,8 +187,8 @@ def _refuse_stopped(state: str, servers: list[int]) -> None:
     for pid in [*servers, *(pid for holder in servers for pid in servers_of(holder))]:
         if is_stopped(pid):
             raise DfsError(
-                f"{state}, but its process {describe_process(pid)} is stopped and cannot commit its writes: "
-                f"resume it with `kill -CONT {pid}`"
+                f"{state}, but its process {describe_process(pid)} is stopped and cannot commit "
+                f"its writes: resume it with `kill -CONT {pid}`"
             )
 
 

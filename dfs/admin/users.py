@@ -66,9 +66,7 @@ class UserAdmin:
                 )
             return there or new
 
-        file: bytes = await self._file(
-            name, new.credential
-        )  # first: without it the user is of no use
+        file = await self._file(name, new.credential)  # first: a user without it is useless
         await self._change(name, begin)
         return file
 

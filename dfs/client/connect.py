@@ -109,7 +109,7 @@ class BlobSource(Protocol):
         ...
 
     async def put_many(self, blobs: Any, *, timeout: float = 10) -> list[bytes]:
-        """Store blobs on W homes each; returns their hashes."""
+        """Store each blob on W replicas, and return their hashes."""
         ...
 
 

@@ -7,7 +7,7 @@ they ping the nodes once more.
 import contextlib
 import errno
 import re
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from random import SystemRandom
 from typing import TypeVar
@@ -154,7 +154,7 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
     """What to raise when no seed of a cluster file answered; `error` if they do now."""
     rpc = RpcEndpoint(
         cluster_id=ref.cluster_id, name="dfs", clock=SystemClock(), random=SystemRandom(),
-        epoch=_no_epoch, trust=LocalTrust.of_servers(ref.owner), credential=ref.credential,
+        epoch=lambda: 0, trust=LocalTrust.of_servers(ref.owner), credential=ref.credential,
     )  # fmt: skip
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
@@ -182,7 +182,7 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
 async def explain_silence(
     cluster: Cluster, what: str, volume_id: bytes, seconds: float
 ) -> NoQuorum:
-    """What to raise when `what` had no quorum for `seconds`: names the homes that are silent."""
+    """Return the error for a volume without a quorum, which names the unresponsive replicas."""
     known = cluster.get_map()
     homes = sorted(known.volume_replicas(volume_id))
     names = {known.address(METADATA, n): known.node(n).name for n in homes}
@@ -197,6 +197,3 @@ async def explain_silence(
         told = f"{', '.join(names.values())} are up, but did not agree in time"
         step = "try again, or wait longer with `dfs --timeout SECONDS`"
     return NoQuorum(f"{what}: no quorum within {seconds:g} s ({told}): {step}")
-
-
-_no_epoch: Callable[[], int] = int

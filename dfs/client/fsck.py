@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dfs.base.formatting import local_time
+from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.chunks.replica_check import ChunkReplicas, Progress, check_replicas, wait_repaired
 from dfs.client.connect import Cluster
@@ -127,8 +127,8 @@ class Report:
 
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
-        verdict = "sound" if self.ok else _count(len(self.problems), "problem")
-        done = f", {_count(len(self.repaired), 'repair')}" if self.repaired else ""
+        verdict = "sound" if self.ok else count(len(self.problems), "problem")
+        done = f", {count(len(self.repaired), 'repair')}" if self.repaired else ""
         return [
             *(f"repaired {invariant}: {text}" for invariant, text in self.repaired),
             f"volume {self.volume} at commit {self.seq}: {verdict}{done}",
@@ -148,7 +148,7 @@ class Report:
         names = ", ".join(state.name for state in self.damaged if state.name)
         named = f" (including the snapshots {names})" if names else ""
         return [
-            f"  {_count(len(self.damaged), 'restore point')} from {first} to {last}{named} also"
+            f"  {count(len(self.damaged), 'restore point')} from {first} to {last}{named} also"
             " lost tree nodes; their other contents can be read"
         ]
 
@@ -161,10 +161,6 @@ class Report:
             f"  later changes are lost; `dfs log {place}` lists the other versions of a file, and"
             f" `dfs restore {place} --at TIME` restores one",
         ]
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 async def fsck(
@@ -221,7 +217,7 @@ async def _check(
 
 def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
     """Add the result of a salvage, or of its dry run, to the report."""
-    nodes = _count(saved.lost, "tree node")
+    nodes = count(saved.lost, "tree node")
     how = "exactly: nothing is lost" if saved.exact else "from restore points"
     if repair:
         text = f"{nodes} lost on all replicas: rebuilt the volume {how}"

@@ -132,7 +132,7 @@ class KV:
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
         self._epoch = -1  # of the map that the next is made from
-        self._orders: dict[int, tuple[int, ...]] = {}  # partition -> whom to ask, the homes first
+        self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""

@@ -100,8 +100,7 @@ class Registry:
             prefix = items.group(items.REGISTRY_INO, items.VOLUME)
             return [_info(key, value) for key, value in txn.scan(prefix)]
 
-        await self.session.refresh()
-        return await self.session.read(op)
+        return await self.read(op)
 
     async def there(self, name: str) -> VolumeInfo:
         """The volume of a name, complete or not; raises `VolumeNotFound`."""
@@ -266,8 +265,8 @@ class Registry:
         """
         cluster_map = self.cluster.get_map()
         homes = tuple(cluster_map.volume_replicas(info.volume_id))
-        # In 0.1, `dfs volume create` takes what is "creating" for an attempt of its own, and
-        # would finish it.  It sends all parameters: the homes find that this is another genesis.
+        # In 0.1, `dfs volume create` would take a "creating" volume for its own and finish it. It
+        # sends all parameters, so the replicas see a different genesis entry and refuse.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}
         entry = entries.encode(entries.GENESIS, info.params["created"], params, 1, homes)
         majority = len(homes) // 2 + 1
@@ -305,17 +304,8 @@ def make_root(
     `copies`, `secret`: see `items.COPIES` and `items.SECRET`.
     """
     if txn.get(items.inode_key(ROOT_INO)) is None:
-        root = Inode(
-            *(DIR, 0o755),
-            uid=owner[0],
-            gid=owner[1],
-            nlink=2,
-            atime=now,
-            mtime=now,
-            ctime=now,
-            btime=now,
-            parent=ROOT_INO,
-        )
+        root = Inode(DIR, 0o755, uid=owner[0], gid=owner[1], nlink=2, parent=ROOT_INO)
+        root.atime = root.mtime = root.ctime = root.btime = now
         txn.put(items.inode_key(ROOT_INO), root.encode())
         txn.put(items.USAGE_KEY, items.encode_usage(0, 1))
         if copies:

@@ -89,9 +89,9 @@ async def read_settings(session: Session) -> VolumeSettings:
 
 
 async def read_current(past: FixedSession) -> CurrentSettings:
-    """The settings that the volume of a past state has now.  Raises `FsError`.
+    """Return the current settings of a restore point's volume. Raises `FsError`.
 
-    It opens no session, so a mount that holds the delegation keeps it.
+    It opens no session, so a mount that holds the write lease keeps it.
     """
     now = await force_checkpoint(past.cluster, past.volume, deadline=past.deadline)
     return CurrentSettings(
@@ -120,9 +120,9 @@ async def current_settings_for(past: FixedSession) -> CurrentSettings | None:
 
 
 async def tree_with(session: Session, root: bytes, edits: list[tuple[bytes, bytes]]) -> bytes:
-    """Store a tree of a session's volume that is `root` after `VolumeSettings.edits`; returns its root.
+    """Store the tree `root` with `VolumeSettings.edits` applied, and return the new root.
 
-    The caller must list the new tree in the same round (`dfs.client.snapshots.list_found`).
+    The caller must list the new tree in the same GC cycle (`dfs.client.snapshots.list_found`).
     """
     if not edits:
         return root

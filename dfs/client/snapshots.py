@@ -140,7 +140,7 @@ async def clone_volume(
 
     From then on the two are independent.  The new volume gets the settings that `volume` has now
     (`dfs.client.settings`), except those in `params`.  Raises `VolumeNotFound`, `AlreadyExists`,
-    `NoQuorum`, and `NotFound` for a state that was given up meanwhile.
+    `NoQuorum`, and `NotFound` if `state` has expired.
     """
     info = await volumes.find(volume)
     chosen = {k: v for k, v in info.params.items() if k not in _NOT_CLONED}
@@ -166,9 +166,9 @@ async def clone_volume(
     if state is not None:
         await volumes.read(partial(check_kept, then=state))
     shown = state or await mark_now(volumes, info)
+    deadline = volumes.session.deadline
     source = FixedSession(
-        *(volumes.cluster, info.volume_id, info.params, shown.root, shown.seq),
-        deadline=volumes.session.deadline,
+        volumes.cluster, info.volume_id, info.params, shown.root, shown.seq, deadline=deadline
     )
     present = None if state is None else await current_settings_for(source)
     settings = await read_settings(source) if present is None else present.settings
@@ -210,13 +210,13 @@ async def list_found(
         await session.refresh()
         since = session.view.seq
         tree = await find()
-        done = await session.transact(partial(_in_round, since=since, tree=tree, write=write))
+        done = await session.transact(partial(_in_cycle, since=since, tree=tree, write=write))
         if done:
             return done[0]
 
 
-def _in_round(txn: Txn, since: int, tree: Tree, write: Callable[[Txn, Tree], T]) -> tuple[T] | None:
-    """Run `write` if no round has begun after entry `since` of the system volume."""
+def _in_cycle(txn: Txn, since: int, tree: Tree, write: Callable[[Txn, Tree], T]) -> tuple[T] | None:
+    """Run `write` unless a GC cycle has begun after entry `since` of the system volume."""
     txn.reads(items.ROUND_KEY)
     if txn.view.changed_since(since, (), (items.ROUND_KEY,)):
         return None

@@ -77,6 +77,9 @@ class _Fetched:
     error: DfsError | None = None
 
 
+_Piece = _Fetched | list[Change] | DfsError  # what the reading task passes to the writing task
+
+
 class StreamSender:
     """Sends the difference between two trees as one stream."""
 
@@ -104,7 +107,7 @@ class StreamSender:
     async def run(self, head: StreamHead) -> SendResult:
         """Send what comes after `head.after`; raises what reading and writing raise."""
         error: Exception | None = None
-        pieces, ahead = trio.open_memory_channel[_Fetched | list[Change] | DfsError](AHEAD)
+        pieces, ahead = trio.open_memory_channel[_Piece](AHEAD)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._produce, head, pieces, nursery)
             try:
@@ -116,11 +119,7 @@ class StreamSender:
             raise error
         return self.sent
 
-    async def _write(
-        self,
-        head: StreamHead,
-        ahead: "trio.MemoryReceiveChannel[_Fetched | list[Change] | DfsError]",
-    ) -> None:
+    async def _write(self, head: StreamHead, ahead: "trio.MemoryReceiveChannel[_Piece]") -> None:
         writer, sink, sent = StreamWriter(), self._sink, self.sent
         await sink.write(writer.head(head))
         full = False  # the part: whatever comes next is in another one
@@ -155,10 +154,7 @@ class StreamSender:
     # ------------------------------------------------------------------------------------ reading
 
     async def _produce(
-        self,
-        head: StreamHead,
-        pieces: "trio.MemorySendChannel[_Fetched | list[Change] | DfsError]",
-        nursery: trio.Nursery,
+        self, head: StreamHead, pieces: "trio.MemorySendChannel[_Piece]", nursery: trio.Nursery
     ) -> None:
         """Put everything into the channel, in order, an error as the last of it."""
         async with pieces:

@@ -104,9 +104,9 @@ async def source(
         if base is not None:
             pins.append(await pin(volumes, info, base, by=by))
         state = pins[0].state
+        deadline = volumes.session.deadline
         session = FixedSession(
-            *(volumes.cluster, info.volume_id, info.params, state.root, state.seq),
-            deadline=volumes.session.deadline,
+            volumes.cluster, info.volume_id, info.params, state.root, state.seq, deadline=deadline
         )
         usage = await session.read(lambda txn: txn.get(items.USAGE_KEY))
         params = {key: info.params[key] for key in SENT_PARAMS if key in info.params}

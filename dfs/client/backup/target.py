@@ -77,7 +77,7 @@ async def receive(
         received.snapshot = state.name
     else:
         received = await apply_increment(
-            *(volumes, name, head, params, fill, state), by=by, force=force, skip=reader.skip
+            volumes, name, head, params, fill, state, by=by, force=force, skip=reader.skip
         )
     received.root = head.root
     return received

@@ -3,7 +3,7 @@
 It lists snapshots by name and other restore points by time. The root's listing omits it, so
 programs that walk the tree do not enter it. A real entry of that name takes precedence.
 
-Inode numbers and handles from `PAST_INO` upwards belong to restore points. `FileSystem` handles all
+Inode numbers and handles from `HISTORY_INO` upwards belong to restore points. `FileSystem` handles all
 others, and refuses changes to these.
 """
 
@@ -125,7 +125,7 @@ class BrowsingFileSystem(FileSystem):
         return await self._pool.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
-        """See `FileSystem.find_held`; nobody removes what is past."""
+        """See `FileSystem.find_held`. A file in a restore point is never removed."""
         if parent < HISTORY_INO:
             return await super().find_held(parent, name)
         return await self.find(parent, name), None

@@ -1,7 +1,7 @@
 """The inode numbers under which a mount shows the inodes of restore points.
 
 A restore point has the same 63-bit inode numbers as its volume, and the kernel must not confuse
-them. Each inode therefore gets a number from `PAST_INO` upwards: a hash, or the next free number.
+them. Each inode therefore gets a number from `HISTORY_INO` upwards: a hash, or the next free number.
 The mapping is kept while the kernel references the inode. Others are pruned when there are many.
 """
 
@@ -31,7 +31,8 @@ class HistoryInodeNumbers:
 
     def __init__(self, salt: bytes, errno: int) -> None:
         """Start empty. An unknown number raises `FsError` with `errno`."""
-        self.held: Callable[[int], bool] = lambda _: True  # whether the kernel holds an inode
+        # Whether the kernel references an inode. The mount sets it; without it nothing is pruned.
+        self.held: Callable[[int], bool] | None = None
         self._salt = salt
         self._errno = errno
         self._places: dict[int, HistoryInode] = {}
@@ -59,7 +60,7 @@ class HistoryInodeNumbers:
 
         Call it before handing out numbers, because the kernel does not reference those yet.
         """
-        if len(self._places) > self._look_at:
+        if self.held is not None and len(self._places) > self._look_at:
             self._places = {n: place for n, place in self._places.items() if self.held(n)}
             self._look_at = 2 * len(self._places) + FEW
 

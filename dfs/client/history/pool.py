@@ -138,9 +138,14 @@ class RestorePointPool:
     def session(self, state: State) -> FixedSession:
         """A session at a state."""
         session = self._session
+        deadline = session.deadline
         fixed = FixedSession(
-            *(session.cluster, session.volume, session.params, state.root, state.seq),
-            deadline=session.deadline,
+            session.cluster,
+            session.volume,
+            session.params,
+            state.root,
+            state.seq,
+            deadline=deadline,
         )
         fixed.nodes = self._nodes
         return fixed

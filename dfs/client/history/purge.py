@@ -22,7 +22,7 @@ from dfs.client.states import State
 from dfs.errors import InUse, NotFound
 from dfs.volume.view import Txn
 
-AT_ONCE = 256  # states given up in one transaction
+AT_ONCE = 256  # restore points that expire in one transaction
 
 
 class PurgeResult(NamedTuple):
@@ -41,9 +41,9 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
     now, new = await _list_now(volumes, info)
     past = await volumes.read(partial(read_restore_points, info=info))
     everything = past.by_time()
+    deadline = volumes.session.deadline
     session = FixedSession(
-        *(volumes.cluster, info.volume_id, info.params, now.root, now.seq),
-        deadline=volumes.session.deadline,
+        volumes.cluster, info.volume_id, info.params, now.root, now.seq, deadline=deadline
     )
     names = await names_of(session, path, (now, *reversed(everything)))
     await prefetch_path(session, names, everything)

@@ -288,7 +288,7 @@ class Restore:
             lost: dict[bytes, DfsError] = {}
             chunks = {chunk[0]: chunk[2] for item in batch.items if (chunk := _chunk(*item))}
             try:
-                least = self._fs.session.least_stamp
+                least = self._fs.session.min_gc_epoch
                 oldest = await renew_chunks(
                     self._chunks, self._clock, chunks, least=least, lost=lost
                 )
@@ -299,7 +299,7 @@ class Restore:
             if lost:
                 await self._leave_out(batch, lost)
                 continue
-            with contextlib.suppress(Outdated):  # a round of the collector has begun meanwhile
+            with contextlib.suppress(Outdated):  # a GC cycle has begun meanwhile
                 self._made = await self._fs.session.transact(make, oldest=oldest)
                 for node in batch.nodes:
                     self._count(node.inode)
