@@ -192,7 +192,6 @@ class CatchUp(Worker):
         """Whether a listing made after this fence includes every write from before the change."""
         return fenced >= change
 
-
     async def run_once(self) -> int:
         """Pull the missing chunks, and return their number."""
         before = self.pulled

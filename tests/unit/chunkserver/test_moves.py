@@ -393,14 +393,14 @@ MUTANTS = [
     ),
     (
         CatchUp,
-        "enough",
+        "sources_needed",
         lambda _, m: m.params.n,
         test_one_dead_old_home_blocks_nothing,
         "assert not cluster.lacking()",
     ),
     (
         CatchUp,
-        "enough",
+        "sources_needed",
         lambda _, m: m.params.n - m.params.w,
         test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
         "assert not any(has(complete, p)",
@@ -424,7 +424,7 @@ MUTANTS = [
         "unchanged",
         lambda *_: True,
         test_a_copy_that_somebody_counts_meanwhile_stays,
-        "assert node.store.held(chunk_id)",
+        "assert node.store.has(chunk_id)",
     ),
 ]
 
