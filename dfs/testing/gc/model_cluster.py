@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from dfs.metadata.store.engine import Store
 
 T = TypeVar("T")
+CHUNK_METHODS = [f"chunk.{name}" for name in ("put", "touch", "sync", "get", "delete", "arrived")]
 NODES = 4
 ACTS = 10  # that may come between two rounds, however long they take
 WAY = 0.01  # seconds that a message takes, at most
@@ -82,7 +83,8 @@ class SweepServer:
             self.rounds = node.cycles = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(node.recover())
             self.catch_up, self.hand_over = node.catch_up, node.hand_over
-            self.handlers = node.chunk_handlers.table()
+            table = node.chunk_handlers.table()
+            self.handlers = {name: table[name] for name in CHUNK_METHODS}
         else:
             self.rounds = GcCycleKeeper(self.disk, lambda: cluster.level)
             at_once(self.rounds.load())
