@@ -3,8 +3,8 @@
 It lists snapshots by name and other restore points by time. The root's listing omits it, so
 programs that walk the tree do not enter it. A real entry of that name takes precedence.
 
-Inode numbers and handles from `HISTORY_INO` upwards belong to restore points. `FileSystem` handles all
-others, and refuses changes to these.
+Inode numbers and handles from `HISTORY_INO` upwards belong to restore points. `FileSystem` handles
+all others, and refuses changes to these.
 """
 
 import errno

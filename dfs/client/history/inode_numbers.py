@@ -1,8 +1,8 @@
 """The inode numbers under which a mount shows the inodes of restore points.
 
 A restore point has the same 63-bit inode numbers as its volume, and the kernel must not confuse
-them. Each inode therefore gets a number from `HISTORY_INO` upwards: a hash, or the next free number.
-The mapping is kept while the kernel references the inode. Others are pruned when there are many.
+them. Each inode therefore gets a number from `HISTORY_INO` upwards: a hash, or the next free
+number. The mapping lasts while the kernel references the inode, and is pruned some time later.
 """
 
 from typing import TYPE_CHECKING, NamedTuple
