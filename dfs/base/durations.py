@@ -1,6 +1,6 @@
-"""Lengths of time as people type them: `90`, `15m`, `1h30m`, `2 weeks`, `1 month and 2 days`.
+"""The parser of durations that users type: `90`, `15m`, `1h30m`, `1 month and 2 days`.
 
-Every option, retention policy and `... ago` is read by `parse`.
+Options, retention policies and relative times (`... ago`) all use `parse`.
 """
 
 import re
@@ -15,7 +15,7 @@ EXAMPLES = "90s, 15m, 1h30m, 2d, 2w, 6mo or 1y"
 
 
 class Duration(NamedTuple):
-    """A length of time.  Days and months are kept apart, since a calendar makes them vary."""
+    """A duration.  Days and months are separate because their length depends on the calendar."""
 
     seconds: float = 0
     days: float = 0
@@ -50,7 +50,7 @@ class AmbiguousDuration(InvalidArgument):
 
 
 def parse(text: str) -> Duration:
-    """The duration that a text means; a number alone is seconds.  Raises `InvalidArgument`."""
+    """Parse a duration; a bare number means seconds.  Raises `InvalidArgument`."""
     rest = text.strip()
     if re.fullmatch(_NUMBER, rest):
         rest += "s"
@@ -69,6 +69,6 @@ def parse(text: str) -> Duration:
 
 
 def format_duration(seconds: float, units: str = "dhms") -> str:
-    """Seconds as `parse` reads them, in the largest of `units` that needs no fraction."""
+    """Format seconds for `parse`, in the first of `units` that needs no fraction."""
     unit = next((unit for unit in units if not seconds % _SHORT[unit]), "s")
     return f"{seconds / _SHORT[unit]:.15g}{unit}"

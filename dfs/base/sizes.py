@@ -1,4 +1,4 @@
-"""Limits as people write them: `4096`, `500M`, `10GiB`, `none`."""
+"""The parsers of sizes and counts that users type: `4096`, `500M`, `10GiB`, `none`."""
 
 import re
 
@@ -10,7 +10,7 @@ _SIZE = re.compile(rf"(\d+)(\.\d+)?\s*(?:([{UNITS}])i?)?B?", re.IGNORECASE)
 
 
 def parse_bytes(text: str) -> int:
-    """Bytes, units are powers of 1024; 0 for `none`.  Raises `InvalidArgument`."""
+    """Parse a size with binary units into bytes; `none` is 0.  Raises `InvalidArgument`."""
     if text.lower() == "none":
         return 0
     match = _SIZE.fullmatch(text.strip())
@@ -23,7 +23,7 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_number(text: str) -> int:
-    """A number; 0 for `none`.  Raises `InvalidArgument`."""
+    """Parse a positive count; `none` is 0.  Raises `InvalidArgument`."""
     if text.lower() == "none":
         return 0
     if not text.isdecimal():

@@ -1,4 +1,4 @@
-"""What `dfs.admin` tells while it works, as lines of a command: on stdout, warnings on stderr."""
+"""Prints the log of `dfs.admin` as command output: warnings on stderr, the rest on stdout."""
 
 import logging
 
@@ -9,7 +9,7 @@ from dfs.cli.context import warn
 
 class _Lines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        """Print it; errors of printing are those of the command."""
+        """Print a record.  Unlike in other handlers, an output error fails the command."""
         if record.levelno >= logging.WARNING:
             warn(record.getMessage())
         else:
@@ -17,7 +17,7 @@ class _Lines(logging.Handler):
 
 
 def show_progress() -> None:
-    """From now on; harmless to repeat."""
+    """Install the handler.  Idempotent."""
     log = logging.getLogger("dfs.admin")
     log.setLevel(logging.INFO)
     log.propagate = False

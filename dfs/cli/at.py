@@ -1,4 +1,4 @@
-"""`--at`: a volume as it was then."""
+"""The option `--at`, and other options that select a snapshot or a point in time."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -18,11 +18,11 @@ TIME_SYNTAX = (
 )
 
 
-def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
-    """What is kept of the volume that the line names already."""
+def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+    """Complete the restore points of the volume that the command line names."""
     from dfs.cli.completion import restore_point_names
 
-    # A line that ends in an option without its value is not parsed: its operands are as typed.
+    # click leaves the operands in `ctx.args` if the line ends in an option without its value.
     for value in (*ctx.args, ctx.params.get("volume"), ctx.params.get("place")):
         if value:
             return restore_point_names(ctx, str(value).partition(":")[0], incomplete)
@@ -32,11 +32,11 @@ def _states(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[Co
 def time_option(
     name: str, *, text: str = _HELP, syntax: str = TIME_SYNTAX, required: bool = False
 ) -> Callable[[F], F]:
-    """Add an option that takes a time or the name of a snapshot, see `dfs.client.history.restore_points`."""
+    """Return a decorator that adds an option for a time or a snapshot name."""
     return click.option(
         name,
         metavar="TIME",
-        shell_complete=_states,
+        shell_complete=_complete,
         required=required,
         help=f"{text} {syntax}",
     )

@@ -1,4 +1,4 @@
-"""`dfs send` and `dfs receive`: backups, and volumes that move to another cluster."""
+"""`dfs send` and `dfs receive`, which back up volumes and move them between clusters."""
 
 import os
 import sys
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from dfs.client.connect import Cluster
 
 
-def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
-    """Of a variable that was never set: sending something else unasked would be a surprise."""
+def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+    """Refuse an empty value, such as an unset shell variable, instead of using the default."""
     if text is not None and not text.strip():
         raise click.BadParameter("the value is empty; give a value or leave the option out")
     return text
@@ -38,21 +38,21 @@ def _filled(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
 @json_option
 @click.option(
     "--snapshot",
-    callback=_filled,
+    callback=_not_empty,
     metavar="NAME",
     shell_complete=snapshot_names,
     help="Send this snapshot. [default: the current contents of the volume]",
 )
 @click.option(
     "--at",
-    callback=_filled,
+    callback=_not_empty,
     metavar="TIME",
     help=f"Send the volume as it was at TIME. {TIME_SYNTAX}",
 )
 @click.option(
     "--from",
     "since",
-    callback=_filled,
+    callback=_not_empty,
     metavar="NAME",
     shell_complete=snapshot_names,
     help="Send an incremental stream: only the changes since this snapshot, which the "
@@ -117,8 +117,8 @@ def send(
     if snapshot and at:
         raise click.UsageError("--snapshot and --at cannot be used together")
     into = output_stream(os.fsencode(output))
-    beside = into is None or not into.is_stdout  # what we print is no part of the stream
-    if not beside and sys.stdout is not None and sys.stdout.isatty():
+    stdout_is_free = into is None or not into.is_stdout
+    if not stdout_is_free and sys.stdout is not None and sys.stdout.isatty():
         raise click.UsageError(
             "refusing to write a backup stream to a terminal: pipe it into `dfs receive`, "
             "redirect it, or name a file with -o"
@@ -154,8 +154,8 @@ def send(
 
     head, sent = run_async(work)
     if as_json:
-        echo_json(_as_dict(head, sent), sys.stdout if beside else sys.stderr)
-    elif beside:
+        echo_json(_as_dict(head, sent), sys.stdout if stdout_is_free else sys.stderr)
+    elif stdout_is_free:
         rest = f"the rest of volume {volume} as of {local_time(head.time)}" if head.after else ""
         click.echo(f"sent {rest or f'volume {volume}'}, {human_size(sent.size)} of file data")
 
@@ -290,7 +290,7 @@ def receive(
 
 
 def _check(path: Path | None, as_json: bool) -> None:
-    """Look at a stream without a cluster."""
+    """Verify a stream without a cluster."""
     from dfs.cli.progress import ProgressMeter
     from dfs.cli.streams import BackupInput
     from dfs.client.backup.checking import check

@@ -1,6 +1,6 @@
-"""Completion in bash, which cuts words at colons: `photos:/a` is three words to it.
+"""Completion for bash, which splits words at colons and so sees three words in `photos:/a`.
 
-So we are given the line as it was typed, and answer with what follows the last colon.
+The script passes the typed line instead, and each suggestion is the part after the last colon.
 """
 
 import os
@@ -42,16 +42,16 @@ class BashLineComplete(BashComplete):
     _incomplete = ""
 
     def get_completion_args(self) -> tuple[list[str], str]:
-        """(the words before, the one to complete)."""
+        """Return the preceding words, and the word to complete."""
         line = os.environ.get("COMP_LINE")
-        if line is None:  # the script of an older version, in a shell that still runs
+        if line is None:  # a running shell still has the script of an older release
             return super().get_completion_args()
         words = split_arg_string(line)
         self._incomplete = "" if not words or line[-1].isspace() else words.pop()
         return words[1:], self._incomplete
 
     def format_completion(self, item: "CompletionItem[str]") -> str:
-        """A line for the script: kind and value, as it is to stand in the command line."""
+        """Format one suggestion for the script, escaped for the shell."""
         value = item.value
         if item.type == "plain" and ":" in os.environ.get("COMP_WORDBREAKS", ""):
             value = value[self._incomplete.rfind(":") + 1 :]

@@ -1,4 +1,4 @@
-"""`dfs sim` and `dfs fsck`: they look for violations, and their exit status tells."""
+"""`dfs sim` and `dfs fsck`, which search for violations and report them in their exit status."""
 
 import importlib
 import pkgutil
@@ -18,7 +18,7 @@ from dfs.errors import DfsError, leaves
 
 
 class ScenarioModule(Protocol):
-    """What a module `dfs.testing.*.scenario_*` offers."""
+    """The interface of a scenario module in `dfs.testing`."""
 
     NAME: str
     MUTANTS: Mapping[str, str]  # name -> what it breaks
@@ -110,7 +110,7 @@ def sim(
 
 
 def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_json: bool) -> int:
-    """Seeds in turn for each scenario, until `count` in all; returns how many violations."""
+    """Divide `count` seeds among the scenarios and run them; returns the number of violations."""
     share = max(1, count // len(known))
     table = []
     for name, one in known.items():
@@ -275,7 +275,7 @@ def fsck(
         echo_json(report.as_dict())
     else:
         for line in report.lines():
-            click.echo(printable(line))  # it names files
+            click.echo(printable(line))  # file names may have control characters
     ctx.exit(report.status)
 
 
@@ -303,7 +303,7 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
             for name in names:
                 try:
                     found += await lost_files(cluster, name)
-                except DfsError as e:  # the others may be read
+                except DfsError as e:  # continue with the other volumes
                     fail(e, f"volume {name}: ")
         return found
 

@@ -1,4 +1,4 @@
-"""Volumes for commands: opened within `patience()`, left in order when a signal comes."""
+"""Opens the registry and volumes for commands, with the command's timeout and signal handling."""
 
 import contextlib
 import os
@@ -18,7 +18,7 @@ from dfs.client.session.naming import make_session_name
 
 
 def session_name(cluster: Cluster) -> str:
-    """What the homes of a volume know this command by."""
+    """Return the name under which this command's sessions appear in messages and history."""
     return make_session_name(_command(), cluster.clock.time_ns())
 
 
@@ -29,7 +29,7 @@ def _command() -> str:
 
 @contextlib.asynccontextmanager
 async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Registry]:
-    """The registry of volumes, opened within `patience()`."""
+    """Open the volume registry.  A signal cancels the block, and the session still closes."""
     async with opening.registry(cluster, mode=mode, timeout=quorum_timeout()) as opened:
         with interruptible():
             yield opened
@@ -39,10 +39,10 @@ async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Regis
 async def volume(
     file: Path, name: str, *, mode: str = "rw", adds: bool = False, at: str | None = None
 ) -> AsyncIterator[tuple[FileSystem, DedupChunkClient]]:
-    """The file system of a volume, mode "rw" or "ro", and the chunk client it uses.
+    """Open a volume in mode "rw" or "ro"; yields its file system and its chunk client.
 
-    Dirty data is committed at the end of the block.  `adds`: the block adds to the volume, which a
-    cluster that is full refuses.  `at`: as it was then, read-only.
+    Dirty data is committed at the end of the block.  `adds` means that the block adds data, which a
+    full cluster refuses.  `at` opens a restore point, read-only.
     """
     async with opening.open_volume(
         file,

@@ -1,4 +1,4 @@
-"""`dfs cluster`: make a cluster, start and stop its local processes, look at it."""
+"""`dfs cluster`, which creates, starts, stops, inspects and changes a cluster."""
 
 import secrets
 from functools import partial
@@ -18,7 +18,7 @@ from dfs.cli.units import duration
 from dfs.errors import ConfigError
 
 DEFAULT_DIR = ".demo"
-LONGEST = 7 * 86400.0  # seconds an invitation is good for, as in `dfs.metadata.admission`
+LONGEST = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
 
 
 @click.group()
@@ -126,7 +126,7 @@ def init(
     from dfs.cluster.map import ROLES, ClusterMap
 
     if machines is not None:
-        _found(machines)
+        _found_on_machines(machines)
         return
     if spec is None:
         members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host), None
@@ -177,7 +177,7 @@ def init(
         click.echo(f"start it: dfs cluster up --dir {directory}")
 
 
-def _found(machines: str) -> None:
+def _found_on_machines(machines: str) -> None:
     from dfs.admin.founding import found_cluster, members
 
     context = click.get_current_context()
@@ -251,7 +251,7 @@ def rotate(cluster_path: str | None, output: Path | None) -> None:
         )
 
 
-def _valid(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
+def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
     if not 0 < value <= LONGEST:
         raise click.BadParameter(
             f"an invitation can be valid for at most {format_duration(LONGEST)}"
@@ -264,7 +264,7 @@ def _valid(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
 @click.option(
     "--valid",
     type=duration,
-    callback=_valid,
+    callback=_check_lifetime,
     default="1h",
     show_default=True,
     metavar="TIME",

@@ -1,7 +1,7 @@
-"""The tree of commands, each loaded only when it is used.
+"""The `dfs` command group, which imports each command only when it is used.
 
-Start-up is what a user feels, so this module imports click and nothing else of weight; the table
-`SECTIONS` knows where each command lives and what `dfs --help` says about it.
+Start-up time dominates short commands, so click is the only large import here.  `SECTIONS` has the
+module of each command and its line in `dfs --help`.
 """
 
 import contextlib
@@ -118,7 +118,7 @@ COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in sect
 
 @contextlib.contextmanager
 def _without_click() -> Iterator[None]:
-    """Hand an interrupt past click, which would print an empty line."""
+    """Pass Ctrl-C through click as `Interrupted`, because click would print an empty line."""
     try:
         yield
     except KeyboardInterrupt as e:

@@ -26,13 +26,13 @@ COMPLETION_TIMEOUT = 2.0  # seconds
 
 
 def volume_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
-    """Names of volumes."""
+    """Complete a volume name."""
     return suggest(_volumes(ctx, incomplete))
 
 
 def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
-    """Names of the snapshots of the volume that was typed before."""
-    volume = ctx.params.get("volume") or "".join(ctx.args[:1])  # there while an option has no value
+    """Complete a snapshot name of the volume that the command line names."""
+    volume = ctx.params.get("volume") or "".join(ctx.args[:1])  # unparsed after a bare option
     if not volume:
         return []
 
@@ -44,11 +44,11 @@ def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "
         async with reached(file) as cluster, registry(cluster, mode="ro") as volumes:
             return [state.name for state in await list_snapshots(volumes, volume)]
 
-    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
 def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
-    """Names of nodes."""
+    """Complete a node name."""
 
     async def ask(file: Path) -> list[str]:
         from dfs.admin.nodes import reach
@@ -56,11 +56,11 @@ def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
         async with reach(file) as cluster:
             return [node.name for node in cluster.get_map().nodes]
 
-    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
 def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
-    """Names of users."""
+    """Complete a user name."""
 
     async def ask(file: Path) -> list[str]:
         from dfs.admin.users import users
@@ -68,11 +68,11 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
         async with users(file, COMPLETION_TIMEOUT) as known:
             return list(await known.list())
 
-    return suggest(name for name in _asked(ctx, ask) if name.startswith(incomplete))
+    return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
 def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
-    """`VOLUME:rw` and `VOLUME:ro`."""
+    """Complete `VOLUME:rw` or `VOLUME:ro`."""
     volume, colon, mode = incomplete.partition(":")
     if not colon:
         return suggest(f"{name}:" for name in _volumes(ctx, incomplete))
@@ -80,39 +80,47 @@ def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "I
 
 
 def locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
-    """`VOLUME:/path`; with `--at` as it was then, but for what is to come."""
+    """Complete `VOLUME:/PATH`.  `--at` applies, except to the target of a command."""
     at = None if param.name == "target" else ctx.params.get("at")
-    return suggest(_places(ctx, incomplete, at))
+    return suggest(_paths(ctx, incomplete, at))
 
 
 def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
-    """Volumes, and places once there is a colon."""
+    """Complete a volume name, or a path after the colon."""
     return (locations if ":" in incomplete else volume_names)(ctx, param, incomplete)
 
 
 def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
-    """Local files, and after the first the target, too."""
-    return _mixed(ctx, param, incomplete) if _begun(ctx) else files(ctx, param, incomplete)
+    """Complete a local file or, after the first operand, also the target in a volume."""
+    return (
+        _local_or_remote(ctx, param, incomplete)
+        if _has_operand(ctx)
+        else files(ctx, param, incomplete)
+    )
 
 
 def sources_to_get(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
-    """Places, and after the first the local target, too."""
-    return _mixed(ctx, param, incomplete) if _begun(ctx) else locations(ctx, param, incomplete)
+    """Complete a path in a volume or, after the first operand, also the local target."""
+    return (
+        _local_or_remote(ctx, param, incomplete)
+        if _has_operand(ctx)
+        else locations(ctx, param, incomplete)
+    )
 
 
-def _begun(ctx: click.Context) -> bool:
-    """Whether a source was given: click, which wants a target too, takes the first one for that."""
+def _has_operand(ctx: click.Context) -> bool:
+    """Whether one operand has been typed; click assigns a lone operand to `target`."""
     return ctx.get_parameter_source("target") is ParameterSource.COMMANDLINE
 
 
-def _mixed(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
-    found = _places(ctx, incomplete, ctx.params.get("at"))
+def _local_or_remote(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
+    found = _paths(ctx, incomplete, ctx.params.get("at"))
     if not found:
         return files(ctx, param, incomplete)
     return suggest([*found, *local_names(incomplete)])
 
 
-def _places(ctx: click.Context, incomplete: str, at: str | None = None) -> list[str]:
+def _paths(ctx: click.Context, incomplete: str, at: str | None = None) -> list[str]:
     volume, colon, path = incomplete.partition(":")
     if not colon:
         return [f"{name}:" for name in _volumes(ctx, incomplete)]
@@ -130,7 +138,7 @@ def _places(ctx: click.Context, incomplete: str, at: str | None = None) -> list[
                 if name.startswith(os.fsencode(prefix))
             ]
 
-    return _asked(ctx, ask)
+    return _query(ctx, ask)
 
 
 def _volumes(ctx: click.Context, incomplete: str) -> list[str]:
@@ -148,11 +156,11 @@ def _volumes(ctx: click.Context, incomplete: str) -> list[str]:
                 if v.name.startswith(incomplete) and v.state == "created"
             ]
 
-    return _asked(ctx, ask)
+    return _query(ctx, ask)
 
 
 def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "Items":
-    """Snapshots and times of the kept states of a volume, the newest first."""
+    """Complete a snapshot name or the time of a restore point, newest first."""
     if not volume:
         return []
 
@@ -169,11 +177,11 @@ def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "It
         times = [local_time(state.time).replace(" ", "T") for state in past.history]
         return [*(state.name for state in past.snapshots), *times]
 
-    return suggest(name for name in _asked(ctx, ask)[::-1] if name.startswith(incomplete))
+    return suggest(name for name in _query(ctx, ask)[::-1] if name.startswith(incomplete))
 
 
-def _asked(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> list[str]:
-    """What a question to the cluster brings in time."""
+def _query(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> list[str]:
+    """Run a query on the cluster; returns nothing after a timeout or an expected error."""
     import trio
 
     async def work(file: Path) -> list[str]:
@@ -186,5 +194,5 @@ def _asked(ctx: click.Context, ask: Callable[[Path], Awaitable[list[str]]]) -> l
             return sorted(run_async(work, cluster_file(ctx.params.get("cluster_path"))))
         except (DfsError, OSError, BaseExceptionGroup) as e:
             if all(isinstance(leaf, DfsError | OSError) for leaf in leaves(e)):
-                return []  # the command itself will say what is wrong
+                return []  # the command itself will report the error
             raise

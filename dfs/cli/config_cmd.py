@@ -1,4 +1,4 @@
-"""`dfs config`: the file `dfs.toml`, with options of daemons and mounts."""
+"""`dfs config`, which checks `dfs.toml` and prints its template."""
 
 from pathlib import Path
 
@@ -33,13 +33,13 @@ def check(cluster_path: str | None, file: Path | None) -> None:
     from dfs.system.configfile import DAEMON, read
 
     found = read(file or _used(cluster_path))
-    wrong = found.table_problems()
-    if not wrong:
+    problems = found.table_problems()
+    if not problems:
         for table in (DAEMON, *PROGRAMS.values()):
-            wrong += found.as_arguments(table, OPTIONS)[1]
-        wrong += find_mistakes(found, mount)
-    if wrong:
-        raise ExceptionGroup("config", [ConfigError(text) for text in wrong])
+            problems += found.as_arguments(table, OPTIONS)[1]
+        problems += find_mistakes(found, mount)
+    if problems:
+        raise ExceptionGroup("config", [ConfigError(text) for text in problems])
     click.echo(f"{found.path} is good")
 
 

@@ -1,4 +1,4 @@
-"""What commands share: choosing the cluster, running trio, showing errors and tables."""
+"""What all commands share: selecting the cluster, running trio, and printing errors and JSON."""
 
 import contextlib
 import contextvars
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-MACHINE = Path("/etc/dfs/cluster.json")  # where `dfs.admin.machine` has it
+MACHINE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
 DEFAULTS = (Path(".demo/cluster.json"), Path("cluster.json"), MACHINE)
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
-STANDARD_OUTPUT = "standard output"  # what errors of writing there name
+STANDARD_OUTPUT = "standard output"  # the file name in its errors
 _LINE_BREAK = re.compile(r"\s*\n\s*")
 
 
@@ -32,13 +32,13 @@ class Interrupted(Exception):
     """A signal ended the command after it had cleaned up."""
 
     def __init__(self, number: int) -> None:
-        """The signal's number."""
+        """`number` is the signal."""
         super().__init__(number)
         self.number = number
 
 
 def cluster_option(command: F) -> F:
-    """Add `--cluster`, the choice of the cluster, to a command."""
+    """Add the option `--cluster` to a command."""
     return click.option(
         "--cluster",
         "cluster_path",
@@ -50,7 +50,7 @@ def cluster_option(command: F) -> F:
 
 
 def json_option(command: F) -> F:
-    """Add `--json`, output for programs, to a command."""
+    """Add the option `--json` to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
     )
@@ -89,12 +89,11 @@ def quorum_timeout() -> float:
 
 
 def run(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Run an async function to its end; a group of one error is raised as that error.
+    """Run an async function to completion; a group with one error is raised as that error.
 
-    SIGINT and SIGTERM cancel the innermost `interruptible` block, and the command ends with
-    `Interrupted` once it has cleaned up; a second signal ends it without.  What the client library
-    logs is shown only if DFS_LOG names a level: its errors are raised, and we show them in one
-    line.
+    SIGINT and SIGTERM cancel the innermost `interruptible` block.  The command then cleans up and
+    raises `Interrupted`.  A second signal cancels the clean-up too.  The log of the client library
+    is shown only if DFS_LOG is set, because the command prints each raised error itself.
     """
     import logging
 
@@ -117,7 +116,7 @@ def run(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
                 nursery.start_soon(work)
                 async for number in signals:
                     received.append(number)
-                    # all scopes at the second one: whoever is impatient need not wait for cleaning
+                    # A second signal cancels all scopes, which skips the clean-up.
                     for scope in scopes if received[1:] else scopes[-1:]:
                         scope.cancel()
 
@@ -152,9 +151,9 @@ _scopes: "contextvars.ContextVar[list[trio.CancelScope]]" = contextvars.ContextV
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """What a signal cancels: the code around the block still has everything it needs to clean up.
+    """Mark the block that a signal cancels; raises `Interrupted` if that happens.
 
-    Raises `Interrupted` at its end when it was cancelled.
+    The code around the block is not cancelled, so it can use its sessions to clean up.
     """
     import trio
 
@@ -179,7 +178,7 @@ def standard_stream(name: str) -> Any:
 
 @contextlib.contextmanager
 def writing_stdout() -> Iterator[None]:
-    """Name standard output in errors of the block, which writes there and nowhere else."""
+    """Attribute the block's `OSError`s to standard output, the only file that it may write."""
     try:
         yield
     except BrokenPipeError:
@@ -189,7 +188,7 @@ def writing_stdout() -> Iterator[None]:
 
 
 def explain(error: BaseException) -> list[str] | None:
-    """The lines to show for an error that people can act on; None for one that is a defect."""
+    """Return the lines to print for an expected error, or None if the error is a bug."""
     lines: list[str] = []
     for leaf in leaves(error):
         if isinstance(leaf, DfsError):
@@ -208,7 +207,7 @@ def explain(error: BaseException) -> list[str] | None:
 
 
 def warn(text: str) -> None:
-    """Say something on stderr, above a progress bar: that stands in for `sys.stderr` meanwhile."""
+    """Print a warning on the current `sys.stderr`, which a progress bar may have replaced."""
     click.echo(f"dfs: {text}", file=sys.stderr, err=True)
 
 
@@ -222,7 +221,7 @@ def confirm(question: str) -> bool:
 
 
 def echo_json(value: Any, stream: TextIO | None = None) -> None:
-    """Print a value as JSON, on stdout if nothing else is said; bytes as hex."""
+    """Print a value as JSON, with bytes as hex.  The default stream is stdout."""
     click.echo(json.dumps(value, indent=1, default=_jsonable), file=stream)
 
 

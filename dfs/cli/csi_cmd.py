@@ -1,4 +1,4 @@
-"""`dfs csi`: the driver that gives volumes to Kubernetes."""
+"""`dfs csi`, which runs the CSI driver for Kubernetes."""
 
 import contextlib
 import os
@@ -63,5 +63,5 @@ def csi(
 
     start_logging(os.environ.get("DFS_LOG", "info"))
     place = NodeLocation(node_id or os.uname().nodename, zone)
-    with contextlib.suppress(Interrupted):  # that is how it is to end
+    with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
         run_async(run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place)

@@ -1,4 +1,4 @@
-"""Copying files out of a volume."""
+"""The implementation of `dfs get`, which copies files out of a volume."""
 
 import contextlib
 import errno
@@ -22,13 +22,13 @@ from dfs.client.paths import resolve, walk
 from dfs.client.posix.attributes import Attr
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
-WORKERS = 8  # files on their way at once
+WORKERS = 8  # files copied concurrently
 SMALL = 1 << 20  # bytes up to which a local write needs no thread
-REPLACED = 10  # times that a file may be replaced while we fetch it
+REPLACED = 10  # attempts to copy a file that keeps being replaced
 
 
 class GetTransfer:
-    """One `dfs get`; afterwards `files` and `size` tell what it did."""
+    """One run of `dfs get`.  Afterwards, `files` and `size` say how much it copied."""
 
     def __init__(
         self,
@@ -39,9 +39,9 @@ class GetTransfer:
         force: bool,
         preserve: bool = False,
     ) -> None:
-        """`problems` is told what cannot be copied; the rest is copied all the same.
+        """A file that cannot be copied is reported to `problems`, and the copy continues.
 
-        `force`: replace local files that exist, each in one step; `preserve`: see
+        `force` replaces existing local files, each atomically.  For `preserve`, see
         `dfs.cli.preserve`.
         """
         self._fs = fs
@@ -59,11 +59,11 @@ class GetTransfer:
 
     @property
     def size(self) -> int:
-        """Their bytes."""
+        """Bytes copied."""
         return self._meter.bytes
 
     async def run_to_stream(self, source: VolumeLocation, outlet: OutputStream) -> None:
-        """Write one file into what is no file."""
+        """Write one file to standard output, a pipe or a device."""
         with self._meter, prefix_errors(source):
             attr = await stat_location(self._fs, source)
             if attr.is_dir:
@@ -73,7 +73,7 @@ class GetTransfer:
             self._meter.files += 1
 
     async def run(self, sources: list[VolumeLocation], target: bytes) -> None:
-        """Copy the sources to or into the target; raises what keeps all of them from it."""
+        """Copy the sources to or into the target; raises only errors that affect all of them."""
         with self._meter:
             into = os.path.isdir(target)
             if not into and (len(sources) > 1 or target.endswith(b"/")):
@@ -82,7 +82,7 @@ class GetTransfer:
             if not into and not os.path.isdir(above):
                 raise InvalidArgument(f"{_shown(above)} is not a directory: create it first")
             if self._force and os.path.isfile(target):
-                target = os.path.realpath(target)  # what a link leads to is written, not the link
+                target = os.path.realpath(target)  # write to the link's target, not the link
             try:
                 await self._copy_all(sources, target, into=into)
             finally:
@@ -114,7 +114,7 @@ class GetTransfer:
         to: bytes,
         send: "trio.MemorySendChannel[tuple[Attr, VolumeLocation, bytes]]",
     ) -> None:
-        """Make directories at once, in order, and hand out files to the workers."""
+        """Walk a source, create its directories in order, and queue its files for the workers."""
         with prefix_errors(source):
             attr = await stat_location(self._fs, source)
             if attr.is_dir and not self._recursive:
@@ -122,7 +122,7 @@ class GetTransfer:
         if not (attr.is_dir or attr.is_file):
             raise InvalidArgument(f"{source} is a device, pipe or socket: it has no content")
         cut = len(source.path.rstrip(b"/"))
-        left_out: set[bytes] = set()  # directories that could not be made here
+        left_out: set[bytes] = set()  # directories that could not be created
 
         entries = walk(self._fs, source.path, attr, self._problems.below(source))
         async with contextlib.aclosing(entries):
@@ -154,7 +154,7 @@ class GetTransfer:
                     self._problems.note_progress()
 
     async def _fetch_newest(self, attr: Attr, place: VolumeLocation, local: bytes) -> None:
-        """Fetch what the name stands for, if another file took the place of the one we found."""
+        """Copy a file, and start again if another file replaces it meanwhile."""
         for _ in range(REPLACED):
             try:
                 await self._fetch(attr, local)
@@ -167,7 +167,7 @@ class GetTransfer:
         raise FsError("it was replaced each time that it was read", errno.EAGAIN)
 
     async def _fetch(self, attr: Attr, local: bytes) -> None:
-        """Write under another name first, so that no half a file ever has the right one."""
+        """Write under a temporary name, so that an incomplete file never has the final name."""
         if not self._force and os.path.lexists(local):
             raise AlreadyExists(f"{_shown(local)} exists already: -f replaces it")
         if _is_special(local):
@@ -179,7 +179,7 @@ class GetTransfer:
         try:
             await self._make(attr, local, part)
         except OSError as e:
-            if e.filename in (None, part):  # nobody knows that name
+            if e.filename in (None, part):  # do not show the temporary name
                 raise OSError(e.errno, e.strerror, local) from e
             raise
 
@@ -243,7 +243,7 @@ def _shown(path: bytes) -> str:
 
 
 def _is_special(path: bytes) -> bool:
-    """Whether something is there that a file must not take the place of, such as /dev/null."""
+    """Whether the path is a device, pipe or socket, which a file must not replace."""
     if not os.path.lexists(path):
         return False
     mode = os.lstat(path).st_mode

@@ -1,4 +1,4 @@
-"""Commands on files of a volume without a mount: ls, cat, stat, mkdir, mv, rm, du."""
+"""The commands that work on a volume's files without a mount: ls, cat, stat, mkdir, mv, rm, du."""
 
 import os
 import stat as stat_bits
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dfs.client.posix.attributes import Attr
 
 T = TypeVar("T")
-KINDS = {8: "file", 4: "directory", 10: "symlink"}  # of inodes, as programs get them
+KINDS = {8: "file", 4: "directory", 10: "symlink"}  # inode types in JSON output
 
 
 def _on_volume(
@@ -56,10 +56,7 @@ def _on_each(
     adds: bool = False,
     at: str | None = None,
 ) -> "ErrorReporter":
-    """Run `fn(file system, place, problems)` on one place after the other.
-
-    What is wrong with one is told, and keeps no other from its turn.
-    """
+    """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
     from dfs.cli.client import volume
     from dfs.cli.lookup import prefix_errors
     from dfs.cli.problems import ErrorReporter
@@ -125,9 +122,7 @@ def ls(
             except FsError as e:
                 if e.errno not in (errno.ENOENT, errno.ELOOP):
                     raise
-                attr = await lstat_location(
-                    fs, place
-                )  # a link that leads nowhere is there all the same
+                attr = await lstat_location(fs, place)  # a dangling link
             if directory or not attr.is_dir:
                 return [(place.name or b"/", attr)]
             return sorted([entry async for entry in list_directory(fs, attr.ino)])

@@ -1,4 +1,4 @@
-"""`dfs gc`: space that deleted data gives back."""
+"""`dfs gc`, which inspects and controls garbage collection."""
 
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from dfs.cli.context import run as run_async
 from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument, NotFound
 
-MANY = 50  # chunks of a file that are explained
+MAX_EXPLAINED = 50  # chunks of a file that are explained
 
 
 class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8.1
@@ -28,7 +28,7 @@ class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """0 is no limit."""
+        """Parse deletions per second; `unlimited` is 0."""
         if value == "unlimited":
             return 0.0
         try:
@@ -132,14 +132,14 @@ def run(cluster_path: str | None, dry_run: bool) -> None:
 @cluster_option
 def pause(cluster_path: str | None) -> None:
     """Pause garbage collection until `dfs gc resume`."""
-    _steer(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
+    _control(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
 
 
 @gc.command()
 @cluster_option
 def resume(cluster_path: str | None) -> None:
     """Resume garbage collection after `dfs gc pause`."""
-    _steer(cluster_path, "resume", "garbage collection resumed")
+    _control(cluster_path, "resume", "garbage collection resumed")
 
 
 @gc.command()
@@ -169,9 +169,9 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
         click.echo(f"at most {found:g} deletions per second" if found else "unlimited")
 
 
-def _steer(cluster_path: str | None, action: str, done: str) -> None:
-    silent = run_async(_steer_all, cluster_file(cluster_path), action)
-    for name in silent:
+def _control(cluster_path: str | None, action: str, done: str) -> None:
+    unresponsive = run_async(_control_all, cluster_file(cluster_path), action)
+    for name in unresponsive:
         click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
     click.echo(done)
 
@@ -247,7 +247,7 @@ async def _run(file: Path, dry: bool) -> None:
         await garbage_collection.run(cluster, dry=dry)
 
 
-async def _steer_all(file: Path, action: str) -> list[str]:
+async def _control_all(file: Path, action: str) -> list[str]:
     from dfs.admin import garbage_collection
     from dfs.admin.nodes import reach
 
@@ -278,6 +278,6 @@ async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:
         raise NotFound(
             f"{place} has no chunks: it is empty, or so small that it is kept with the metadata"
         )
-    if len(chunks) > MANY:
-        warn(f"{place} has {len(chunks)} chunks: these are the first {MANY}")
-    return await _why(file, chunks[:MANY])
+    if len(chunks) > MAX_EXPLAINED:
+        warn(f"{place} has {len(chunks)} chunks: these are the first {MAX_EXPLAINED}")
+    return await _why(file, chunks[:MAX_EXPLAINED])

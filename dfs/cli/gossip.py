@@ -1,4 +1,4 @@
-"""`dfs node members`: the membership as one node has it from the gossip."""
+"""`dfs node members`, which shows one node's gossip view of the cluster."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ from dfs.rpc.hedging import first_answer
 
 
 def show_members(file: Path, name: str | None, *, as_json: bool) -> None:
-    """Print what the node of that name says, or the first that answers."""
+    """Print the view of the named node, or of the first node that responds."""
     cluster, witness, rows = run_async(_ask, file, name)
     names = {node.number: node.name for node in cluster.nodes}
     if as_json:

@@ -1,4 +1,4 @@
-"""`dfs hints`: what nodes keep for others that were away."""
+"""`dfs hints`, which lists and drops the writes that nodes store for unreachable replicas."""
 
 from pathlib import Path
 from typing import Any
@@ -11,8 +11,7 @@ from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.context import run as run_async
 from dfs.errors import ConfigError, DfsError, InvalidArgument, NotFound
 
-TIMEOUT = 5.0  # seconds a node is given
-Kept = tuple[dict[str, Any], ...]
+TIMEOUT = 5.0  # seconds for a node to respond
 
 
 @click.group()
@@ -80,7 +79,7 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
 
 
 async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[str, Any]]]:
-    """Names of nodes by number; (node, its targets or why it did not answer)."""
+    """Return the node names by number, and each node with its hints or its error."""
     from dfs.client.diagnosis import reached
     from dfs.rpc.hedging import all_answers
 
@@ -113,14 +112,14 @@ async def _drop(file: Path, target: str, holder: str) -> dict[str, int]:
             f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed node, "
             "give the number that `dfs hints list` shows"
         )
-    silent = [f"{name}: {kept}" for name, kept in found if isinstance(kept, DfsError)]
+    unresponsive = [f"{name}: {kept}" for name, kept in found if isinstance(kept, DfsError)]
     holding = [
         name
         for name, kept in found
         if not isinstance(kept, DfsError) and any(t["node"] == number and t["count"] for t in kept)
     ]
     if not holding:
-        told = f" ({'; '.join(silent)})" if silent else ""
+        told = f" ({'; '.join(unresponsive)})" if unresponsive else ""
         raise NotFound(f"no node that answers keeps hints for {target}{told}")
     dropped: dict[str, int] = {}
     async with reached(file) as cluster:
@@ -129,7 +128,7 @@ async def _drop(file: Path, target: str, holder: str) -> dict[str, int]:
                 (dropped[node.name],), _ = await cluster.rpc.call(
                     node.address(METADATA), "hints.drop", (number,), timeout=TIMEOUT
                 )
-    for line in silent:
+    for line in unresponsive:
         click.echo(f"not asked: {line}", err=True)
     return dropped
 

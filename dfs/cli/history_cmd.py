@@ -1,4 +1,4 @@
-"""`dfs history`: the past states that are kept of a volume by themselves."""
+"""`dfs history`, which lists and purges the automatic restore points of a volume."""
 
 from typing import TYPE_CHECKING
 
@@ -77,7 +77,7 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
     """
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
-    from dfs.client.history.purge import purge as give_up
+    from dfs.client.history.purge import purge as purge_path
     from dfs.errors import DfsError
 
     if not place.name:
@@ -87,7 +87,7 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
         async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
             info = await volumes.find(place.volume)
             try:
-                return await give_up(volumes, info, place.path)
+                return await purge_path(volumes, info, place.path)
             except DfsError as e:
                 raise type(e)(f"{place}: {e}", *e.details) from e
 

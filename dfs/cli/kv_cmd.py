@@ -1,4 +1,4 @@
-"""`dfs kv`: the registers of a cluster, from the command line."""
+"""`dfs kv`, which reads and writes the cluster's key-value store."""
 
 import base64
 import binascii
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from dfs.client.kv import KV, Entry
 
 F = TypeVar("F", bound=Callable[..., Any])
-_CHECK = 6  # bytes in front of a context
+_CHECKSUM_SIZE = 6  # bytes in front of a context
 _NUMBERS = {
     "n": "Number of replicas that take part (N).",
     "r": "Read quorum: the number of replies that a read needs (R).",
@@ -40,7 +40,7 @@ _NUMBERS = {
 
 
 def _options(*names: str) -> Callable[[F], F]:
-    """Add --level, the numbers that matter to a command, and --eventual."""
+    """Add --level, --eventual and the named quorum options to a command."""
 
     def add(command: F) -> F:
         command = click.option(
@@ -73,7 +73,7 @@ _hex_option = click.option(
 
 
 def _bytes(text: str, what: str, *, as_hex: bool) -> bytes:
-    """What an argument says; one that is no UTF-8 is the bytes that were typed."""
+    """Decode an argument as hex, or else return the bytes that were typed."""
     if not as_hex:
         return os.fsencode(text)
     try:
@@ -141,7 +141,7 @@ def get(cluster_path: str | None, as_json: bool, as_hex: bool, key: str, **optio
         click.echo(
             f"{count(len(entry.values), 'sibling')}; resolve: "
             f"dfs kv put {'--hex ' if as_hex else ''}{shlex.quote(key)} VALUE --context "
-            f"{_show(entry.key, entry.context)}",
+            f"{_format_context(entry.key, entry.context)}",
             err=True,
         )
 
@@ -193,7 +193,7 @@ def put(
     async def work(store: "KV") -> "Entry":
         return await store.put(name, content, context=seen, **_chosen(options))
 
-    _tell(_run(cluster_path, work), as_json=as_json)
+    _print_result(_run(cluster_path, work), as_json=as_json)
 
 
 @kv.command()
@@ -225,7 +225,7 @@ def delete(
     async def work(store: "KV") -> "Entry":
         return await store.delete(name, context=seen, **_chosen(options))
 
-    _tell(_run(cluster_path, work), as_json=as_json)
+    _print_result(_run(cluster_path, work), as_json=as_json)
 
 
 @kv.command()
@@ -354,8 +354,8 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
         )
     except (ValueError, binascii.Error):
         plain = b""
-    context = plain[_CHECK:]
-    if len(plain) < _CHECK or plain[:_CHECK] != _check(key, context):
+    context = plain[_CHECKSUM_SIZE:]
+    if len(plain) < _CHECKSUM_SIZE or plain[:_CHECKSUM_SIZE] != _checksum(key, context):
         raise InvalidArgument(
             f"{text!r:.60} is not a context of the key {_key_text(key)}: use the one that `dfs kv "
             "get` shows for this key"
@@ -363,15 +363,17 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
     return context
 
 
-def _check(key: bytes, context: bytes) -> bytes:
-    """What ties a context to its key: a node could not tell that it is another key's."""
+def _checksum(key: bytes, context: bytes) -> bytes:
+    """Return a checksum that ties a context to its key, which the nodes cannot verify."""
     from dfs.base.hashing import digest_parts
 
-    return digest_parts(b"dfs kv context", len(key).to_bytes(2, "big"), key, context)[:_CHECK]
+    return digest_parts(b"dfs kv context", len(key).to_bytes(2, "big"), key, context)[
+        :_CHECKSUM_SIZE
+    ]
 
 
-def _show(key: bytes, context: bytes) -> str:
-    return base64.urlsafe_b64encode(_check(key, context) + context).decode().rstrip("=")
+def _format_context(key: bytes, context: bytes) -> str:
+    return base64.urlsafe_b64encode(_checksum(key, context) + context).decode().rstrip("=")
 
 
 def _json_text(value: bytes) -> Any:
@@ -381,7 +383,7 @@ def _json_text(value: bytes) -> Any:
         return {"hex": value.hex()}
 
 
-def _tell(entry: "Entry", *, as_json: bool) -> None:
+def _print_result(entry: "Entry", *, as_json: bool) -> None:
     if as_json:
         echo_json(_as_dict(entry))
         return
@@ -391,7 +393,7 @@ def _tell(entry: "Entry", *, as_json: bool) -> None:
 
 
 def _text(value: bytes) -> str:
-    """A value in one line: text as it is, anything else by its size."""
+    """Format a value in one line: text as it is, binary data by its size."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -410,6 +412,6 @@ def _as_dict(entry: "Entry") -> dict[str, Any]:
     return {
         "key": _json_text(entry.key),
         "values": [_json_text(value) for value in entry.values],
-        "context": _show(entry.key, entry.context),
+        "context": _format_context(entry.key, entry.context),
         **({"info": entry.info} if entry.info else {}),
     }

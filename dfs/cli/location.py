@@ -1,4 +1,4 @@
-"""`VOLUME:/path`, as file commands take it."""
+"""The operand `VOLUME:/PATH` of the file commands."""
 
 import os
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,15 +16,15 @@ class VolumeLocation(NamedTuple):
 
     volume: str
     path: bytes  # absolute, without a slash at its end (the root is b"/")
-    directory: bool  # it ended in a slash: it means a directory
+    directory: bool  # the operand ended in a slash, so it must be a directory
 
     def __str__(self) -> str:
-        """As people are shown it."""
+        """The text with control characters escaped, for messages."""
         return printable(self.text)
 
     @property
     def text(self) -> str:
-        """As people write it, for programs."""
+        """The unescaped `VOLUME:/PATH`, for JSON."""
         return f"{self.volume}:{os.fsdecode(self.path)}"
 
     def __truediv__(self, name: bytes) -> "VolumeLocation":
@@ -38,7 +38,7 @@ class VolumeLocation(NamedTuple):
 
 
 class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8.1
-    """Parses `VOLUME:/path`; `VOLUME:` is its root, and the slash may be left out."""
+    """The click type for `VOLUME:/PATH`.  The first slash is optional; `VOLUME:` is the root."""
 
     name = "VOLUME:/PATH"
 
@@ -57,7 +57,7 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """Volumes, and paths in them."""
+        """Complete volume names and paths."""
         from dfs.cli.completion import locations
 
         return locations(ctx, param, incomplete)
@@ -67,6 +67,6 @@ LOCATION = VolumeLocationType()
 
 
 def is_location(text: str) -> bool:
-    """Whether an argument is meant as a place in a volume and not as a local path."""
+    """Whether an operand names a path in a volume, as opposed to a local path."""
     volume, colon, _ = text.partition(":")
     return bool(colon and volume) and "/" not in volume

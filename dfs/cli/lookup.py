@@ -16,13 +16,12 @@ from dfs.client.session.fixed import FixedSession
 from dfs.errors import DiskFull, FsError, caused_by
 
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
-_REPR = re.compile(
-    r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)"""
-)  # a name as the client library puts it
+# A file name as the client library quotes it in messages.
+_REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
 
 
 async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
-    """What is at a place; raises ENOTDIR if its path ends in a slash and it is no directory."""
+    """Return the attributes at a location; a trailing slash requires a directory (ENOTDIR)."""
     attr = await _resolve(fs, place, follow=follow or place.directory)
     if place.directory and not attr.is_dir:
         raise fs_error(errno.ENOTDIR)
@@ -33,7 +32,7 @@ async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> At
     try:
         return await resolve(fs, place.path, follow=follow)
     except FsError as e:
-        from dfs.client.history.browsing import NAME as PAST  # not at every start
+        from dfs.client.history.browsing import NAME as PAST  # slow to import
 
         then = time_of(fs)
         if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
@@ -57,12 +56,12 @@ async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> At
 
 
 def time_of(fs: FileSystem) -> int:
-    """When a volume was as `--at` shows it, in ns; 0 for one as it is now."""
+    """Return the time in ns of the restore point that `fs` shows, or 0 for the live volume."""
     return fs.session.time if isinstance(fs.session, FixedSession) else 0
 
 
 async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
-    """What has a name, to move or remove it: of a link, the link; raises ENOTDIR as `found`."""
+    """Like `stat_location`, but never follow a final link, as moving and removing require."""
     attr = await _resolve(fs, place, follow=False)
     if place.directory and not attr.is_dir:
         raise fs_error(errno.ENOTDIR)
@@ -72,16 +71,16 @@ async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
 async def final_target(
     fs: FileSystem, moved: Attr, name: bytes, target: VolumeLocation
 ) -> VolumeLocation:
-    """Where something called `name` comes to be: at `target`, or in it if that is a directory.
+    """Return `target`, or `target/name` if the target is a directory.
 
-    Raises ENOTDIR if `target` ends in a slash and neither is a directory.
+    Raises ENOTDIR if `target` ends in a slash and neither it nor `moved` is a directory.
     """
     try:
         into = await resolve(fs, target.path)
     except FsError as e:
         if e.errno not in (errno.ENOENT, errno.ELOOP):
             raise
-        into = None  # a new name, or a link that leads nowhere
+        into = None  # a new name, or a dangling link
     if target.directory and not (into or moved).is_dir:
         raise fs_error(errno.ENOTDIR)
     return target / name if into is not None and into.is_dir else target
@@ -89,7 +88,7 @@ async def final_target(
 
 @contextlib.contextmanager
 def prefix_errors(what: object) -> Iterator[None]:
-    """Put the name of what is worked on in front of errors of the file system."""
+    """Prefix the block's file system errors with the name of `what`."""
     try:
         yield
     except FsError as e:

@@ -1,4 +1,4 @@
-"""`dfs kv lsm`: the storage engines of the metadata nodes, in numbers."""
+"""`dfs kv lsm`, which shows the storage engine statistics of the metadata nodes."""
 
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
 from dfs.rpc.hedging import all_answers
 
-TIMEOUT = 5.0  # seconds a node is given
+TIMEOUT = 5.0  # seconds for a node to respond
 
 
 def show_lsm(file: Path, name: str, *, as_json: bool) -> None:

@@ -1,7 +1,7 @@
-"""`dfs`: runs a command; whatever ends it is one line on stderr and an exit status.
+"""The entry point of `dfs`.
 
-Ctrl-C is that, too, while modules are still being loaded: nothing of weight is imported before
-`main` is ready for it, not even click.
+Ctrl-C must give one line on stderr and an exit status, even while modules are loading.  This module
+therefore imports nothing large, not even click, before `main` handles the signal.
 """
 
 import os
@@ -23,9 +23,9 @@ def main(argv: list[str] | None = None) -> None:
 
 
 def _fill_standard_descriptors() -> None:
-    """Keep files and sockets that we open from becoming standard input or output.
+    """Open /dev/null on closed standard descriptors, so that no file or socket gets them.
 
-    Python leaves the stream of a descriptor that was closed when we started at None.
+    Python keeps the stream of such a descriptor at None.
     """
     for number in (0, 1, 2):
         try:

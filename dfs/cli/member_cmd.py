@@ -1,4 +1,4 @@
-"""`dfs cluster node`: stage changes of a cluster's members."""
+"""`dfs cluster node`, which stages changes to the members of a cluster."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -33,7 +33,7 @@ def node() -> None:
 
 
 def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
-    """The options that describe a new node; the arguments say what some of them are by default."""
+    """Add the options that describe a new node.  The arguments are defaults for the help."""
     options = (
         click.option(
             "--metadata",

@@ -1,4 +1,4 @@
-"""What `dfs cluster node`, `plan`, `apply` and `map` print."""
+"""The output of `dfs cluster node`, `dfs cluster plan` and `dfs cluster map`."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -22,7 +22,7 @@ from dfs.errors import ConfigError, NoQuorum
 
 
 async def stage(file: Path, make: Any) -> None:
-    """Stage what `make(newest map, staged edits)` returns, and say what is next."""
+    """Stage the edits that `make(newest map, staged edits)` returns, and print the next step."""
     async with membership(file, quorum_timeout()) as (cluster, members):
         try:
             before = await members.staged()
@@ -37,17 +37,17 @@ async def stage(file: Path, make: Any) -> None:
         edits = make(await members.newest(), before.edits)
         staged = await members.stage(edits)
         epoch = cluster.get_map().epoch + 1
-    _tell_staged(staged.edits, epoch)
+    _print_staged(staged.edits, epoch)
 
 
 async def show_staged(file: Path) -> None:
     """List the staged edits."""
     async with membership(file, quorum_timeout()) as (_, members):
         staged = await members.staged()
-        _tell_staged(staged.edits, (await members.newest()).epoch + 1)
+        _print_staged(staged.edits, (await members.newest()).epoch + 1)
 
 
-def _tell_staged(edits: Sequence[Edit], epoch: int) -> None:
+def _print_staged(edits: Sequence[Edit], epoch: int) -> None:
     if not edits:
         click.echo("no changes are staged")
         return
@@ -156,8 +156,8 @@ async def show_map(file: Path, output: Path | None, *, history: bool, as_json: b
         if output is not None:
             write = output.write_bytes if _is_special(output) else partial(replace_file, output)
             await trio.to_thread.run_sync(write, newest.encode())
-            told = f"wrote the map of epoch {newest.epoch} to {output}"
-            click.echo(told, err=_is_special(output))  # which may be standard output
+            message = f"wrote the map of epoch {newest.epoch} to {output}"
+            click.echo(message, err=_is_special(output))  # which may be standard output
             return
         if history:
             _print_history(await ask_history(cluster, newest), as_json=as_json)

@@ -1,4 +1,4 @@
-"""`dfs mount` and `dfs umount`."""
+"""`dfs mount` and `dfs umount`.  The mount options come from `dfs.admin.mount_options`."""
 
 import os
 import sys
@@ -78,7 +78,7 @@ def _mount_options(command: F) -> F:
     "cluster file]",
 )
 @click.argument("volume", metavar="VOLUME[:/PATH]", shell_complete=volumes_and_locations)
-# click.Path looks at it, which may take long
+# Not click.Path, whose stat call would hang on an unresponsive mount.
 @click.argument("mountpoint", type=Path, shell_complete=directories)
 def mount(
     cluster_path: str | None,
@@ -153,9 +153,9 @@ def mount(
 
 
 async def _find(file: Path, volume: str, at: str | None) -> "State | None":
-    """Raise here what would keep the mount from being made: sooner, and said better.
+    """Look up the volume, and the restore point for `at`.
 
-    Returns the past state that is meant, if one is.
+    The mount process would find the same errors, but later and with a less helpful message.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume
@@ -167,7 +167,7 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 @click.command()
 @click.option("--lazy", is_flag=True, help="Detach the mount now, even if files are open.")
 @cluster_option
-# click.Path looks at it, which may take long
+# Not click.Path, whose stat call would hang on an unresponsive mount.
 @click.argument("mountpoint", type=Path, shell_complete=directories)
 def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
     """Unmount MOUNTPOINT and wait until its writes are committed.

@@ -1,7 +1,8 @@
-"""Options of `dfs mount` that `dfs.toml` says: in [volume.NAME] for one volume, in [mount] for all.
+"""Applies the tables [volume.NAME] and [mount] of `dfs.toml` to `dfs mount`.
 
-What is said closer to the mount wins, and with it what it excludes: `dfs mount --read-only pgdata`
-is no exclusive mount, whatever the file has for pgdata.
+The command line overrides [volume.NAME], which overrides [mount]. An option also suppresses
+conflicting options of lower precedence: `dfs mount --read-only pgdata` is not exclusive, even if
+the file says so for pgdata.
 """
 
 import os
@@ -26,13 +27,13 @@ from dfs.system.configfile import (
     suggestion,
 )
 
-# Options that are variables elsewhere, as `dfs.client.encryption` knows them.
+# Options that reach `dfs.client.encryption` as environment variables.
 ENVIRONMENT = {"key-file": "DFS_KEY_FILE", "key-command": "DFS_KEY_COMMAND"}
 _KEYED = f"{__name__}.keyed"  # in `click.Context.meta`
 
 
 class ConfiguredCommand(click.Command):
-    """`dfs mount`: what its call does not say is looked up before it runs."""
+    """A command that fills in its missing options from `dfs.toml` before it runs."""
 
     def invoke(self, ctx: click.Context) -> Any:
         """See `click.Command`."""
@@ -50,12 +51,12 @@ class ConfiguredCommand(click.Command):
 
 
 def implies_encryption() -> bool:
-    """Whether the file has a key for this very volume, and no option says what that means."""
+    """Whether [volume.NAME] has a key, and `require-encryption` is not set explicitly."""
     return bool(click.get_current_context().meta.get(_KEYED))
 
 
 def _cluster_file(ctx: click.Context) -> Path | None:
-    """None if there is none: the command says so, once its call makes sense."""
+    """Return None if there is none, which the command reports after its usage errors."""
     try:
         return cluster_file(ctx.params["cluster_path"])
     except ConfigError:
@@ -63,24 +64,24 @@ def _cluster_file(ctx: click.Context) -> Path | None:
 
 
 def options_of(command: click.Command) -> dict[str, click.Parameter]:
-    """What the file may say about a mount, without that of `ENVIRONMENT`."""
+    """Return the click parameters that the file may set, by name."""
     params = {param.name: param for param in command.params}
     return {option.name: params[option.key] for option in MOUNT_OPTIONS if option.in_config}
 
 
 def find_mistakes(file: ConfigFile, command: click.Command) -> list[str]:
-    """What is wrong with what a file says about mounts."""
-    wrong = []
+    """Return an error message for each invalid mount option in the file."""
+    problems = []
     ctx = click.Context(command)
     volumes = file.table(VOLUME)
     for table, volume in ((MOUNT, ""), *((VOLUME, name) for name in volumes)):
         if isinstance(file.table(table, volume), dict):
-            wrong += [problem for *_, problem in _read(ctx, file, table, volume) if problem]
-    return wrong
+            problems += [problem for *_, problem in _read(ctx, file, table, volume) if problem]
+    return problems
 
 
 def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
-    """Give a call the options that it does not have; raises `ConfigError`."""
+    """Add the file's options to the parameters of a call; raises `ConfigError`."""
     given = {
         name for name in ctx.params if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
     }
@@ -109,7 +110,7 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
 def _read(
     ctx: click.Context, file: ConfigFile, table: str, volume: str
 ) -> Iterator[tuple[str, Any, str]]:
-    """(parameter or variable, value, what is wrong with it) of each option of a table."""
+    """Yield (parameter or variable, value, error message) for each option of a table."""
     known = options_of(ctx.command)
     title = f"{table}.{volume}" if volume else table
     for key, value in file.table(table, volume).items():
@@ -117,7 +118,7 @@ def _read(
         option = known.get(key)
         try:
             if key in ENVIRONMENT:
-                _judge_text(value, check_absolute_path if key == "key-file" else str)
+                _check_text(value, check_absolute_path if key == "key-file" else str)
                 yield ENVIRONMENT[key], value, ""
             elif option is None:
                 names = known.keys() | ENVIRONMENT.keys()
@@ -129,7 +130,7 @@ def _read(
 
 
 def _convert(ctx: click.Context, option: click.Parameter, value: Any) -> Any:
-    """The value as the command line would give it; raises `ConfigError`."""
+    """Convert a value as click would on the command line; raises `ConfigError`."""
     if isinstance(option, click.Option) and option.is_flag:
         if not isinstance(value, bool):
             raise ConfigError(f"must be true or false, not {format_value(value)}")
@@ -137,14 +138,14 @@ def _convert(ctx: click.Context, option: click.Parameter, value: Any) -> Any:
     if option.multiple:
         value = value if isinstance(value, list) else [value]
     for part in value if option.multiple else [value]:
-        _judge_text(part, str)
+        _check_text(part, str)
     try:
         return option.process_value(ctx, value)
     except click.BadParameter as e:
         raise ConfigError(e.message) from None
 
 
-def _judge_text(value: Any, judge: Callable[[str], object]) -> None:
+def _check_text(value: Any, validate: Callable[[str], object]) -> None:
     if isinstance(value, bool) or not isinstance(value, str | int):
         raise ConfigError(f"must be text or a number, not {format_value(value)}")
-    judge(str(value))
+    validate(str(value))

@@ -1,8 +1,8 @@
-"""`mount.dfs` and `umount.fuse.dfs`: what mount(8) and umount(8) call for volumes.
+"""`mount.dfs` and `umount.fuse.dfs`, the helpers that mount(8) and umount(8) call.
 
-mount(8) has read /etc/fstab; it gives what is to be mounted, the directory and the options, and
-takes an exit status of its own.  The options of `dfs mount` are options here, by their names
-without the dashes; those that mean something to mount(8) or systemd only are passed over.
+mount(8) passes the source, the directory and the options from /etc/fstab.  The helper translates
+them into a `dfs mount` command, skips the options that are meant for mount(8) or systemd, and
+returns the exit statuses of mount(8).
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from dfs.system.interrupt import QuietInterrupt
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another
-PLAIN = re.compile(r"[A-Za-z0-9._:/-]+")  # what the kernel shows as it was written
+PLAIN = re.compile(r"[A-Za-z0-9._:/-]+")  # sources that /proc/mounts shows unescaped
 
 
 def mount_main(argv: list[str] | None = None) -> None:
@@ -56,7 +56,7 @@ def _mount(argv: list[str]) -> int:
         return USAGE
     if "f" in flags:
         return DONE
-    if PLAIN.fullmatch(spec):  # `mount -a` finds by it what is mounted already
+    if PLAIN.fullmatch(spec):  # `mount -a` recognizes existing mounts by their source
         arguments.append(f"--source={spec}")
     if not any(a.startswith("--cluster=") for a in arguments) and "DFS_CLUSTER" not in os.environ:
         arguments.append(f"--cluster={CLUSTER}")
@@ -69,13 +69,13 @@ def _umount(argv: list[str]) -> int:
     except InvalidArgument as e:
         sys.stderr.write(f"umount.dfs: {printable(str(e))}\n")
         return USAGE
-    if "f" in flags:  # whoever asks for that does not want to wait for its process
+    if "f" in flags:  # a forced unmount must not wait for the mount process
         os.execvp("umount", ["umount", "-i", "-c", "-f", *["-l"][: "l" in flags], where])  # noqa: S606, S607 - it called us
     return _run(["umount", *["--lazy"][: "l" in flags], "--", where], verbose="v" in flags)
 
 
 def _run(arguments: list[str], *, verbose: bool) -> int:
-    """Run a command of dfs, whose errors are told; what else it says only if `verbose`."""
+    """Run a dfs command and translate its exit status.  Stdout is shown only if `verbose`."""
     with contextlib.redirect_stdout(sys.stdout if verbose else io.StringIO()):
         status = run(arguments)
     if status > 128:
@@ -84,7 +84,7 @@ def _run(arguments: list[str], *, verbose: bool) -> int:
 
 
 def _parse(argv: list[str], count: int) -> tuple[list[str], set[str], list[str]]:
-    """(`count` names, letters of the flags, options of all -o); they may come in any order."""
+    """Return `count` operands, the flag letters, and the options of every -o."""
     names: list[str] = []
     flags: set[str] = set()
     options: list[str] = []

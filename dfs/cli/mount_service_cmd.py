@@ -1,4 +1,4 @@
-"""`dfs mount-service`."""
+"""`dfs mount-service`, which runs the mount service for Docker and Kubernetes."""
 
 from pathlib import Path
 

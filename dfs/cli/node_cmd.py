@@ -1,4 +1,4 @@
-"""`dfs node`: prepare a node on its machine; list and steer what it does in the background."""
+"""`dfs node`, which sets up a node on this machine and inspects running nodes."""
 
 import os
 from pathlib import Path

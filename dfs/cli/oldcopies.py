@@ -1,4 +1,4 @@
-"""The warning that data of a past state has another number of copies than its volume asks for."""
+"""Warns when restored data has a different replication factor than its volume has now."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> int:
-    """The number of copies that a volume asked for in a past state; 0: as the cluster keeps."""
+    """Return the replication factor at a restore point; 0 means the cluster's default."""
     from dfs.client.data.replication import read_copies
     from dfs.client.session.fixed import FixedSession
 

@@ -1,4 +1,4 @@
-"""Targets that are no files: standard output, pipes and devices are written into."""
+"""Writes command output to standard output, pipes and devices, which are never replaced."""
 
 import io
 import os
@@ -15,36 +15,36 @@ from dfs.client.filesystem import FileSystem
 
 PIECE = 4 << 20  # bytes asked for at once
 
-Write = Callable[[memoryview], int]  # takes some of the bytes; says how many
+Write = Callable[[memoryview], int]  # may write only a part; returns its size
 
 
 class OutputStream:
-    """Takes the bytes of files, one after the other; whoever reads them may take his time."""
+    """A destination for bytes whose reader may be arbitrarily slow."""
 
     def __init__(self, name: bytes | str, opened: Callable[[], Write]) -> None:
-        """`name` is for errors; `opened` may wait for whoever reads from a pipe."""
+        """`name` is for messages.  `opened` is called on a thread, because opening may block."""
         self._name = name
         self._opened = opened
         self._write: Write | None = None
 
     def __str__(self) -> str:
-        """As people are shown it."""
+        """The name with control characters escaped."""
         return printable(os.fsdecode(self._name))
 
     @property
     def is_stdout(self) -> bool:
-        """Whether nothing else may be printed there."""
+        """Whether this is standard output, where nothing else may then be printed."""
         return self._name == STANDARD_OUTPUT
 
     async def write_file(
         self, fs: FileSystem, ino: int, done: Callable[[int], None] = lambda _: None
     ) -> None:
-        """Write all of a file; `done` is told of each piece."""
+        """Write a whole file, and call `done` with the size of each piece."""
         handle = await fs.open(ino)
         at = 0
         try:
             while data := await fs.read(handle, at, PIECE):
-                # what nobody waits for any more ends with the process
+                # An abandoned thread ends with the process.
                 await trio.to_thread.run_sync(self._put, data, abandon_on_cancel=True)
                 at += len(data)
                 done(len(data))
@@ -52,7 +52,7 @@ class OutputStream:
             await fs.release(handle)
 
     async def put(self, buffers: Sequence[Buffer]) -> None:
-        """Write some bytes, all of them."""
+        """Write all the buffers."""
         await trio.to_thread.run_sync(self._put_all, buffers, abandon_on_cancel=True)
 
     def _put_all(self, buffers: Sequence[Buffer]) -> None:
@@ -71,32 +71,32 @@ class OutputStream:
 
 
 def standard_output() -> OutputStream:
-    """What `-` as a target means; raises `ConfigError` when it is closed."""
+    """Return the stream for the target `-`; raises `ConfigError` if stdout is closed."""
     stream = standard_stream("stdout")
     stream.flush()
     try:
-        # not through the buffer, whose lock a waiting thread would hold when the process ends
+        # Bypass the buffer, whose lock a blocked thread would still hold at exit.
         write = partial(os.write, stream.fileno())
-    except io.UnsupportedOperation:  # of a test
+    except io.UnsupportedOperation:  # a test has replaced the stream
         write = stream.write
     return OutputStream(STANDARD_OUTPUT, lambda: write)
 
 
 def output_stream(path: bytes) -> OutputStream | None:
-    """What a target stands for if it is no file and no directory, or the name of a descriptor.
+    """Return the stream for a descriptor name, pipe or device, or None for any other target.
 
-    To be asked before descriptors of our own are opened.
+    Call this before the command opens descriptors of its own.
     """
     number = _descriptor(path)
     if path == b"-" or number == 1:
         return standard_output()
     if number is not None:
-        # opened anew, a file would be written from its beginning
+        # Opening the path again would write a file from its beginning.
         write = partial(os.write, os.dup(number))
         return OutputStream(path, lambda: write)
     try:
         mode = os.stat(path).st_mode
-    except OSError:  # whoever makes a file there will see what it is
+    except OSError:  # creating the file will report the error
         return None
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
         return None

@@ -1,4 +1,4 @@
-"""`dfs cluster plan`: what a map would give each node, in numbers and in words."""
+"""`dfs cluster plan` for a new cluster: how the replicas would be spread over the nodes."""
 
 from typing import Any
 

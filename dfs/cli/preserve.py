@@ -1,4 +1,4 @@
-"""What a copy keeps of its original: the time always, owner, group and all of the mode if asked."""
+"""The attributes that `dfs put` and `dfs get` keep: the time, and with -p also owner and mode."""
 
 import os
 import stat
@@ -12,24 +12,24 @@ SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
 class CopyAttributes(NamedTuple):
-    """How a copy in a volume is to be."""
+    """The attributes to give to a file that is copied into a volume."""
 
     mode: int = 0o644
     owner: Caller = Caller()
-    mtime: int | None = None  # ns; None: that of the copying
+    mtime: int | None = None  # ns; None means the time of the copy
     exactly: bool = False  # set the group too where a set-group-ID directory would give its own
 
 
 def caller() -> Caller:
-    """Whoever runs the command: the owner of what it makes."""
+    """Return the user who runs the command, who owns new files by default."""
     return Caller(os.geteuid(), os.getegid())
 
 
 def copy_attributes(found: os.stat_result, *, preserve: bool) -> CopyAttributes:
-    """What the copy of a local file keeps.
+    """Return the attributes for the copy of a local file.
 
-    As `cp -p` does, only root gives files away, others to groups that they are in; set-user-ID and
-    set-group-ID bits are kept with the owner and group that they mean, or not at all.
+    As with `cp -p`, only root preserves the owner, and other users preserve only groups that they
+    belong to.  Set-ID bits are attributes only if both owner and group are preserved.
     """
     us = caller()
     mode = stat.S_IMODE(found.st_mode)
@@ -44,26 +44,26 @@ def copy_attributes(found: os.stat_result, *, preserve: bool) -> CopyAttributes:
     return CopyAttributes(mode, owner, found.st_mtime_ns, exactly=True)
 
 
-async def apply_in_volume(fs: FileSystem, ino: int, kept: CopyAttributes) -> None:
-    """Set what making a file did not, once its content is there."""
-    if kept.exactly:
-        uid, gid = kept.owner
-        await fs.setattr(ino, mode=kept.mode, uid=uid, gid=gid, mtime=kept.mtime)
-    elif kept.mtime is not None:
-        await fs.setattr(ino, mtime=kept.mtime)
+async def apply_in_volume(fs: FileSystem, ino: int, attributes: CopyAttributes) -> None:
+    """Set the attributes that creation did not set.  Call this after writing the content."""
+    if attributes.exactly:
+        uid, gid = attributes.owner
+        await fs.setattr(ino, mode=attributes.mode, uid=uid, gid=gid, mtime=attributes.mtime)
+    elif attributes.mtime is not None:
+        await fs.setattr(ino, mtime=attributes.mtime)
 
 
 def apply_locally(path: bytes, attr: Attr, *, preserve: bool) -> None:
-    """Give a local copy what it keeps of a file in a volume."""
+    """Give a local copy the attributes of its original in the volume."""
     if preserve:
-        given = _give(path, attr)
+        given = _chown(path, attr)
         if not attr.is_symlink:
             os.chmod(path, attr.mode if given else attr.mode & ~SET_ID)
     os.utime(path, ns=(attr.atime, attr.mtime), follow_symlinks=False)
 
 
-def _give(path: bytes, attr: Attr) -> bool:
-    """Set owner and group as far as we may; whether both are as they were."""
+def _chown(path: bytes, attr: Attr) -> bool:
+    """Set owner and group as far as permitted; returns whether both were set."""
     for uid, gid in (attr.uid, attr.gid), (-1, attr.gid):
         try:
             os.chown(path, uid, gid, follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""Errors with single operands or files: each is told at once, in a line, and the rest goes on."""
+"""Reports errors with single operands or files at once, and lets the command continue."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -23,66 +23,66 @@ from dfs.errors import (
 
 
 class ErrorReporter:
-    """What went wrong so far; a command that met any ends with status 1."""
+    """Prints and counts errors.  A command that has reported any exits with status 1."""
 
     def __init__(self) -> None:
-        """None yet."""
+        """Start without errors."""
         self.count = 0
-        self._silent_since: float | None = None  # since then nobody answered, and nothing went well
+        self._stalled_since: float | None = None  # the first timeout after the last success
 
     @contextlib.contextmanager
     def reporting(self) -> Iterator[None]:
-        """Tell an error of the block instead of raising it, unless it ends the rest as well."""
+        """Report an error of the block instead of raising it, unless it affects all the work."""
         try:
             yield
         except (FsError, AlreadyExists, InvalidArgument, VolumeNotFound, OSError) as e:
-            if _ends_all(e):
+            if _is_fatal(e):
                 raise
             if (
                 caused_by(e, NoQuorum, Unreachable, DeadlineExceeded)
                 and trio.lowlevel.in_trio_run()
             ):
-                self._check_patience(e)
+                self._check_stalled(e)
             self.report(e)
 
     def note_progress(self) -> None:
-        """Something was copied, so there is hope for the rest."""
-        self._silent_since = None
+        """Record a success, which shows that the cluster responds."""
+        self._stalled_since = None
 
-    def _check_patience(self, error: Exception) -> None:
-        """Give up when one after the other only waited: all that follow would, too."""
+    def _check_stalled(self, error: Exception) -> None:
+        """Fail the command if only timeouts have occurred for longer than the quorum timeout."""
         now = trio.current_time()
-        if self._silent_since is None:
-            self._silent_since = now
-        elif now - self._silent_since > quorum_timeout():
-            waited = now - self._silent_since
+        if self._stalled_since is None:
+            self._stalled_since = now
+        elif now - self._stalled_since > quorum_timeout():
+            waited = now - self._stalled_since
             raise FsError(
                 f"gave up after {waited:.0f} s without progress; last error: {error}"
             ) from error
 
     def report(self, error: Exception) -> None:
-        """Say on stderr what is wrong."""
+        """Print an error on stderr, and count it."""
         self.count += 1
         for line in explain(error) or [repr(error)]:
             warn(line)
 
     def below(self, place: VolumeLocation) -> Callable[[bytes, FsError], None]:
-        """For walks that start at a place: tells of a path and what is wrong with it."""
+        """Return the error callback for a tree walk that starts at `place`."""
 
-        def tell(path: bytes, error: FsError) -> None:
+        def on_error(path: bytes, error: FsError) -> None:
             with self.reporting(), prefix_errors(place._replace(path=path)):
                 raise error
 
-        return tell
+        return on_error
 
     def finish(self) -> None:
-        """End the command with status 1 if anything was told."""
+        """Exit with status 1 if any error was reported."""
         if self.count:
             click.get_current_context().exit(1)
 
 
-def _ends_all(error: Exception) -> bool:
-    """Whether nobody answers any more, or takes what we write: true of all that would follow."""
+def _is_fatal(error: Exception) -> bool:
+    """Whether all further work would fail too, because the volume or the output is gone."""
     if isinstance(error, OSError):
         return isinstance(error, BrokenPipeError) or error.filename == STANDARD_OUTPUT
     return caused_by(error, VolumeSilent)

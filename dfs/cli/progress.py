@@ -13,10 +13,10 @@ BAR_DELAY = 1.0  # seconds before a bar appears
 
 
 class ProgressMeter:
-    """Counts files and bytes; shows them on stderr if it is a terminal.  A context manager."""
+    """A context manager that counts files and bytes, and shows a bar if stderr is a terminal."""
 
     def __init__(self, verb: str) -> None:
-        """`verb` stands in front of the bar."""
+        """`verb` is the label of the bar."""
         self._verb = verb
         self._since = 0.0
         self._bar: Progress | None = None
@@ -41,11 +41,11 @@ class ProgressMeter:
             self._bar.stop()
 
     def expect(self, size: int) -> None:
-        """So many bytes more are to come."""
+        """Add bytes to the expected total."""
         self._total += size
 
     def done(self, size: int) -> None:
-        """So many bytes more are done."""
+        """Add bytes to the completed total."""
         self.bytes += size
         if self._bar is None:
             if trio.current_time() - self._since < BAR_DELAY or not sys.stderr.isatty():

@@ -1,4 +1,4 @@
-"""`dfs cluster recover`: go on with the surviving nodes after a majority is lost."""
+"""`dfs cluster recover`, which continues with the surviving nodes after a majority is lost."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING

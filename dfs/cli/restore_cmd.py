@@ -1,4 +1,4 @@
-"""`dfs log`, `dfs diff` and `dfs restore`: what a volume was, and having it back."""
+"""`dfs log`, `dfs diff` and `dfs restore`, which inspect and restore earlier versions of files."""
 
 import os
 from functools import partial
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
-    """What is kept of a volume, and a session that looks at any of it."""
+    """Return the restore points of a volume, and a session that can read any of them."""
     from dfs.cli.client import registry
     from dfs.client.history.restore_points import read_restore_points
     from dfs.client.session.fixed import FixedSession
@@ -184,7 +184,7 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
             past, session = await open_history(cluster, volume)
             now = cluster.clock.time_ns()
             old = past.find(moments["from"] or "", now)
-            if moments["to"] in (None, "now"):  # not the newest that is kept
+            if moments["to"] in (None, "now"):  # the live volume, not its last restore point
                 new = await current_state(cluster, session.volume, deadline=quorum_timeout())
             else:
                 new = past.find(moments["to"] or "", now)

@@ -1,4 +1,4 @@
-"""How a command ends: its exit status, and one line on stderr for every failure."""
+"""Runs a command, and turns each failure into a line on stderr and an exit status."""
 
 import os
 import sys
@@ -12,10 +12,7 @@ from dfs.system.usertext import trim_environment
 
 
 def run(argv: list[str] | None = None) -> int:
-    """Run a command line; returns the exit status.
-
-    Raises `KeyboardInterrupt`, and what is a defect of ours.
-    """
+    """Run a command line and return its exit status; raises only `KeyboardInterrupt` and bugs."""
     trim_environment()
     if "_DFS_COMPLETE" in os.environ:
         import dfs.cli.bashcompletion  # noqa: F401 - registers itself
@@ -24,11 +21,11 @@ def run(argv: list[str] | None = None) -> int:
         status = cli.main(argv, prog_name="dfs", standalone_mode=False)
         if sys.stdout is not None:
             with writing_stdout():
-                sys.stdout.flush()  # here, where a failure is still told
+                sys.stdout.flush()  # now, while a failure can still be reported
     except click.UsageError as e:
-        # it repeats what was typed
+        # The message quotes user input, which may have control characters.
         text = "\n".join(map(printable, e.format_message().split("\n")))
-        if text.startswith("Usage: "):  # the help of a group of commands, without any
+        if text.startswith("Usage: "):  # a group was called without a subcommand
             click.echo(text, err=True)
         else:
             click.UsageError(text, e.ctx).show()
@@ -36,10 +33,10 @@ def run(argv: list[str] | None = None) -> int:
     except click.ClickException as e:
         click.echo(f"dfs: {printable(e.format_message())}", err=True)
         return 1
-    except click.Abort as e:  # what click makes of an interrupt
+    except click.Abort as e:  # click's translation of an interrupt
         raise KeyboardInterrupt from e
     except SystemExit as e:
-        # click itself exits with 1 only when whoever read our output went away, as `| head` does
+        # click itself exits with 1 only after a broken pipe, as with `| head`.
         return 141 if e.code == 1 else _number(e.code)
     except BrokenPipeError:
         sys.stdout = None  # the interpreter does not flush None

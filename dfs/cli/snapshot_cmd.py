@@ -1,4 +1,4 @@
-"""`dfs snapshot`: past states of volumes that are kept under a name."""
+"""`dfs snapshot`, which creates, lists, rolls back to and deletes snapshots."""
 
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -24,7 +24,7 @@ T = TypeVar("T")
 def _with_registry(
     cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
 ) -> T:
-    """Run what needs the registry of volumes, and nothing else of the cluster."""
+    """Run `work` with the volume registry open."""
     from dfs.cli.client import registry
     from dfs.client.diagnosis import reached
 
@@ -88,27 +88,27 @@ def create(
 
     async def work(volumes: "Registry") -> "tuple[State, tuple[str, ...]]":
         state: State | None = None
-        silent: tuple[str, ...] = ()
+        unresponsive: tuple[str, ...] = ()
         if at is not None:
             past = await volumes.read(partial(read_restore_points, info=await volumes.find(volume)))
             state = past.find(at, volumes.cluster.clock.time_ns())
         elif sync:
-            silent = await flush_volume(volumes, volume)
+            unresponsive = await flush_volume(volumes, volume)
         by = session_name(volumes.cluster)
-        return await create_snapshot(volumes, volume, name, by=by, state=state), silent
+        return await create_snapshot(volumes, volume, name, by=by, state=state), unresponsive
 
-    made, silent = _with_registry(cluster_path, work)
+    made, unresponsive = _with_registry(cluster_path, work)
     if as_json:
-        echo_json({**as_dict(volume, made), **({"not_synced": silent} if sync else {})})
+        echo_json({**as_dict(volume, made), **({"not_synced": unresponsive} if sync else {})})
     else:
         then = "" if at is None else f" as of {local_time(made.time)}"
         click.echo(f"created snapshot {made.name} of volume {volume}{then}")
-    for who in silent:
+    for who in unresponsive:
         warn(
             f"a mount did not sync in time, so its last writes may be missing from {made.name}: "
             f"{who}"
         )
-    if silent:
+    if unresponsive:
         click.get_current_context().exit(1)
 
 
@@ -217,7 +217,7 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
 
 
 def as_dict(volume: str, state: "State") -> dict[str, Any]:
-    """A snapshot as programs get it."""
+    """Return the JSON form of a snapshot."""
     return {
         "volume": volume,
         "name": state.name,

@@ -1,4 +1,4 @@
-"""`dfs cluster status`: what is there, and what is wrong."""
+"""The output of `dfs cluster status`: nodes, volumes and current problems."""
 
 import os
 from pathlib import Path
@@ -12,6 +12,7 @@ from dfs.base.formatting import count, human_size
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json
 from dfs.cli.context import run as run_async
+from dfs.cli.volumelist import copies_in_words
 from dfs.client.diagnosis import grouped
 from dfs.cluster.domains import sharing_warning
 from dfs.cluster.forks import GUIDE
@@ -37,7 +38,7 @@ def _print(report: dict[str, Any]) -> None:
     state = "available" if report["available"] else _red("UNAVAILABLE")
     if report["forks"]:
         state = _red("FORKED") if report["available"] else f"{state}, {_red('FORKED')}"
-    copies = "1 copy" if report["copies"] == 1 else f"{report['copies']} copies"
+    copies = copies_in_words(report["copies"])
     click.echo(
         f"cluster {report['cluster_id'][:8]}: {state}, {count(len(report['nodes']), 'node')}, "
         f"{copies}, map epoch {report['map_epoch']}\n"
@@ -103,7 +104,7 @@ def _version(role: dict[str, Any]) -> str:
 
 
 def _print_metrics(nodes: list[dict[str, Any]]) -> None:
-    """Where Prometheus is to scrape, if anywhere."""
+    """Print the metrics addresses, if any daemon has one."""
     found = [
         f"{node['name']} {program} {role['metrics']}"
         for node in nodes
@@ -145,7 +146,7 @@ def _print_volumes(report: dict[str, Any]) -> None:
 
 
 def print_table(rows: list[list[str]]) -> None:
-    """Columns as wide as they must be: a terminal wraps what does not fit, nothing is cut off."""
+    """Print aligned columns.  Nothing is truncated; a narrow terminal wraps the lines."""
     widths = [max(len(click.unstyle(row[i])) for row in rows) for i in range(len(rows[0]))]
     for row in rows:
         cells = (
@@ -164,7 +165,7 @@ def _full_disk(name: str, role: dict[str, Any]) -> str:
 
 
 def _problems(report: dict[str, Any]) -> list[str]:
-    """What is wrong, and what to do about it, one line each."""
+    """Return one line for each problem, with its remedy."""
     lines = [f"fork: {fork['text']}" for fork in report["forks"]]
     for role, lost in report["partitions_without_quorum"].items():
         if lost:
@@ -235,7 +236,7 @@ def _problems(report: dict[str, Any]) -> list[str]:
 
 
 def _redundancy(report: dict[str, Any]) -> list[str]:
-    """What becomes of the copies that are on nodes that are away."""
+    """Return the lines about re-replication for nodes that are down or out."""
     ways = {
         n["name"]: all(r["up"] for r in n["roles"].values() if r.get("out"))
         for n in report["nodes"]

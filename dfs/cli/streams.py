@@ -1,8 +1,8 @@
-"""Where streams of `dfs send` lie: standard output and input, files, and directories of parts.
+"""Reads and writes backup streams on standard input and output, in files, and in directories.
 
-A directory holds the parts of one stream as `000001.dfs`, `000002.dfs` and so on.  Each is written
-from its beginning to its end under its own name and never touched again, as object stores like it;
-one that was cut has no end, and is written anew by who goes on.
+A directory holds the parts of one stream as `000001.dfs`, `000002.dfs` and so on.  Each part is
+written sequentially under its final name and never modified, which suits object stores.  An
+interrupted part has no end record, and the next attempt rewrites it.
 """
 
 import os
@@ -27,15 +27,15 @@ from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import InvalidArgument
 
-PIPE = 1 << 20  # bytes that a pipe is made to hold, where we may
+PIPE = 1 << 20  # requested size of a pipe's buffer, in bytes
 AHEAD = 256 << 10  # bytes read at once
 
 
 class PipeSink:
-    """Standard output, a pipe or a device, which others open and close."""
+    """Writes a stream to standard output, a pipe or a device, which the caller owns."""
 
     full = False
-    lasting = False  # whether somebody may have a part of the stream, and go on with it
+    lasting = False  # whether a receiver may have a part of the stream and resume later
 
     def __init__(self, outlet: OutputStream) -> None:
         """Nothing is written yet."""
@@ -47,38 +47,38 @@ class PipeSink:
         self.lasting = True
 
     async def next_part(self, number: int) -> None:
-        """One stream has all parts."""
+        """All parts go to the same stream."""
 
     def close(self, *, whole: bool) -> None:
         """Nothing is left to do."""
 
 
 class FileSink:
-    """A file, which has its name once it is complete."""
+    """Writes a stream to a temporary file, and renames the file when it is complete."""
 
     full = False
     lasting = False
 
     def __init__(self, path: Path) -> None:
         """Raises `OSError`."""
-        # what a link leads to is written, not the link
+        # Write to the link's target, not the link.
         self._path = path = Path(os.path.realpath(path)) if path.is_symlink() else path
         self._hidden = path.with_name(f".dfs-send-{secrets.token_hex(8)}")
-        with _named(path):
+        with _errors_named(path):
             self._file = self._hidden.open("xb", buffering=0)
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
         """See `StreamSink`."""
-        with _named(self._path):
+        with _errors_named(self._path):
             await trio.to_thread.run_sync(_write, self._file, buffers)
 
     async def next_part(self, number: int) -> None:
-        """There is only one."""
+        """All parts go to the same file."""
 
     def close(self, *, whole: bool) -> None:
-        """Give it its name, or remove what is not `whole`."""
+        """Rename the file if it is `whole`; otherwise remove it."""
         try:
-            with _named(self._path):
+            with _errors_named(self._path):
                 with self._file:
                     if whole:
                         os.fsync(self._file.fileno())
@@ -89,13 +89,10 @@ class FileSink:
 
 
 class DirectorySink:
-    """A directory with a file for each part."""
+    """Writes a stream to a directory, with one file for each part."""
 
     def __init__(self, directory: Path, size: int, first: int) -> None:
-        """Begin with part `first`; one is full when it has `size` bytes, 0: never.
-
-        Raises `OSError`.
-        """
+        """Start at part `first`.  A part is full at `size` bytes, or never if that is 0."""
         self._directory = directory
         self._size = size
         self._file = self._open(first)
@@ -108,7 +105,7 @@ class DirectorySink:
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
         """See `StreamSink`."""
-        with _named(self._file.name):
+        with _errors_named(self._file.name):
             await trio.to_thread.run_sync(_write, self._file, buffers)
 
     async def next_part(self, number: int) -> None:
@@ -118,13 +115,13 @@ class DirectorySink:
         self._file = self._open(number)
 
     def close(self, *, whole: bool) -> None:
-        """What is there stays: the next attempt goes on after the last part that is complete."""
+        """Keep all files, so that the next attempt resumes after the last complete part."""
         if whole:
             self._finish()
         self._file.close()
 
     def _finish(self) -> None:
-        with _named(self._file.name), self._file:
+        with _errors_named(self._file.name), self._file:
             os.fsync(self._file.fileno())
 
     def _open(self, number: int) -> BinaryIO:
@@ -137,8 +134,8 @@ def part_path(directory: Path, number: int) -> Path:
 
 
 @contextmanager
-def _named(path: Path | str) -> Iterator[None]:
-    """Errors of descriptors, and of files under another name, name what people know."""
+def _errors_named(path: Path | str) -> Iterator[None]:
+    """Attribute the block's `OSError`s to `path`, the name that the user knows."""
     try:
         yield
     except OSError as e:
@@ -154,17 +151,17 @@ def _write(file: BinaryIO, buffers: Sequence[Buffer]) -> None:
 
 @dataclass(slots=True)
 class BackupDestination:
-    """Where a stream is to go, and what is there of it."""
+    """The output of `dfs send`, with the parts that an earlier attempt left there."""
 
     path: Path
     outlet: OutputStream | None
     part_size: int
     there: "StoredParts"
-    lasting: bool = False  # whether a part is there, or with a reader, that can be gone on with
+    lasting: bool = False  # whether a later attempt may resume from data written so far
 
     @property
     def token(self) -> str:
-        """How to go on with what is there; "" to begin."""
+        """The token that resumes after the stored parts, or "" to start from the beginning."""
         head, end = self.there.head, self.there.end
         return "" if head is None or end is None else str(ResumeToken(head.root, end.key))
 
@@ -179,7 +176,7 @@ class BackupDestination:
 
     @contextmanager
     def opened(self) -> Iterator[StreamSink]:
-        """The sink for the length of the block; what fails is not taken for complete."""
+        """Open the sink for the block.  After an error, it is closed as incomplete."""
         sink: PipeSink | FileSink | DirectorySink
         if self.outlet is not None:
             sink = PipeSink(self.outlet)
@@ -200,13 +197,11 @@ class BackupDestination:
 async def destination(
     name: str, part_size: int, into: OutputStream | None = None
 ) -> AsyncIterator[BackupDestination]:
-    """What `-o` names, for the length of the block.
+    """Prepare the output that `-o` names; `into` is its `output_stream`, if it has one.
 
-    `into`: what it stands for if it is no file, see `outlet`.
-    A name that ends in a slash is a directory, which is made unless there is one.
-
-    Raises `InvalidArgument` if nothing can be made there, if there is a complete stream, and if
-    somebody else is writing one.
+    A name that ends in a slash is a directory, which is created if necessary.  Raises
+    `InvalidArgument` if the parent directory is missing, if the directory has a complete stream, or
+    if another command is writing one.
     """
     path, nothing, there = Path(name), StoredParts(0, None, None), trio.Path(name)
     if into is None and not await there.parent.is_dir():
@@ -216,7 +211,7 @@ async def destination(
     if into is not None or not await there.is_dir():
         yield BackupDestination(path, into, part_size, nothing)
         return
-    with _alone(path):
+    with _locked(path):
         parts = await stored(path)
         if parts.end is not None and parts.end.last:
             raise InvalidArgument(
@@ -226,8 +221,8 @@ async def destination(
 
 
 @contextmanager
-def _alone(directory: Path) -> Iterator[None]:
-    """Nobody else writes parts there during the block: two streams would become one mixture."""
+def _locked(directory: Path) -> Iterator[None]:
+    """Lock a directory for the block, because two writers would mix their parts."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         try:
@@ -248,7 +243,7 @@ def _alone(directory: Path) -> Iterator[None]:
 
 
 class StoredParts(NamedTuple):
-    """What a directory has of a stream."""
+    """The complete parts in a directory."""
 
     parts: int  # that are complete
     head: StreamHead | None  # of the last of them
@@ -256,7 +251,7 @@ class StoredParts(NamedTuple):
 
 
 async def stored(directory: Path) -> StoredParts:
-    """Look at the parts in a directory, the heads of the first and the last; raises `Corrupt`."""
+    """Count the complete parts in a directory and read the last one's head; raises `Corrupt`."""
     found = StoredParts(0, None, None)
     while (path := part_path(directory, found.parts + 1)).exists():
         with path.open("rb") as file:
@@ -273,7 +268,7 @@ async def stored(directory: Path) -> StoredParts:
 
 
 class BackupInput:
-    """Bytes of a stream, from wherever they come; a context manager."""
+    """A context manager that reads a stream from standard input, a file or a directory."""
 
     def __init__(self, path: Path | None) -> None:
         """`path`: a file or a directory of parts; None: standard input.
@@ -282,7 +277,7 @@ class BackupInput:
         """
         self._name = "standard input" if path is None else str(path)
         if path is None:
-            # not through its buffer, whose lock a waiting thread would hold when the process ends
+            # Bypass the buffer, whose lock a blocked thread would still hold at exit.
             number = os.dup(standard_stream("stdin").fileno())
             files: Iterator[FileIO] = iter((FileIO(number),))
         elif path.is_dir():
@@ -291,14 +286,14 @@ class BackupInput:
             files = iter((FileIO(path),))
         self._files = files
         self._file = next(files)
-        self._ahead = memoryview(b"")  # read and not asked for yet
+        self._ahead = memoryview(b"")  # read ahead, not yet consumed
         if self._file.isatty():
             self._file.close()
             raise UsageError(
                 "refusing to read a backup stream from a terminal: pipe `dfs send` into this "
                 "command, or name a file with -i"
             )
-        with suppress(OSError):  # it is no pipe
+        with suppress(OSError):  # the input is not a pipe
             fcntl(self._file.fileno(), F_SETPIPE_SZ, PIPE)
 
     def __enter__(self) -> "BackupInput":
@@ -310,25 +305,25 @@ class BackupInput:
         self._file.close()
 
     def reader(self) -> StreamReader:
-        """A reader from here on."""
+        """Return a reader that starts at the current position."""
         return StreamReader(self._read, self._name, trio.to_thread.run_sync)
 
     def more(self) -> bool:
-        """Whether there is something after what was read; nobody is waited for."""
-        return bool(self._ahead or (select([self._file], [], [], 0)[0] and self._exactly(1)))
+        """Whether more input is available right now; never blocks."""
+        return bool(self._ahead or (select([self._file], [], [], 0)[0] and self._read_exactly(1)))
 
     async def _read(self, length: int) -> Buffer:
         if length <= len(self._ahead):
             return self._take(length)
-        with _named(self._name):  # whoever waits for a pipe may end without it
-            return await trio.to_thread.run_sync(self._exactly, length, abandon_on_cancel=True)
+        with _errors_named(self._name):  # a read from a pipe may block forever
+            return await trio.to_thread.run_sync(self._read_exactly, length, abandon_on_cancel=True)
 
     def _take(self, length: int) -> memoryview:
         found, self._ahead = self._ahead[:length], self._ahead[length:]
         return found
 
-    def _exactly(self, length: int) -> Buffer:
-        """So many bytes, or all that there are."""
+    def _read_exactly(self, length: int) -> Buffer:
+        """Read `length` bytes, or fewer at the end of the input."""
         data = bytearray(length)
         view, at = memoryview(data), 0
         while at < length:

@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 
 
 def files(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
-    """Local files: the shell knows best."""
+    """Let the shell complete a local file."""
     return suggest([incomplete], "file")
 
 
 def directories(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
-    """Local directories."""
+    """Let the shell complete a local directory."""
     return suggest([incomplete], "dir")
 
 
 def local_names(incomplete: str) -> list[str]:
-    """Local files, for lists in which the shell does not add them."""
+    """List matching local files, for mixed suggestions to which the shell adds none."""
     prefix = incomplete.rpartition("/")[2]
     start = incomplete[: len(incomplete) - len(prefix)]
     with contextlib.suppress(OSError), os.scandir(start or ".") as entries:
@@ -39,7 +39,7 @@ def local_names(incomplete: str) -> list[str]:
 
 
 def suggest(names: Iterable[str], kind: str = "plain") -> "Items":
-    """Suggestions; a name that a terminal cannot show is none."""
-    from click.shell_completion import CompletionItem  # loaded only when somebody presses Tab
+    """Wrap names as suggestions, omitting those that a terminal cannot show."""
+    from click.shell_completion import CompletionItem  # only completion needs this module
 
     return [CompletionItem(name, type=kind) for name in names if printable(name) == name]

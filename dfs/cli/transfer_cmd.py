@@ -1,4 +1,4 @@
-"""`dfs put` and `dfs get`."""
+"""`dfs put` and `dfs get`, which copy files into and out of a volume."""
 
 import os
 import stat
@@ -69,7 +69,7 @@ def put(
         raise click.UsageError("standard input can only be copied alone")
     problems = ErrorReporter()
     there = []
-    for source in sources:  # what is wrong here should not be found out only over there
+    for source in sources:  # report local errors before connecting to the cluster
         with problems.reporting():
             mode = os.stat(source).st_mode if source != "-" else 0  # noqa: PTH116 - minds a slash
             if stat.S_ISDIR(mode) and not recursive:

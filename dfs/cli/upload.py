@@ -1,4 +1,4 @@
-"""Copying local files into a volume."""
+"""The implementation of `dfs put`, which copies local files into a volume."""
 
 import errno
 import io
@@ -21,13 +21,13 @@ from dfs.client.paths import real_path, resolve, resolve_parent
 from dfs.client.posix.namespace import RENAME_NOREPLACE
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
-WORKERS = 12  # files on their way at once: their commits go out together
-PIECE = 4 << 20  # bytes read at once: what becomes a chunk
+WORKERS = 12  # files copied concurrently, so that their commits are batched
+PIECE = 4 << 20  # bytes read at once: one chunk
 SMALL = 64 << 10  # bytes read first, without a thread
 
 
 class PutTransfer:
-    """One `dfs put`; afterwards `files`, `size` and `known_bytes` tell what it did."""
+    """One run of `dfs put`.  Afterwards, `files`, `size` and `known_bytes` describe the copy."""
 
     def __init__(
         self,
@@ -39,9 +39,9 @@ class PutTransfer:
         force: bool,
         preserve: bool = False,
     ) -> None:
-        """`problems` is told what cannot be copied; the rest is copied all the same.
+        """A file that cannot be copied is reported to `problems`, and the copy continues.
 
-        `force`: replace files that exist, each in one step; `preserve`: see `dfs.cli.preserve`.
+        `force` replaces existing files, each atomically.  For `preserve`, see `dfs.cli.preserve`.
         """
         self._fs = fs
         self._chunks = chunks
@@ -59,7 +59,7 @@ class PutTransfer:
 
     @property
     def size(self) -> int:
-        """Their bytes."""
+        """Bytes copied."""
         return self._meter.bytes
 
     @property
@@ -70,11 +70,11 @@ class PutTransfer:
     async def run(
         self, sources: list[bytes], target: VolumeLocation, *, several: bool = False
     ) -> None:
-        """Copy the sources to or into the target; raises what keeps all of them from it.
+        """Copy the sources to or into the target; raises only errors that affect all of them.
 
-        `several`: more were named, so the target must be a directory.
+        `several` means that the user named several sources, so the target must be a directory.
         """
-        target, into = await self._look_at(target)
+        target, into = await self._resolve_target(target)
         if (several or len(sources) > 1) and not into:
             raise InvalidArgument(f"{target} is not a directory: copying several files needs one")
         if sources == [b"-"] and into:
@@ -96,8 +96,8 @@ class PutTransfer:
                             await self._plan(source, place, send)
             await self._finish_directories()
 
-    async def _look_at(self, target: VolumeLocation) -> tuple[VolumeLocation, bool]:
-        """(where to write, whether that is a directory): what a link leads to, not the link."""
+    async def _resolve_target(self, target: VolumeLocation) -> tuple[VolumeLocation, bool]:
+        """Resolve the target, following links; returns it and whether it is a directory."""
         try:
             attr = await resolve(self._fs, target.path)
             if self._force and attr.is_file and not target.directory:
@@ -117,9 +117,9 @@ class PutTransfer:
         place: VolumeLocation,
         send: "trio.MemorySendChannel[tuple[bytes, VolumeLocation, os.stat_result]]",
     ) -> None:
-        """Make directories at once, in order, and hand out files to the workers."""
+        """Walk a source, create its directories in order, and queue its files for the workers."""
         pending = [(source, place)]
-        named = True  # and so followed; what is met below it is not
+        named = True  # a link is followed only if it is the operand itself
         while pending:
             path, to = pending.pop()
             with self._problems.reporting():
@@ -144,35 +144,35 @@ class PutTransfer:
                     await self._read_special(path, to)
             named = False
 
-    async def _make_directory(self, place: VolumeLocation, kept: CopyAttributes) -> None:
+    async def _make_directory(self, place: VolumeLocation, attributes: CopyAttributes) -> None:
         if place.path == b"/":
             return
         with prefix_errors(place):
             parent, name = await self._parent(place)
             try:
-                attr = await self._fs.mkdir(parent, name, kept.mode, kept.owner)
+                attr = await self._fs.mkdir(parent, name, attributes.mode, attributes.owner)
             except FsError as e:
                 if e.errno != errno.EEXIST:
                     raise
                 attr = await self._fs.lookup(parent, name)
                 if not attr.is_dir:
                     raise
-        self._directories[place.path] = place, attr.ino, kept
+        self._directories[place.path] = place, attr.ino, attributes
 
     async def _parent(self, place: VolumeLocation) -> tuple[int, bytes]:
-        """`resolve_parent`, at once for what is in a directory that we made."""
+        """Like `resolve_parent`, but without a lookup for a directory that this run has made."""
         above, _, name = place.path.rpartition(b"/")
         made = self._directories.get(above)
         return (made[1], name) if made else await resolve_parent(self._fs, place.path)
 
     async def _finish_directories(self) -> None:
-        """What is made in a directory changes its time, so this comes last."""
+        """Set the directories' attributes last, because adding entries changes their times."""
         left = iter(self._directories.values())
 
         async def work() -> None:
-            for place, ino, kept in left:
+            for place, ino, attributes in left:
                 with self._problems.reporting(), prefix_errors(place):
-                    await apply_in_volume(self._fs, ino, kept)
+                    await apply_in_volume(self._fs, ino, attributes)
 
         async with trio.open_nursery() as nursery:
             for _ in range(WORKERS):
@@ -185,67 +185,73 @@ class PutTransfer:
             async for path, place, found in receive:
                 with self._problems.reporting():
                     if stat.S_ISLNK(found.st_mode):
-                        kept = copy_attributes(found, preserve=self._preserve)
-                        await self._symlink(os.readlink(path), place, kept)
+                        attributes = copy_attributes(found, preserve=self._preserve)
+                        await self._symlink(os.readlink(path), place, attributes)
                         continue
                     with open(path, "rb", buffering=0) as source:
-                        kept = copy_attributes(os.fstat(source.fileno()), preserve=self._preserve)
-                        await self._stream(LocalSource(source.read), path, place, kept)
+                        attributes = copy_attributes(
+                            os.fstat(source.fileno()), preserve=self._preserve
+                        )
+                        await self._stream(LocalSource(source.read), path, place, attributes)
 
     async def _read_special(self, path: bytes, place: VolumeLocation) -> None:
-        """Copy what comes out of a pipe or device; whoever writes there may be waited for."""
+        """Copy the data from a pipe or device, which may block indefinitely."""
         number = await trio.to_thread.run_sync(
             os.open, path, os.O_RDONLY | os.O_CLOEXEC, abandon_on_cancel=True
         )
-        source = LocalSource(lambda size: os.read(number, size), patient=True)
+        source = LocalSource(lambda size: os.read(number, size), blocking=True)
         await self._stream_in(source, path, place)
         os.close(number)  # not after an error: a thread may be about to read from it
 
     async def _stream_in(self, source: "LocalSource", name: bytes, place: VolumeLocation) -> None:
         await self._stream(source, name, place, CopyAttributes(owner=caller()))
 
-    async def _symlink(self, target: bytes, place: VolumeLocation, kept: CopyAttributes) -> None:
+    async def _symlink(
+        self, target: bytes, place: VolumeLocation, attributes: CopyAttributes
+    ) -> None:
         with prefix_errors(place):
             parent, name = await self._parent(place)
             try:
-                attr = await self._fs.symlink(parent, name, target, kept.owner)
+                attr = await self._fs.symlink(parent, name, target, attributes.owner)
             except FsError as e:
                 if e.errno != errno.EEXIST:
                     raise
                 if not self._force:
                     raise _exists(place) from e
                 await self._fs.unlink(parent, name)
-                attr = await self._fs.symlink(parent, name, target, kept.owner)
-            await apply_in_volume(self._fs, attr.ino, kept)
+                attr = await self._fs.symlink(parent, name, target, attributes.owner)
+            await apply_in_volume(self._fs, attr.ino, attributes)
         self._meter.files += 1
 
     async def _stream(
-        self, source: "LocalSource", path: bytes, place: VolumeLocation, kept: CopyAttributes
+        self, source: "LocalSource", path: bytes, place: VolumeLocation, attributes: CopyAttributes
     ) -> None:
-        """Write a file under another name first, so that no half a file ever has the right one."""
+        """Write under a temporary name, so that an incomplete file never has the final name."""
         with prefix_errors(place):
             parent, name = await self._parent(place)
             if not self._force:
                 await self._refuse_existing(parent, name, place)
             temporary = b".dfs-put-%016x" % self._fs.session.cluster.random.getrandbits(64)
-            with _finishing():
-                attr, handle = await self._fs.create(parent, temporary, kept.mode, kept.owner)
+            with _shielded():
+                attr, handle = await self._fs.create(
+                    parent, temporary, attributes.mode, attributes.owner
+                )
             try:
                 try:
                     await self._copy(source, handle)
                 except OSError as e:
-                    raise OSError(e.errno, e.strerror, path) from e  # which reading leaves out
-                await apply_in_volume(self._fs, attr.ino, kept)
+                    raise OSError(e.errno, e.strerror, path) from e  # add the file name
+                await apply_in_volume(self._fs, attr.ino, attributes)
                 flags = 0 if self._force else RENAME_NOREPLACE
                 await self._fs.rename(parent, temporary, parent, name, flags)
             except BaseException as e:
-                with _finishing():
+                with _shielded():
                     await self._abandon(parent, temporary)
                 if isinstance(e, FsError) and e.errno == errno.EEXIST:
                     raise _exists(place) from e
                 raise
             finally:
-                with _finishing():
+                with _shielded():
                     await self._fs.release(handle)
         self._meter.files += 1
         self._problems.note_progress()
@@ -282,35 +288,35 @@ class PutTransfer:
 
 
 class LocalSource:
-    """A file to read: its first piece at once, since a thread costs 0.1 ms, the rest in one."""
+    """A local file to read.  Its first piece is read without a thread, which costs 0.1 ms."""
 
-    def __init__(self, read: Callable[[int], bytes], *, patient: bool = False) -> None:
-        """`patient`: reading may wait for ever, for whoever writes to a pipe."""
+    def __init__(self, read: Callable[[int], bytes], *, blocking: bool = False) -> None:
+        """`blocking` means that a read may wait indefinitely, as on a pipe."""
         self._read = read
-        self._patient = patient
+        self._blocking = blocking
 
     async def first(self) -> bytes:
         """The first bytes."""
-        return await self.next(SMALL) if self._patient else self._read(SMALL)
+        return await self.next(SMALL) if self._blocking else self._read(SMALL)
 
     async def next(self, size: int) -> bytes:
         """More bytes; none at the end."""
-        # a read that nobody waits for any more ends with the process
-        return await trio.to_thread.run_sync(self._read, size, abandon_on_cancel=self._patient)
+        # An abandoned thread ends with the process.
+        return await trio.to_thread.run_sync(self._read, size, abandon_on_cancel=self._blocking)
 
 
 def _stdin() -> LocalSource:
     stream = standard_stream("stdin")
     try:
         number = stream.fileno()
-    except io.UnsupportedOperation:  # of a test
+    except io.UnsupportedOperation:  # a test has replaced the stream
         return LocalSource(stream.read)
-    # not through the buffer, whose lock a waiting thread would hold when the process ends
-    return LocalSource(lambda size: os.read(number, size), patient=True)
+    # Bypass the buffer, whose lock a blocked thread would still hold at exit.
+    return LocalSource(lambda size: os.read(number, size), blocking=True)
 
 
-def _finishing() -> trio.CancelScope:
-    """For what must be done although the command is cancelled, but not at any price."""
+def _shielded() -> trio.CancelScope:
+    """Shield a clean-up step from cancellation, for at most five seconds."""
     return trio.CancelScope(deadline=trio.current_time() + 5, shield=True)
 
 
@@ -323,5 +329,5 @@ def _shown(path: bytes) -> str:
 
 
 def _name(source: bytes) -> bytes:
-    """What a copy of a local path is called, also for `.` and `..`."""
+    """Return the name for the copy of a local path, which may be `.` or `..`."""
     return os.path.basename(os.path.abspath(source))

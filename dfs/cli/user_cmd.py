@@ -1,4 +1,4 @@
-"""`dfs user`: who else may use the cluster, and what."""
+"""`dfs user`, which manages users, their credentials and their grants."""
 
 import tempfile
 import time
@@ -63,8 +63,8 @@ _FILE = click.option(
 _NAME = click.argument("name", shell_complete=user_names)
 
 
-def _end(expires: float | None) -> int:
-    """When rights end that last so many seconds; 0 for ever."""
+def _expiry(expires: float | None) -> int:
+    """Return the expiry time in ns for a lifetime in seconds, or 0 for no expiry."""
     return time.time_ns() + round(expires * 1e9) if expires else 0
 
 
@@ -79,7 +79,7 @@ def _admin(cluster_path: str | None, method: str, *args: Any, **kw: Any) -> Any:
 
 
 def _check_writable(path: Path) -> None:
-    """Raise `OSError` before anything is changed for a file that could not be written."""
+    """Raise `OSError` if the file cannot be written, before the cluster is changed."""
     try:
         with tempfile.TemporaryFile(dir=path.parent):
             pass
@@ -117,16 +117,16 @@ def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
 
 
 def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
-    """A user, for people."""
-    told = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
-    told += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
-    told = ["everything"] if grants.admin else told or ["nothing"]
+    """Format a user and the user's grants in one line."""
+    parts = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
+    parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
+    parts = ["everything"] if grants.admin else parts or ["nothing"]
     until = ""
     if grants.until:
         ends = "until" if grants.until > time.time_ns() else "expired"
         until = f", {ends} {local_time(grants.until)}"
     gone = ", ".join(_modes(grants, deleted))
-    return f"{name}  {' '.join(told)}{until}" + (
+    return f"{name}  {' '.join(parts)}{until}" + (
         f" (deleted since granted: {gone})" if gone else ""
     )
 
@@ -176,7 +176,7 @@ def add(
         raise click.UsageError(f"{path} exists: name another file with --output")
     check_name(name)
     _check_writable(path)
-    until = _end(expires)
+    until = _expiry(expires)
     made = _admin(cluster_path, "add", name, volumes, keys=keys, admin=admin, until=until)
     _write(path, made)
     for volume, writes in volumes.items():
@@ -259,7 +259,7 @@ def grant(
         raise click.UsageError(
             "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME"
         )
-    until = None if expires is None else _end(expires)
+    until = None if expires is None else _expiry(expires)
     grants = _admin(cluster_path, "grant", name, volumes, keys, until)
     click.echo(_line(name, grants, _deleted(cluster_path, grants)))
 

@@ -1,4 +1,4 @@
-"""`dfs volume`: the volumes of a cluster."""
+"""`dfs volume`, which creates, clones, configures, lists and deletes volumes."""
 
 import os
 import pwd
@@ -49,12 +49,12 @@ def volume() -> None:
 
 
 def _owner() -> tuple[int, int]:
-    """Who a new volume belongs to, or he could not change it in his own mount: (uid, gid)."""
+    """Return the UID and GID that own a new volume, so that its creator can write to it."""
     from dfs.auth.local_trust import ACCOUNT
 
     try:
         name = pwd.getpwuid(os.geteuid()).pw_name
-    except KeyError:  # a number that a container was given
+    except KeyError:  # a UID without a name, as in many containers
         return 0, 0
     return (0, 0) if name == ACCOUNT else (os.geteuid(), os.getegid())
 
@@ -300,7 +300,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
 
 
 async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
-    """What the registry has of a volume; for a user what the volume itself tells."""
+    """Return a volume's registry entry.  For a user, build it from the session's parameters."""
     from dfs.cli.client import registry
     from dfs.client.opening import granted_volumes
     from dfs.client.registry import CREATED, VolumeInfo
@@ -308,8 +308,8 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
     if await granted_volumes(fs.session.cluster) is None:
         async with registry(fs.session.cluster, mode="ro") as volumes:
             return await volumes.find(name)
-    told = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
-    return VolumeInfo(name, fs.session.volume, CREATED, {**told, "history": None})
+    fields = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
+    return VolumeInfo(name, fs.session.volume, CREATED, {**fields, "history": None})
 
 
 @volume.command("set")
@@ -397,9 +397,9 @@ def set_(
 
     size, files = run_async(work)
     if as_json:
-        told = {"name": name, "quota_bytes": size or None, "quota_files": files or None}
+        fields = {"name": name, "quota_bytes": size or None, "quota_files": files or None}
         set_too = {"history": history, "copies": copies}
-        echo_json(told | {key: value for key, value in set_too.items() if value is not None})
+        echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
     else:
         kept = "" if history is None else f", history {history}"
         kept += f", {copies_in_words(copies)}" if copies else ""

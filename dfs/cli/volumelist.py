@@ -1,4 +1,4 @@
-"""How volumes are shown: for people, and for programs."""
+"""Formats volumes as text and as JSON."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +22,7 @@ def quota_in_words(size: int | None, files: int | None) -> str:
 
 
 def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
-    """Lines for people: `?` is what is not known now, `-` no limit."""
+    """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
     width = max(len("name"), *(len(entry.name) for entry, _ in found))
     head = f"{'size':>10} {'quota':>10} {'inodes':>8} {'quota':>8}"
     lines = [f"{'name':{width}} copies {head}  made"]
@@ -46,13 +46,13 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
 
 
 def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
-    """How many copies a volume has, or was made with where it does not say."""
+    """Return the current replication factor, or the registered one if the usage is unknown."""
     number = entry.params.get("copies", 0) if used is None else used.copies
     return int(number or entry.params["n"])
 
 
 def usage_as_dict(used: "VolumeUsage | None") -> dict[str, int | None]:
-    """What a volume holds, null if that is not known, and its limits, null where there is none."""
+    """Return usage and quotas for JSON. Unknown values and absent quotas are null."""
     if used is None:
         return dict.fromkeys(("bytes", "inodes", "quota_bytes", "quota_files"))
     return {
@@ -64,12 +64,12 @@ def usage_as_dict(used: "VolumeUsage | None") -> dict[str, int | None]:
 
 
 def entry_as_dict(info: "VolumeInfo") -> dict[str, Any]:
-    """What the registry has of a volume."""
+    """Return the JSON form of a registry entry."""
     return {
         "name": info.name,
         "id": info.volume_id.hex(),
         "state": info.state,
-        # The quota of its making may have been changed since, and so the number of copies.
+        # The registered quotas and replication factor may be outdated.
         "params": {
             k: v for k, v in info.params.items() if k != "copies" and not k.startswith("quota_")
         },

@@ -1,4 +1,4 @@
-"""Options that `dfs volume create` and `set` share: quota, history and copies."""
+"""The options that `dfs volume create` and `dfs volume set` share."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar

@@ -1,4 +1,4 @@
-"""`dfs node workers`: the background loops of every daemon, and running or pausing one."""
+"""`dfs node workers`, which lists, runs, pauses and resumes the daemons' background workers."""
 
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ Found = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]
 
 
 def show(file: Path, name: str | None, *, as_json: bool) -> bool:
-    """Print the loops of one node or of all; False if a daemon did not answer."""
+    """Print the workers of one node or of all; returns False if a daemon did not respond."""
     cluster, found = run_async(_collect, file, name)
     names = {node.number: node.name for node in cluster.nodes}
     if as_json:
@@ -38,8 +38,8 @@ def show(file: Path, name: str | None, *, as_json: bool) -> bool:
 
 
 def control(file: Path, name: str, worker: str, action: str) -> None:
-    """Run, pause or resume a loop in the daemons of a node that have it."""
-    for role, status in run_async(_steer, file, name, worker, action):
+    """Run, pause or resume a worker in each daemon of a node that has it."""
+    for role, status in run_async(_control, file, name, worker, action):
         click.echo(f"{name} {PROGRAMS[role]}: {worker} is {status['state']}")
 
 
@@ -71,7 +71,7 @@ async def _ask(rpc: Rpc, node: ClusterNode, role: str, found: Found) -> None:
         found[node.number, role] = e
 
 
-async def _steer(
+async def _control(
     file: Path, name: str, worker: str, action: str
 ) -> list[tuple[str, dict[str, Any]]]:
     async with reach(file) as cluster:

@@ -1,1 +1,1 @@
-"""The driver that gives volumes to container orchestrators, by the Container Storage Interface."""
+"""The Container Storage Interface (CSI) driver, which provides volumes to Kubernetes."""

@@ -1,6 +1,6 @@
-"""Showing a staged mount at the places of pods: bind mounts, which live in the kernel alone.
+"""Publishes a staged mount to pods with bind mounts, whose state only the kernel keeps.
 
-Everything here blocks, and is called in threads.
+These functions block, so callers run them in threads.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class MountSpace(NamedTuple):
-    """How full a mount is, in bytes and inodes."""
+    """The capacity and usage of a mount, in bytes and inodes."""
 
     total: int
     available: int
@@ -36,17 +36,17 @@ def is_of(mount: MountEntry, volume: str) -> bool:
 
 
 def at(path: str, volume: str) -> Path | None:
-    """The place itself, if a volume is what is seen there."""
+    """Return the canonical path if the volume is mounted on top there, otherwise None."""
     where = canonical(Path(path))
     there = mounts_at(where)
     return where if there and is_of(there[-1], volume) else None
 
 
 def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool) -> None:
-    """Show a staged volume at a target, which is made; fine if it is there.
+    """Bind-mount a staged volume at a target, which is created if necessary.  Idempotent.
 
-    `single`: at no other place.  Returns once the target has answered; raises `Refused`, and mounts
-    nothing then.
+    With `single`, the volume must not be published anywhere else.  Returns when the target
+    responds.  Raises `Refused`, and then mounts nothing.
     """
     source = at(staged, volume)
     if source is None:
@@ -72,11 +72,11 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
         )
     if not there:
         where.mkdir(mode=0o750, parents=True, exist_ok=True)
-    # What shows a mount that has died stays below: so the kernel shows the new one to containers,
-    # too, that have the old one and take part in what is mounted there.
+    # The bind mount of a dead mount stays underneath.  The kernel then propagates the new one to
+    # the containers that have the old one and use mount propagation.
     _mount(source, where, MS_BIND)
     try:
-        flags = os.statvfs(where).f_flag  # the mount answers
+        flags = os.statvfs(where).f_flag  # also proves that the mount responds
         if read_only:
             _mount(source, where, MS_REMOUNT | MS_BIND | MS_RDONLY | (flags & KEPT))
         _check(where, device)
@@ -91,10 +91,7 @@ def _check(where: Path, device: str) -> None:
 
 
 def unbind(target: str, volume: str) -> None:
-    """End what `bind` has begun, and remove the target; fine if there is nothing.
-
-    Raises `InUse`.
-    """
+    """Undo `bind` and remove the target.  Idempotent; raises `InUse`."""
     where = canonical(Path(target))
     while there := mounts_at(where):
         if not is_of(there[-1], volume):
@@ -105,7 +102,7 @@ def unbind(target: str, volume: str) -> None:
 
 
 def space(where: Path) -> MountSpace:
-    """How full a mount is."""
+    """Return the capacity and usage of a mount."""
     found = os.statvfs(where)
     block = found.f_frsize
     return MountSpace(

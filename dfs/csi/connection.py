@@ -1,7 +1,7 @@
-"""Connecting to the cluster for one call: as the driver, or as who the call's secrets say.
+"""Connects to the cluster for one CSI call, with the caller's credential or the driver's own.
 
-A secret `credential` is the content of a `credential.pem`, or of a user's file (`dfs user add`).
-It is only ever in memory, and read there like a file.
+The secret `credential` has the content of a `credential.pem` or of a user's file (`dfs user add`).
+The driver passes it to the client library in a memory file, so it never reaches a disk.
 """
 
 import contextlib
@@ -18,13 +18,13 @@ from dfs.client.registry import Registry
 from dfs.system import linux
 from dfs.system.usertext import trim, with_cluster
 
-CREDENTIAL, KEY = "credential", "key"  # in a call's secrets; the latter of an encrypted volume
-NAME = "csi"  # what nodes know us by
+CREDENTIAL, KEY = "credential", "key"  # entries of a call's secrets; KEY is an encryption key
+NAME = "csi"  # the client name that nodes see
 
 
 @contextlib.asynccontextmanager
 async def connect_as_caller(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Cluster]:
-    """The cluster of a cluster file, for the length of a call."""
+    """Connect to the cluster of a cluster file for the duration of the block."""
     secret = trim(secrets.get(CREDENTIAL, "")).encode()
     if not secret:
         async with reached(file, name=NAME) as cluster:
@@ -42,6 +42,6 @@ async def connect_as_caller(file: Path, secrets: Mapping[str, str]) -> AsyncIter
 
 @contextlib.asynccontextmanager
 async def registry_as_caller(file: Path, secrets: Mapping[str, str]) -> AsyncIterator[Registry]:
-    """The registry of volumes, likewise."""
+    """Connect like `connect_as_caller`, and open the volume registry."""
     async with connect_as_caller(file, secrets) as cluster, registry(cluster) as found:
         yield found

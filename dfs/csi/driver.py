@@ -1,4 +1,4 @@
-"""The driver as a program: its parts put together."""
+"""The entry point of the driver, which assembles its services."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -12,15 +12,15 @@ from dfs.csi.volumes import VolumeController
 from dfs.mountservice.client import MountService
 
 
-async def run(endpoint: str, file: Path, mounts: Path, place: NodeLocation) -> None:
-    """Serve until cancelled; `file`: of the cluster, `mounts`: the mount service's socket."""
-    turns, socket = NamedLocks(), socket_of(endpoint)
+async def run(endpoint: str, file: Path, mounts: Path, location: NodeLocation) -> None:
+    """Serve until cancelled.  `file` is the cluster file, and `mounts` the service's socket."""
+    locks, socket = NamedLocks(), socket_of(endpoint)
     # The socket's directory is the driver's own under kubelet's, and lives as long as the node.
-    place = replace(place, zone_file=place.zone_file or Path(f"{socket}.zone"))
-    parts = (
+    location = replace(location, zone_file=location.zone_file or Path(f"{socket}.zone"))
+    services = (
         IdentityService(),
-        VolumeController(file, turns),
-        SnapshotController(file, turns),
-        NodeService(file, MountService(mounts), turns, place),
+        VolumeController(file, locks),
+        SnapshotController(file, locks),
+        NodeService(file, MountService(mounts), locks, location),
     )
-    await serve(socket, parts)
+    await serve(socket, services)

@@ -1,10 +1,10 @@
-"""What the driver is, and what it can do: the calls by which an orchestrator gets to know it."""
+"""The calls that report the driver's name, health and capabilities."""
 
 from typing import Any
 
 from dfs.version import VERSION
 
-NAME = "csi.dfs"  # what a CSIDriver and storage classes call it
+NAME = "csi.dfs"  # as in the CSIDriver object and in storage classes
 CONTROLLER = (
     "CREATE_DELETE_VOLUME",
     "LIST_VOLUMES",
@@ -29,14 +29,14 @@ NODE = (
 
 
 class IdentityService:
-    """A method for each call, named as that; returns the fields of the answer."""
+    """The CSI identity service, and the capability calls of the other two services."""
 
     async def get_plugin_info(self, _request: Any) -> dict[str, Any]:
-        """Name and version."""
+        """Report the name and the version."""
         return {"name": NAME, "vendor_version": VERSION}
 
     async def get_plugin_capabilities(self, _request: Any) -> dict[str, Any]:
-        """Nodes have zones, and volumes are reached from all of them."""
+        """Nodes report zones, although every zone can reach every volume."""
         services = ("CONTROLLER_SERVICE", "VOLUME_ACCESSIBILITY_CONSTRAINTS")
         return {
             "capabilities": [
@@ -46,7 +46,7 @@ class IdentityService:
         }
 
     async def probe(self, _request: Any) -> dict[str, Any]:
-        """That we answer is all: no restart of the driver brings back a cluster that is away."""
+        """Always ready, because restarting the driver would not help an unreachable cluster."""
         return {"ready": {"value": True}}
 
     async def controller_get_capabilities(self, _request: Any) -> dict[str, Any]:

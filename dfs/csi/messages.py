@@ -1,11 +1,9 @@
-"""The messages of the Container Storage Interface 1.12, as far as the driver speaks it: facts.
+"""The messages that the driver uses from version 1.12 of the CSI specification.
 
-A line names a message, or an enum in capitals after its last dot, and what is in it, in the order
-of their numbers, which have no gaps: those of fields from 1 on, those of an enum's values from 0 on.
-A field is `type name`; `*` stands before the type of a repeated one, `map` is from string to string,
-and of fields with a `|` before them only one is there, as the group named by `(...)`.
-
-`dfs.csi.protocol` makes classes of it.
+Each line has the name of a message or an enum, and then its fields or values in numerical order.
+The numbers have no gaps: fields start at 1 and enum values at 0.  A field is `type name`.  `*`
+marks a repeated field, and `map` maps strings to strings.  Fields marked with `|` form a oneof,
+whose name is in parentheses.  `dfs.csi.protocol` builds the protobuf classes from these tables.
 """
 
 PACKAGE = "csi.v1"

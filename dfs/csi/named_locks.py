@@ -1,4 +1,4 @@
-"""One call after the other for what must not be changed by two at once."""
+"""Serializes the calls that change the same volume, snapshot or mount."""
 
 import contextlib
 from collections import Counter
@@ -12,16 +12,16 @@ LOCK_TIMEOUT = 30.0  # seconds that a call waits for others
 
 
 class NamedLocks:
-    """A lock for each name that is in use now."""
+    """One lock for each name, which exists only while a call holds or awaits it."""
 
     def __init__(self) -> None:
-        """Nothing is in use."""
+        """Start without locks."""
         self._locks: dict[str, trio.Lock] = {}
         self._users: Counter[str] = Counter()
 
     @contextlib.asynccontextmanager
     async def hold(self, name: str) -> AsyncIterator[None]:
-        """The only call for `name` in the block; raises `Refused` when others take too long."""
+        """Hold the lock of `name`; raises `Refused` if other calls keep it for too long."""
         lock = self._locks.setdefault(name, trio.Lock())
         self._users[name] += 1
         try:

@@ -1,10 +1,10 @@
-"""Names and ids: what an orchestrator calls volumes and snapshots, and what dfs does.
+"""Maps the orchestrator's names and IDs of volumes and snapshots to those of dfs.
 
-An orchestrator names things in up to 128 bytes of any Unicode.  A name that dfs would take is taken
-as it is, so that people find it again; any other becomes `csi-` and its hash.
+A CSI name has up to 128 bytes of any Unicode.  A name that is valid in dfs is used unchanged, so
+that operators recognize it.  Any other name becomes `csi-` plus its hash.
 
-Ids have the name and the id that dfs gave the volume: one that is made later under the same name is
-not the same.  The name of a volume alone is an id, too, for people who write one by hand.
+A CSI ID contains the name and the dfs volume ID, so a later volume with the same name is distinct.
+A bare volume name is also accepted as an ID, for manifests that are written manually.
 """
 
 import re
@@ -13,16 +13,16 @@ from typing import NamedTuple
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
 
-RECORD = "csi"  # the parameter of a volume that says what was asked for
-CREATOR = "the CSI driver"  # who made a snapshot, as `dfs snapshot list` shows
-DELETED_PREFIX = "csi-deleted-"  # names of volumes that were deleted and have snapshots still
-_PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # volumes may be called so, and snapshots
+RECORD = "csi"  # the volume parameter that records the CreateVolume request
+CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
+DELETED_PREFIX = "csi-deleted-"  # for deleted volumes that still have snapshots
+_PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # valid for both volumes and snapshots
 _VOLUME = re.compile(rf"({_PLAIN.pattern})(?:@([0-9a-f]{{32}}))?")
 _SNAPSHOT = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,126})@([0-9a-f]{32})")
 
 
 def dfs_name(given: str) -> str:
-    """What dfs calls what an orchestrator calls `given`."""
+    """Return the dfs name for the orchestrator's name `given`."""
     if _PLAIN.fullmatch(given) and not given.startswith("csi-"):
         return given
     return f"csi-{digest(given.encode()).hex()[:40]}"
@@ -34,36 +34,36 @@ def deleted_name(volume_id: bytes) -> str:
 
 
 class VolumeId(NamedTuple):
-    """A volume, as an orchestrator remembers it; `id` is "" if a person wrote it."""
+    """The CSI ID of a volume.  `id` is "" if the ID was a bare name."""
 
     name: str
     id: str = ""
 
     @classmethod
     def parse(cls, text: str) -> "VolumeId":
-        """Raises `VolumeNotFound` for what is none of ours."""
+        """Raises `VolumeNotFound` if the driver cannot have issued this ID."""
         found = _VOLUME.fullmatch(text)
         if found is None:
             raise VolumeNotFound(f"no volume has the id {text!r}")
         return cls(found[1], found[2] or "")
 
     def __str__(self) -> str:
-        """As `parse` reads it."""
+        """The inverse of `parse`."""
         return f"{self.name}@{self.id}" if self.id else self.name
 
 
 class SnapshotId(NamedTuple):
-    """A snapshot: its name, and the id of its volume, which may have been deleted since."""
+    """The CSI ID of a snapshot: its name and the ID of its volume, which may be deleted."""
 
     name: str
     volume: str
 
     @classmethod
     def parse(cls, text: str) -> "SnapshotId | None":
-        """None for what is none of ours."""
+        """Returns None if the driver cannot have issued this ID."""
         found = _SNAPSHOT.fullmatch(text)
         return cls(found[1], found[2]) if found else None
 
     def __str__(self) -> str:
-        """As `parse` reads it."""
+        """The inverse of `parse`."""
         return f"{self.name}@{self.volume}"

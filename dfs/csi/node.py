@@ -1,7 +1,7 @@
-"""The calls for the node on which the driver runs.
+"""The CSI node service, which stages and publishes volumes on one machine.
 
-To stage a volume is to have the machine's mount service mount it, to publish it is a bind mount of
-that.  The driver itself serves no mount, so nothing depends on how long it lives.
+Staging asks the machine's mount service for a mount.  Publishing bind-mounts that mount.  The
+driver serves no mounts itself, so it can restart without affecting pods.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,20 +26,17 @@ from dfs.mountservice.client import MountRequest, MountService, MountStatus
 
 T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
-MOUNT_TIMEOUT = 30.0  # seconds for a mount: a node that was cut off keeps others out for 15
-STATFS_TIMEOUT = 5.0  # seconds for a mount to say how full it is
+MOUNT_TIMEOUT = 30.0  # seconds; the session of a partitioned node blocks others for 15
+STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2
-CLUSTER_START_TIMEOUT = (
-    60.0  # seconds for a cluster that starts together with us; kubelet waits for 120
-)
+CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
 
 
 @dataclass(frozen=True, slots=True)
 class NodeLocation:
-    """Where the driver runs.
+    """The node on which the driver runs.
 
-    Without a `zone` the cluster is asked once for that of the host, and the answer is kept in the
-    file `memory`.
+    Without a `zone`, the driver asks the cluster once and saves the answer in `zone_file`.
     """
 
     node: str
@@ -48,44 +45,44 @@ class NodeLocation:
 
 
 class NodeService:
-    """A method for each call, named as that; returns the fields of the answer."""
+    """The handlers of the node service; see `dfs.csi.server.find_handlers`."""
 
     def __init__(
-        self, file: Path, mounts: MountService, turns: NamedLocks, place: NodeLocation
+        self, file: Path, mounts: MountService, locks: NamedLocks, location: NodeLocation
     ) -> None:
-        """`file`: of the cluster; `mounts`: of this machine."""
+        """`file` is the cluster file, and `mounts` is this machine's mount service."""
         self._file = file
         self._mounts = mounts
-        self._turns = turns
-        self._place = place
+        self._locks = locks
+        self._location = location
 
     async def node_get_info(self, _request: Any) -> dict[str, Any]:
-        """The node's name and zone."""
-        zone = self._place.zone or await self._first_zone()
-        return {"node_id": self._place.node, "accessible_topology": {"segments": {ZONE: zone}}}
+        """Report the node's name and zone."""
+        zone = self._location.zone or await self._first_zone()
+        return {"node_id": self._location.node, "accessible_topology": {"segments": {ZONE: zone}}}
 
     async def _first_zone(self) -> str:
         """The zone that was reported first on this machine.
 
-        Kubelet turns the zone into a label and refuses the driver if it ever reports another one,
+        Kubelet locks the zone into a label and refuses the driver if it ever reports another one,
         but the cluster map changes whenever a dfs pod joins or leaves the machine.
         """
-        memory = self._place.zone_file
-        if memory is None:
+        zone_file = self._location.zone_file
+        if zone_file is None:
             return await self._own_zone()
         try:
-            if not await trio.Path(memory).exists():
+            if not await trio.Path(zone_file).exists():
                 zone = await self._own_zone()
-                await trio.to_thread.run_sync(replace_file, memory, f"{zone}\n".encode())
-            return (await trio.Path(memory).read_text()).strip()
+                await trio.to_thread.run_sync(replace_file, zone_file, f"{zone}\n".encode())
+            return (await trio.Path(zone_file).read_text()).strip()
         except OSError as e:
             raise ConfigError(
-                f"cannot save this machine's zone in {memory}: {e.strerror}; make its directory"
+                f"cannot save this machine's zone in {zone_file}: {e.strerror}; make its directory"
                 " writable, or start the driver with --zone"
             ) from e
 
     async def _own_zone(self) -> str:
-        """As the cluster has it, which is waited for: the registrar ends when it is refused."""
+        """Read the zone from the cluster map.  Retries, because the registrar exits on an error."""
         end = trio.current_time() + CLUSTER_START_TIMEOUT
         while True:
             try:
@@ -96,18 +93,20 @@ class NodeService:
                     raise
                 await trio.sleep(1)
             else:
-                return next((n.zone for n in nodes if self._place.node in (n.host, n.name)), "none")
+                return next(
+                    (n.zone for n in nodes if self._location.node in (n.host, n.name)), "none"
+                )
 
     async def node_stage_volume(self, request: Any) -> dict[str, Any]:
-        """Mount a volume, once for all pods of the node; returns when the mount answers.
+        """Mount a volume once for all pods of the node, and return when the mount responds.
 
-        Whoever has it for himself and was cut off is waited for.
+        The call waits for the exclusive session of a partitioned node to expire.
         """
         require_fields(request, "volume_id", "staging_target_path", "volume_capability")
         access = VolumeAccess.of(request.volume_capability)
         wanted = VolumeId.parse(request.volume_id)
         secret, key = (request.secrets.get(name, "").encode() for name in (CREDENTIAL, KEY))
-        async with self._turns.hold(f"mount of {wanted.name}"):
+        async with self._locks.hold(f"mount of {wanted.name}"):
             async with connect_as_caller(self._file, request.secrets) as cluster:
                 info, _ = await find_volume(cluster, wanted.name)
             if wanted.id not in ("", info.volume_id.hex()):
@@ -131,10 +130,10 @@ class NodeService:
         return {}
 
     async def node_unstage_volume(self, request: Any) -> dict[str, Any]:
-        """End that; returns when everything written is in the cluster."""
+        """Unmount a staged volume, and return when all its writes are committed."""
         require_fields(request, "volume_id", "staging_target_path")
         name = _name(request)
-        async with self._turns.hold(f"mount of {name}"):
+        async with self._locks.hold(f"mount of {name}"):
             staged = await self._staged(request.staging_target_path)
             if staged is not None and staged.volume == name:
                 await self._mounts.detach(request.staging_target_path)
@@ -144,13 +143,13 @@ class NodeService:
         return next((one for one in await self._mounts.mounts() if one.target == path), None)
 
     async def node_publish_volume(self, request: Any) -> dict[str, Any]:
-        """Show a staged volume to a pod; returns when it answers there."""
+        """Bind-mount a staged volume for a pod, and return when it responds there."""
         require_fields(request, "volume_id", "target_path", "volume_capability")
         access = VolumeAccess.of(request.volume_capability)
         name, staging = VolumeId.parse(request.volume_id).name, request.staging_target_path
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
-        async with self._turns.hold(f"mount of {name}"):
+        async with self._locks.hold(f"mount of {name}"):
             await self._wait_staged(name, staging, access)
             await _in_thread(
                 lambda: binds.bind(
@@ -165,7 +164,7 @@ class NodeService:
         return {}
 
     async def _wait_staged(self, name: str, path: str, access: VolumeAccess) -> None:
-        """Until the mount answers; one that has died is being replaced."""
+        """Wait until the staged mount responds; the mount service may be replacing a dead one."""
         end = trio.current_time() + MOUNT_TIMEOUT
         while True:
             staged = await self._staged(path)
@@ -185,20 +184,20 @@ class NodeService:
             await trio.sleep(POLL)
 
     async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:
-        """End that, and remove the target."""
+        """Remove a pod's bind mount and its target directory."""
         require_fields(request, "volume_id", "target_path")
         name = _name(request)
-        async with self._turns.hold(f"mount of {name}"):
+        async with self._locks.hold(f"mount of {name}"):
             await _in_thread(lambda: binds.unbind(request.target_path, name), MOUNT_TIMEOUT)
         return {}
 
     async def node_get_volume_stats(self, request: Any) -> dict[str, Any]:
-        """How full a volume is, and whether it answers."""
+        """Report the usage of a volume, and whether its mount responds."""
         require_fields(request, "volume_id", "volume_path")
         name = VolumeId.parse(request.volume_id).name
         where = self._published(name, request.volume_path)
         problem = await self._problem(name)
-        if not problem:  # who looks at a mount that does not answer cannot be stopped
+        if not problem:  # statfs on an unresponsive mount could not be interrupted
             try:
                 found = await _in_thread(lambda: binds.space(where), STATFS_TIMEOUT)
             except (OSError, DeadlineExceeded) as e:
@@ -226,15 +225,15 @@ class NodeService:
         return where
 
     async def _problem(self, name: str) -> str:
-        """What the mount service knows to be wrong with a volume."""
+        """Return the problem that the mount service reports for a volume, or ""."""
         try:
             staged = await self._mounts.mounts()
-        except Unreachable:  # mounts go on without it
+        except Unreachable:  # mounts keep running without the service
             return ""
         return next((one.problem for one in staged if one.volume == name and one.problem), "")
 
     async def node_expand_volume(self, request: Any) -> dict[str, Any]:
-        """Nothing to do: mounts hear of their limits; returns when this one has."""
+        """Wait briefly until the mount has noticed its new quota; nothing else is needed."""
         require_fields(request, "volume_id", "volume_path")
         where = self._published(VolumeId.parse(request.volume_id).name, request.volume_path)
         end = trio.current_time() + STATFS_TIMEOUT
@@ -250,7 +249,7 @@ def _groups(options: Sequence[str]) -> list[str]:
 
 
 def _name(request: Any) -> str:
-    """Of a volume that may not exist any more; "" if it never did."""
+    """Return the volume name in a request, or "" if the ID is invalid."""
     try:
         return VolumeId.parse(request.volume_id).name
     except VolumeNotFound:
@@ -258,7 +257,7 @@ def _name(request: Any) -> str:
 
 
 async def _in_thread(work: Callable[[], T], seconds: float) -> T:
-    """What the kernel may keep us waiting for; raises `DeadlineExceeded`."""
+    """Run a system call that may hang in a thread; raises `DeadlineExceeded`."""
     with trio.move_on_after(seconds):
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True)
     raise DeadlineExceeded(f"the mount does not answer within {seconds:g} s")

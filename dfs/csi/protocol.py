@@ -1,8 +1,8 @@
-"""Classes for the messages of `dfs.csi.messages`, made at run time, and what is asked with them.
+"""The protobuf classes for `dfs.csi.messages`, built at run time.
 
     CLASSES["ProbeResponse"](ready={"value": True}).SerializeToString()
 
-Enums are text in what is sent (`mode="SINGLE_NODE_WRITER"`) and numbers in what comes: `label`.
+Constructors take enum values by name.  Received messages have numbers, which `label` translates.
 """
 
 from collections.abc import Iterator
@@ -31,13 +31,13 @@ def _lines(table: str) -> Iterator[tuple[str, str]]:
 
 
 def _describe() -> Any:
-    """The tables as protobuf describes a file."""
+    """Translate the tables into a protobuf file descriptor."""
     file = descriptor_pb2.FileDescriptorProto(name=_FILE, package=PACKAGE, syntax="proto3")
     known = (timestamp_pb2.DESCRIPTOR, wrappers_pb2.DESCRIPTOR)
     file.dependency.extend(one.name for one in known)
     enums = dict(_lines(ENUMS))
     found: dict[str, Any] = {}
-    for name, fields in _lines(MESSAGES):  # what a message is in stands before it
+    for name, fields in _lines(MESSAGES):  # an outer message precedes its nested messages
         outer, _, own = name.rpartition(".")
         message = found[outer].nested_type.add() if outer else file.message_type.add()
         message.name = own
@@ -79,7 +79,7 @@ def _fill(message: Any, name: str, fields: str, enums: dict[str, str]) -> None:
             field.type_name = f".{kind}" if kind.startswith("google.") else f".{PACKAGE}.{kind}"
 
 
-_pool = DescriptorPool()  # our own: another program's copy of the same messages is not in the way
+_pool = DescriptorPool()  # private, to avoid clashes with other definitions of these messages
 for _known in (timestamp_pb2.DESCRIPTOR, wrappers_pb2.DESCRIPTOR):
     _pool.AddSerializedFile(_known.serialized_pb)
 _pool.AddSerializedFile(_describe().SerializeToString())

@@ -1,4 +1,4 @@
-"""Why a call is refused: gRPC's codes, as the specification has them for each cause."""
+"""Maps errors to the gRPC status codes that the CSI specification prescribes."""
 
 import errno
 
@@ -20,16 +20,16 @@ from dfs.errors import (
 
 
 class Refused(Exception):
-    """A call that cannot be done as it is asked; `code` is the name of one of gRPC's."""
+    """A call has failed with the gRPC status whose name is `code`."""
 
     def __init__(self, code: str, message: str) -> None:
-        """`message`: the thing, the cause and the next step; it is logged, so without secrets."""
+        """`message` is logged, so it must not contain secrets."""
         super().__init__(message)
         self.code = code
 
 
 def invalid(message: str) -> Refused:
-    """The call itself is wrong."""
+    """Return the error for a malformed request."""
     return Refused("INVALID_ARGUMENT", message)
 
 
@@ -52,7 +52,7 @@ _DEAD = (errno.ENOTCONN, errno.ECONNABORTED, errno.EIO)  # a mount that is about
 
 
 def as_refusal(error: BaseException) -> Refused | None:
-    """What a caller is told of an error; None if it is a defect of ours."""
+    """Translate an error for the caller; returns None if the error is a bug in the driver."""
     found = list(leaves(error))
     if len(found) != 1:
         return None

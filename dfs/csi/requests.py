@@ -1,4 +1,4 @@
-"""What calls ask for, checked and as values; each raises `Refused` for what cannot be."""
+"""Validates and parses the parts of CSI requests.  Invalid input raises `Refused`."""
 
 import contextlib
 import logging
@@ -16,8 +16,8 @@ from dfs.volume import retention
 
 log = logging.getLogger(__name__)
 
-KINDS = ("", "dfs", "fuse.dfs")  # what a file system may be asked to be
-# Who may use a volume at a time, and how that is kept to: (exclusive, read-only).
+KINDS = ("", "dfs", "fuse.dfs")  # the accepted values of fs_type
+# The mount for each access mode: (exclusive, read-only).
 MODES = {
     "SINGLE_NODE_WRITER": (True, False),
     "SINGLE_NODE_SINGLE_WRITER": (True, False),
@@ -38,16 +38,12 @@ def require_fields(request: Any, *fields: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class VolumeAccess:
-    """How a volume is to be used on a node.
-
-    `single`: by one pod only.  `group`: who is shown as the group of all files, None: as they are.
-    `read_only` comes from the access mode; `options` may make the mount read-only too.
-    """
+    """The way in which a node mounts a volume."""
 
     exclusive: bool
-    read_only: bool
-    single: bool = False
-    group: int | None = None
+    read_only: bool  # by the access mode; `options` may also make the mount read-only
+    single: bool = False  # only one pod may use the volume
+    group: int | None = None  # see `dfs mount --gid`
     options: tuple[str, ...] = ()
 
     @property
@@ -57,7 +53,7 @@ class VolumeAccess:
 
     @classmethod
     def of(cls, capability: Any) -> "VolumeAccess":
-        """From a VolumeCapability."""
+        """Parse a VolumeCapability."""
         if capability.WhichOneof("access_type") != "mount":
             raise invalid("dfs volumes are file systems: ask for access_type mount, not block")
         mode = _mode(capability)
@@ -75,7 +71,7 @@ class VolumeAccess:
             arguments = program_arguments(options)
         except InvalidArgument as e:
             raise invalid(f"mount_flags: {e}") from None
-        if read_only or "--read-only" in arguments:  # a reader has no writers to keep out
+        if read_only or "--read-only" in arguments:  # a read-only mount is never exclusive
             exclusive, options = False, [one for one in options if one != "exclusive"]
         return cls(
             exclusive,
@@ -108,14 +104,14 @@ def _mode(capability: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class RequestedSize:
-    """How large a volume is to be, in bytes: at least `least`, at most `most`; 0: whatever."""
+    """A size from `least` to `most` bytes.  A bound of 0 is unspecified."""
 
     least: int = 0
     most: int = 0
 
     @classmethod
     def of(cls, request: Any) -> "RequestedSize":
-        """From the capacity_range of a request, which may have none."""
+        """Parse the optional capacity_range of a request."""
         given = request.capacity_range
         if given.required_bytes < 0 or given.limit_bytes < 0:
             raise invalid("capacity_range must not be negative")
@@ -125,11 +121,11 @@ class RequestedSize:
 
     @property
     def size(self) -> int:
-        """The quota for it; 0: none.  To the byte: what is required may be the limit, too."""
+        """The quota to set, or 0 for none.  It is not rounded, since both bounds may be equal."""
         return self.least or self.most
 
     def fits(self, size: int) -> bool:
-        """Whether a volume of that size will do; 0: without a quota."""
+        """Whether a volume with this quota satisfies the request; 0 means no quota."""
         return self.least <= (size or self.least) and (not self.most or 0 < size <= self.most)
 
 
@@ -153,20 +149,20 @@ def _policy(_name: str, text: str) -> str:
         raise invalid(str(e)) from None
 
 
-ENCRYPT = "encrypt"  # of which the registry has the key instead, sealed with the user's
-# Parameters of a storage class: how each is read, and what the registry of volumes calls it.
+ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of this flag
+# Parameters of a storage class, each with its parser and its name in the volume registry.
 _FIXED = {
     "copies": (_number, "copies"),
     "compress": (_flag, "compress"),
     ENCRYPT: (_flag, ENCRYPT),
 }
 _MUTABLE = {"history": (_policy, retention.PARAMETER), "files": (_number, "quota_inodes")}
-_FOREIGN = "csi.storage.k8s.io/"  # what Kubernetes tells, for people
+_FOREIGN = "csi.storage.k8s.io/"  # prefix of informational parameters that Kubernetes adds
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")
 
 
 def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, Any]:
-    """Parameters of a class, as the registry has them; `mutable`: only those that may change."""
+    """Translate class parameters into volume parameters; `mutable` allows only mutable ones."""
     known = _MUTABLE if mutable else {**_FIXED, **_MUTABLE}
     found = {}
     for name, text in given.items():
@@ -179,15 +175,15 @@ def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, 
 
 
 def claim(given: Mapping[str, str]) -> str:
-    """The claim that a volume is made for, NAMESPACE/NAME, if Kubernetes tells it."""
+    """Return NAMESPACE/NAME of the volume's claim, if Kubernetes has passed it."""
     return "/".join(filter(None, (given.get(name) for name in CLAIM)))
 
 
-PAGE_PREFIX = "after:"  # tokens begin with it, so that nobody's guess is one
+PAGE_PREFIX = "after:"  # distinguishes the driver's page tokens from arbitrary text
 
 
 def page(items: list[tuple[str, Any]], request: Any) -> tuple[list[Any], str]:
-    """The part of a sorted list of (key, value) that is asked for, and the token of the next."""
+    """Return the requested page of a sorted list of (key, value), and the next token."""
     token, most = request.starting_token, request.max_entries
     if most < 0:
         raise invalid("max_entries is negative")

@@ -1,6 +1,6 @@
-"""gRPC's threads beside trio: a call comes in a thread, and is answered in trio's.
+"""The gRPC server, which receives each call on a thread and runs its handler in trio.
 
-Nothing of a request is logged but what it is about: it may hold secrets.
+The log names only the subject of a request, because requests may contain secrets.
 """
 
 import logging
@@ -22,7 +22,7 @@ from dfs.errors import ConfigError
 log = logging.getLogger(__name__)
 
 THREADS = 64  # calls at once; others wait
-GRACE = 20.0  # seconds for calls to end when the driver is to stop
+GRACE = 20.0  # seconds for running calls to finish at shutdown
 _ABOUT = ("volume_id", "name", "snapshot_id", "source_volume_id", "target_path")
 
 CallHandler = Callable[[Any], Awaitable[dict[str, Any]]]
@@ -39,17 +39,20 @@ def socket_of(endpoint: str) -> str:
     return path
 
 
-def _own(call: str) -> str:
-    """`NodeGetInfo` as a method of ours is called: `node_get_info`."""
+def _method_name(call: str) -> str:
+    """Return the method name for a call: `NodeGetInfo` becomes `node_get_info`."""
     return "".join(f"_{c.lower()}" if c.isupper() else c for c in call).removeprefix("_")
 
 
 def find_handlers(parts: Sequence[object]) -> dict[str, dict[str, CallHandler]]:
-    """By service and call the method that answers; raises `AttributeError` if there is none."""
+    """Return the handlers by service and call; raises `AttributeError` if one is missing.
+
+    A handler is a method that is named after its call and returns the fields of the response.
+    """
 
     def method(call: str) -> CallHandler:
-        owner = next((part for part in parts if hasattr(part, _own(call))), None)
-        found: CallHandler = getattr(owner, _own(call))
+        owner = next((part for part in parts if hasattr(part, _method_name(call))), None)
+        found: CallHandler = getattr(owner, _method_name(call))
         return found
 
     return {service: {call: method(call) for call in calls} for service, calls in SERVICES.items()}
@@ -61,7 +64,7 @@ async def serve(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Answer at a socket until cancelled, then end what has begun; raises `ConfigError`."""
+    """Serve until cancelled, then let running calls finish; raises `ConfigError`."""
     token = trio.lowlevel.current_trio_token()
     handlers = [
         grpc.method_handlers_generic_handler(
@@ -78,7 +81,7 @@ async def serve(
         for service, calls in find_handlers(parts).items()
     ]
     server = grpc.server(ThreadPoolExecutor(THREADS, "csi"), handlers)
-    mask = os.umask(0o077)  # whoever connects may do what we may
+    mask = os.umask(0o077)  # a client of the socket has all the rights of the driver
     try:
         server.add_insecure_port(f"unix:{path}")
     except RuntimeError as e:
@@ -98,7 +101,7 @@ async def serve(
 def _handle(
     token: trio.lowlevel.TrioToken, call: str, method: CallHandler, request: Any, context: Any
 ) -> Any:
-    """Answer one call, in its thread."""
+    """Handle one call on its gRPC thread."""
     began = monotonic()
     about = next((found for name in _ABOUT if (found := getattr(request, name, ""))), "")
     try:
@@ -111,7 +114,7 @@ def _handle(
         if refused.code == "INTERNAL":
             log.exception("%s %s", call, about)
     else:
-        level = logging.INFO if about else logging.DEBUG  # orchestrators ask often what we can do
+        level = logging.INFO if about else logging.DEBUG  # capability calls are frequent
         log.log(level, "%s %s: OK after %.2f s", call, about, monotonic() - began)
         return answer
     log.warning(

@@ -44,14 +44,14 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
 
 
 async def clone_size(
-    volumes: Registry, source: VolumeInfo, state: State | None, room: RequestedSize
+    volumes: Registry, source: VolumeInfo, state: State | None, requested: RequestedSize
 ) -> int:
     """The quota for a copy of a volume or of its snapshot `state`; 0 if any size will do.
 
     Raises `Refused` if the request is for less than the source's size.  A source of unknown size
     counts with the bytes that it holds.
     """
-    if not room.size:
+    if not requested.size:
         return 0
     least: int = snapshot_size(source, state) if state else source.params.get("quota_bytes", 0)
     if not least:
@@ -65,11 +65,11 @@ async def clone_size(
             deadline=volumes.session.deadline,
         )
         least, _ = await read_usage(session)
-    if max(room.least, room.most) < least:
+    if max(requested.least, requested.most) < least:
         what = f"snapshot {state.name}" if state else f"volume {source.name}"
         raise Refused(
             "OUT_OF_RANGE",
             f"{what} has {least} bytes, and a volume made from it cannot be smaller:"
             f" ask for at least {least} bytes",
         )
-    return max(room.size, least)
+    return max(requested.size, least)

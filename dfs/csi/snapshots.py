@@ -1,8 +1,8 @@
-"""The controller's calls for snapshots.
+"""The snapshot calls of the CSI controller service.
 
-They are those that `dfs snapshot` shows, and mounts under `.snapshots`.  An orchestrator's names
-are unique in the cluster and ours in a volume, so all volumes are looked through for one; only what
-was made here counts (`CREATOR`).
+CSI snapshots are ordinary dfs snapshots.  A CSI name is unique in the cluster, but a dfs name only
+within its volume.  A repeated CreateSnapshot therefore searches all volumes, and considers only the
+snapshots that the driver made (`CREATOR`).
 """
 
 import contextlib
@@ -33,7 +33,7 @@ def volume_of(info: VolumeInfo) -> str:
 
 
 def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
-    """A Snapshot."""
+    """Return the fields of the CSI message Snapshot."""
     seconds, nanos = divmod(state.time, 10**9)
     return {
         "snapshot_id": str(SnapshotId(state.name, info.volume_id.hex())),
@@ -63,15 +63,15 @@ async def find_snapshots(volumes: Registry, name: str = "") -> Found:
 
 
 class SnapshotController:
-    """A method for each call, named as that; returns the fields of the answer."""
+    """The handlers for snapshots; see `dfs.csi.server.find_handlers`."""
 
-    def __init__(self, file: Path, turns: NamedLocks) -> None:
-        """Of the cluster of a cluster file."""
+    def __init__(self, file: Path, locks: NamedLocks) -> None:
+        """`file` is the cluster file."""
         self._file = file
-        self._turns = turns
+        self._locks = locks
 
     async def create_snapshot(self, request: Any) -> dict[str, Any]:
-        """Keep what a volume holds, with all that programs wrote before; or find it kept."""
+        """Create a snapshot that includes all earlier writes, or return the existing one."""
         require_fields(request, "name", "source_volume_id")
         if request.parameters:
             known = [
@@ -81,7 +81,7 @@ class SnapshotController:
                 raise invalid(f"snapshots have no parameters: leave out {', '.join(known)}")
         name = dfs_name(request.name)
         async with (
-            self._turns.hold(f"snapshot {name}"),
+            self._locks.hold(f"snapshot {name}"),
             registry(self._file, request.secrets) as volumes,
         ):
             for info, state in await find_snapshots(volumes, name):
@@ -97,18 +97,18 @@ class SnapshotController:
             return {"snapshot": snapshot_message(info, state)}
 
     async def delete_snapshot(self, request: Any) -> dict[str, Any]:
-        """Give a snapshot up, and with the last one a volume that was deleted before."""
+        """Delete a snapshot.  The last snapshot of a deleted volume takes the volume with it."""
         require_fields(request, "snapshot_id")
         wanted = SnapshotId.parse(request.snapshot_id)
         if wanted is None:
             return {}
         async with (
-            self._turns.hold(f"snapshots of {wanted.volume}"),
+            self._locks.hold(f"snapshots of {wanted.volume}"),
             registry(self._file, request.secrets) as volumes,
         ):
             there = [i for i in await volumes.list() if i.volume_id.hex() == wanted.volume]
             for info in there:
-                with contextlib.suppress(NotFound):  # it may have been the last one all the same
+                with contextlib.suppress(NotFound):  # an earlier attempt may have stopped here
                     await delete_snapshot(volumes, info.name, wanted.name)
                 if is_deleted(info) and not await lasting_snapshots(volumes, info):
                     with contextlib.suppress(NotFound):  # another call has deleted it
@@ -116,7 +116,7 @@ class SnapshotController:
         return {}
 
     async def list_snapshots(self, request: Any) -> dict[str, Any]:
-        """All, whoever made them, or those that are asked for; none if there are none."""
+        """List the snapshots that match the request, including those made outside the driver."""
         page([], request)
         async with registry(self._file, request.secrets) as volumes:
             found = sorted(
@@ -129,7 +129,7 @@ class SnapshotController:
         return {"entries": entries, "next_token": token}
 
     async def get_snapshot(self, request: Any) -> dict[str, Any]:
-        """One of them."""
+        """Describe one snapshot."""
         require_fields(request, "snapshot_id")
         async with registry(self._file, request.secrets) as volumes:
             return {

@@ -1,7 +1,7 @@
-"""The controller's calls for volumes.
+"""The volume calls of the CSI controller service.
 
-What was asked for stands in the registry of volumes (`RECORD`), so that a call that is repeated, by
-whatever driver, finds what became of the first one.  Nothing is kept here.
+The driver records each CreateVolume request in the volume registry (`RECORD`) and keeps no state
+itself.  Any instance of the driver can therefore answer a repeated call.
 """
 
 import contextlib
@@ -44,25 +44,25 @@ from dfs.volume.retention import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
 
-SHARED = "shared"  # in that record and in the volume context, see `needs_sharing`
-CAPACITY_TIMEOUT = 5.0  # seconds for servers to say how full their disks are
+SHARED = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
+CAPACITY_TIMEOUT = 5.0  # seconds for the servers to report their free space
 
 
 @dataclass(frozen=True, slots=True)
 class CsiVolumeSpec:
-    """A volume that is to be created: `source` is VOLUME or SNAPSHOT and an id, "" for neither."""
+    """A parsed CreateVolume request."""
 
-    name: str
-    given: str
+    name: str  # in dfs
+    given: str  # the orchestrator's name
     room: RequestedSize
     params: dict[str, Any]
-    source: str
+    source: str  # "volume ID", "snapshot ID", or "" for an empty volume
     claim: str
     shared: bool = False  # see `needs_sharing`
 
     @classmethod
     def of(cls, request: Any) -> "CsiVolumeSpec":
-        """From a CreateVolumeRequest; raises `Refused`."""
+        """Parse a request; raises `Refused`."""
         require_fields(request, "name", "volume_capabilities")
         shared = needs_sharing(request.volume_capabilities)
         source = ""
@@ -83,7 +83,7 @@ class CsiVolumeSpec:
         )
 
     def check(self, there: VolumeInfo) -> None:
-        """Raise `AlreadyExists` unless the volume of that name is what this would make."""
+        """Raise `AlreadyExists` unless the existing volume matches this request."""
         record, params = there.params.get(RECORD, {}), there.params
         why = ""
         if record.get("name") != self.given:
@@ -106,7 +106,7 @@ class CsiVolumeSpec:
             raise AlreadyExists(f"volume {there.name} exists, and {why}")
 
     def registered(self) -> dict[str, Any]:
-        """What the registry is to have of it."""
+        """Return the parameters to store in the volume registry."""
         record: dict[str, Any] = {"name": self.given, "source": self.source, "claim": self.claim}
         if self.shared:
             record[SHARED] = True
@@ -125,7 +125,7 @@ def _source_of(content: Any) -> str:
 
 
 def volume_message(info: VolumeInfo) -> dict[str, Any]:
-    """A Volume."""
+    """Return the fields of the CSI message Volume."""
     found: dict[str, Any] = {
         "volume_id": str(VolumeId(info.name, info.volume_id.hex())),
         "capacity_bytes": info.params.get("quota_bytes", 0),
@@ -154,7 +154,7 @@ def is_deleted(info: VolumeInfo) -> bool:
 
 
 async def find(volumes: Registry, text: str) -> VolumeInfo:
-    """The volume of an id; raises `VolumeNotFound`, also if another one has its name now."""
+    """Look up a CSI ID; raises `VolumeNotFound`, also if another volume now has the name."""
     wanted = VolumeId.parse(text)
     info = await volumes.find(wanted.name)
     if wanted.id not in ("", info.volume_id.hex()):
@@ -165,7 +165,7 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
 
 
 async def lasting_snapshots(volumes: Registry, info: VolumeInfo) -> list[State]:
-    """The snapshots of a volume, but for those that readers of its past have for the moment."""
+    """Return the snapshots of a volume, except the temporary ones that pin data for readers."""
     return [state for state in await list_snapshots(volumes, info.name) if not until(state.name)]
 
 
@@ -181,17 +181,17 @@ async def find_snapshot(volumes: Registry, text: str) -> tuple[VolumeInfo, State
 
 
 class VolumeController:
-    """A method for each call, named as that; returns the fields of the answer."""
+    """The handlers for volumes; see `dfs.csi.server.find_handlers`."""
 
-    def __init__(self, file: Path, turns: NamedLocks) -> None:
-        """Of the cluster of a cluster file."""
+    def __init__(self, file: Path, locks: NamedLocks) -> None:
+        """`file` is the cluster file."""
         self._file = file
-        self._turns = turns
+        self._locks = locks
 
     async def create_volume(self, request: Any) -> dict[str, Any]:
-        """Make a volume, empty or from another's content, or find it if that was done before."""
+        """Create an empty volume or a clone, or return the result of an earlier identical call."""
         wanted = CsiVolumeSpec.of(request)
-        async with self._turns.hold(wanted.name), registry(self._file, request.secrets) as volumes:
+        async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             if copies := wanted.params.pop("copies", 0):
                 copies = await validate_copies(volumes.cluster, copies)
             if copies:
@@ -205,7 +205,7 @@ class VolumeController:
                 there = await self._clone(volumes, wanted)
             else:
                 there = await volumes.create(wanted.name, wanted.registered())
-            if wanted.source:  # it has the limits of its source, perhaps since we were killed
+            if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
                 limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
                 await change_limits(volumes, there.name, *limits)
             return {"volume": volume_message(there)}
@@ -233,40 +233,39 @@ class VolumeController:
         return await clone_volume(volumes, source.name, wanted.name, state, params=params)
 
     async def delete_volume(self, request: Any) -> dict[str, Any]:
-        """End a volume and free its data; what has gone already, or never was, is fine."""
+        """Delete a volume.  An unknown or already deleted volume is not an error."""
         require_fields(request, "volume_id")
         try:
             wanted = VolumeId.parse(request.volume_id)
         except VolumeNotFound:
             return {}
-        async with self._turns.hold(wanted.name), registry(self._file, request.secrets) as volumes:
+        async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             there = {info.name: info for info in await volumes.list()}.get(wanted.name)
             if there is None or wanted.id not in ("", there.volume_id.hex()):
                 return {}
             if there.state == CREATED and await lasting_snapshots(volumes, there):
-                await self._outlive(volumes, there)
+                await self._keep_for_snapshots(volumes, there)
             else:
                 with contextlib.suppress(VolumeNotFound):  # another call has deleted it
-                    await volumes.delete(there.name, by=_self(volumes), volume_id=there.volume_id)
+                    await volumes.delete(
+                        there.name, by=_session_name(volumes), volume_id=there.volume_id
+                    )
         return {}
 
-    async def _outlive(self, volumes: Registry, info: VolumeInfo) -> None:
-        """Keep a volume for its snapshots, under a name that nobody asks for.
-
-        Raises `InUse` while somebody writes to it.
-        """
+    async def _keep_for_snapshots(self, volumes: Registry, info: VolumeInfo) -> None:
+        """Hide a deleted volume under a reserved name; raises `InUse` if it has a writer."""
         async with open_session(
             volumes.cluster,
             info.volume_id,
             mode="rwx",
-            name=_self(volumes),
+            name=_session_name(volumes),
             deadline=volumes.session.deadline,
         ):
             record = {**info.params.get(RECORD, {}), "was": info.name}
             await volumes.rename(info.name, deleted_name(info.volume_id), {RECORD: record})
 
     async def list_volumes(self, request: Any) -> dict[str, Any]:
-        """Those that can be used, by name, also those that were not made here."""
+        """List the usable volumes by name, including those made outside the driver."""
         page([], request)
         async with registry(self._file, {}) as volumes:
             found = [
@@ -278,13 +277,13 @@ class VolumeController:
         return {"entries": entries, "next_token": token}
 
     async def controller_get_volume(self, request: Any) -> dict[str, Any]:
-        """One of them."""
+        """Describe one volume."""
         require_fields(request, "volume_id")
         async with registry(self._file, {}) as volumes:
             return {"volume": volume_message(await find(volumes, request.volume_id)), "status": {}}
 
     async def validate_volume_capabilities(self, request: Any) -> dict[str, Any]:
-        """Whether a volume can be used so."""
+        """Confirm that a volume supports the given capabilities and parameters."""
         require_fields(request, "volume_id", "volume_capabilities")
         async with registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
@@ -299,7 +298,7 @@ class VolumeController:
         return {"confirmed": {name: getattr(request, name) for name in names}}
 
     async def get_capacity(self, request: Any) -> dict[str, Any]:
-        """What still fits into the cluster, in whatever zone."""
+        """Report the free space of the whole cluster, regardless of the zone."""
         for capability in request.volume_capabilities:
             VolumeAccess.of(capability)
         copies = parameters(request.parameters).get("copies", 0)
@@ -310,11 +309,11 @@ class VolumeController:
             return {"available_capacity": watch.capacity()[1]}
 
     async def controller_expand_volume(self, request: Any) -> dict[str, Any]:
-        """Raise the quota of a volume, whoever uses it; mounts hear of it by themselves."""
+        """Raise the quota of a volume, even while it is in use.  Mounts notice the change."""
         require_fields(request, "volume_id", "capacity_range")
         room = RequestedSize.of(request)
         name = VolumeId.parse(request.volume_id).name
-        async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
+        async with self._locks.hold(name), registry(self._file, request.secrets) as volumes:
             info = await find(volumes, request.volume_id)
             size = info.params.get("quota_bytes", 0)
             if size and room.most and size > room.most:
@@ -324,10 +323,10 @@ class VolumeController:
             return {"capacity_bytes": size or room.size}
 
     async def controller_modify_volume(self, request: Any) -> dict[str, Any]:
-        """Change what may change while a volume is used."""
+        """Change the mutable parameters of a volume."""
         require_fields(request, "volume_id")
         name = VolumeId.parse(request.volume_id).name
-        async with self._turns.hold(name), registry(self._file, request.secrets) as volumes:
+        async with self._locks.hold(name), registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
             wanted = parameters(request.mutable_parameters, mutable=True)
             if HISTORY in wanted:
@@ -338,13 +337,13 @@ class VolumeController:
 
 
 async def flush_mounts(volumes: Registry, info: VolumeInfo) -> None:
-    """Have all mounts commit what programs wrote, as far as they answer."""
-    if silent := await flush_volume(volumes, info.name):
-        log.warning("volume %s: not committed in time by %s", info.name, ", ".join(silent))
+    """Make all mounts of a volume commit their writes, and log those that do not respond."""
+    if unresponsive := await flush_volume(volumes, info.name):
+        log.warning("volume %s: not committed in time by %s", info.name, ", ".join(unresponsive))
 
 
 async def _new_key(cluster: Cluster, secrets: Mapping[str, str]) -> bytes:
-    """What opens a new encrypted volume, sealed with the key in a call's secrets."""
+    """Return a new volume key, sealed with the key in the call's secrets."""
     key = secrets.get(KEY, "").strip().encode()
     if not key:
         raise invalid(f"an encrypted volume needs a secret with the entry {KEY!r}")
@@ -352,5 +351,5 @@ async def _new_key(cluster: Cluster, secrets: Mapping[str, str]) -> bytes:
     return await trio.to_thread.run_sync(new_key, key)
 
 
-def _self(volumes: Registry) -> str:
+def _session_name(volumes: Registry) -> str:
     return make_session_name("csi", volumes.cluster.clock.time_ns())

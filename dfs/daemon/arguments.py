@@ -1,4 +1,4 @@
-"""The command line of a daemon, and what `dfs.toml` says in its place."""
+"""The command line of a daemon, with defaults from `dfs.toml`."""
 
 import argparse
 import os
@@ -30,7 +30,7 @@ def _address(text: str) -> None:
         raise ConfigError(f"must be tcp://HOST:PORT or unix:///PATH, not {format_value(text)}")
 
 
-# All options but those that say which daemon it is (--data, --map) and where the file is.
+# The options that `dfs.toml` may set: all except --data, --map and --config.
 OPTIONS: dict[str, Check] = {
     "listen": text("listen", _address),
     "insecure-listen-any": switch("insecure-listen-any"),
@@ -43,9 +43,9 @@ OPTIONS: dict[str, Check] = {
 
 
 def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
-    """Options of the command line, else of the environment, else of the file.
+    """Parse the options; raises `ConfigError` if the configuration file is invalid.
 
-    Raises `ConfigError` for what is wrong in the file.
+    The command line overrides the environment, which overrides the file.
     """
     parser = make_parser(role)
     given = parser.parse_args(argv)
@@ -54,18 +54,18 @@ def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
         return given
     words: dict[str, str] = {}
     for table in (DAEMON, PROGRAMS[role]):
-        found, wrong = file.as_arguments(table, OPTIONS)
-        raise_problems(wrong)
+        found, problems = file.as_arguments(table, OPTIONS)
+        raise_problems(problems)
         words.update(found)
     if os.environ.get(VARIABLE):
         words.pop(USERS, None)
-    # of two words that say the same the last one counts
-    before = parser.parse_args([*words.values(), f"--data={given.data}"])
-    return parser.parse_args(argv, before)
+    # The values from the file become the defaults of the real command line.
+    defaults = parser.parse_args([*words.values(), f"--data={given.data}"])
+    return parser.parse_args(argv, defaults)
 
 
 def make_parser(role: str) -> argparse.ArgumentParser:
-    """The command line of the daemon of `role`."""
+    """Return the parser for the daemon of `role`."""
     parser = argparse.ArgumentParser(
         prog=f"python -m {PROGRAMS[role]}",
         description=f"The {role} daemon of a dfs node.",

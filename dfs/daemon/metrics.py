@@ -28,7 +28,7 @@ GAUGE, COUNTER, SUMMARY = "gauge", "counter", "summary"
 
 
 class MetricFamily(NamedTuple):
-    """One metric with all its samples: (suffix of the name, labels, value)."""
+    """One metric and its samples, each of which is (name suffix, labels, value)."""
 
     kind: str
     text: str
@@ -36,7 +36,7 @@ class MetricFamily(NamedTuple):
 
 
 class MetricSpec(NamedTuple):
-    """How one number of some `.statistics()` is shown."""
+    """Declares the metric for one key of a `.statistics()` result."""
 
     key: str
     kind: str  # GAUGE or COUNTER
@@ -45,26 +45,26 @@ class MetricSpec(NamedTuple):
 
 
 class MetricsPage:
-    """What a scrape finds; names get the prefix `dfs_`, counters the suffix `_total`."""
+    """The metrics of one scrape.  Names get the prefix `dfs_`, counters the suffix `_total`."""
 
     def __init__(self) -> None:
-        """Empty."""
+        """Start an empty page."""
         self.families: dict[str, MetricFamily] = {}
 
     def gauge(self, name: str, text: str, value: float, **labels: Any) -> None:
-        """A number that goes up and down."""
+        """Add a value that can go up and down."""
         self._add(GAUGE, name, text, [("", value)], labels)
 
     def counter(self, name: str, text: str, value: float, **labels: Any) -> None:
-        """A number that only grows while the process lives."""
+        """Add a value that only grows while the process runs."""
         self._add(COUNTER, name, text, [("_total", value)], labels)
 
     def summary(self, name: str, text: str, count: float, total: float, **labels: Any) -> None:
-        """How often something happened, and the sum of what it took."""
+        """Add the number of events and the sum of their values."""
         self._add(SUMMARY, name, text, [("_count", count), ("_sum", total)], labels)
 
     def table(self, rows: Iterable[MetricSpec], numbers: Mapping[str, Any], **labels: Any) -> None:
-        """The rows whose key is among `numbers`; others are of another version or role."""
+        """Add the `rows` whose keys are in `numbers`; other versions and roles lack some."""
         for key, kind, name, text in rows:
             value = numbers.get(key)
             if isinstance(value, int | float):
@@ -72,7 +72,7 @@ class MetricsPage:
                 self._add(kind, name, text, [(suffix, value)], labels)
 
     def workers(self, workers: Iterable[ListedWorker]) -> None:
-        """The background loops."""
+        """Add the metrics of the background workers."""
         for worker in workers:
             s = worker.status()
             label = {"worker": s["name"]}
@@ -130,8 +130,8 @@ class MetricsPage:
 
 
 def render(families: Mapping[str, MetricFamily]) -> tuple[bytes, str]:
-    """(text, content type) of a page, with the process's own numbers; for a thread."""
-    # Not before the first scrape: the import takes 70 ms, which a daemon that nobody asks saves.
+    """Format a page and the process's own metrics; returns the text and its content type."""
+    # The import takes 70 ms, so it waits for the first scrape.
     from prometheus_client import (
         CONTENT_TYPE_LATEST,
         CollectorRegistry,
@@ -156,7 +156,7 @@ def render(families: Mapping[str, MetricFamily]) -> tuple[bytes, str]:
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """(host, port) of `[HOST:]PORT`; loopback by default.  Raises `ConfigError`."""
+    """Parse `[HOST:]PORT`; the default host is loopback.  Raises `ConfigError`."""
     host, _, port = text.rpartition(":")
     if not port.isdigit() or int(port) > 65535:
         raise ConfigError(f"metrics cannot be served at {text!r}: write PORT or HOST:PORT")
@@ -164,12 +164,12 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 
 class MetricsServer:
-    """Serves `/metrics` and `/healthz`; `address` is set once it listens."""
+    """Serves `/metrics` and `/healthz`.  `address` is set once the server listens."""
 
     def __init__(self, fill: Callable[[MetricsPage], None], health: Callable[[], str]) -> None:
-        """`fill` writes the numbers of now into a page; `health` says what is wrong, "" if nothing.
+        """`fill` adds the current metrics to a page; `health` returns a problem or "".
 
-        Both are called in the loop and must be quick.
+        Both run in the event loop and must be quick.
         """
         self._fill = fill
         self._health = health
@@ -214,7 +214,7 @@ class MetricsServer:
         return 404, PLAIN_TEXT, b"there are /metrics and /healthz\n"
 
 
-# --------------------------------------------------------------------- what every daemon can tell
+# --------------------------------------------------------------------- metrics that daemons share
 
 RPC = (
     MetricSpec("connects", COUNTER, "rpc_connects", "Connections opened to other nodes"),
@@ -237,7 +237,7 @@ RPC = (
 
 
 def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
-    """From `RpcEndpoint.statistics()`."""
+    """Add the metrics for `RpcEndpoint.statistics()`."""
     page.table(RPC, statistics)
     for method, (requests, tasks, seconds) in sorted(statistics["methods"].items()):
         page.counter("rpc_requests", "Requests served", requests, method=method)
@@ -281,7 +281,7 @@ def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
 
 
 def measure_disk(page: MetricsPage, usage: tuple[int, int], statistics: Mapping[str, Any]) -> None:
-    """From `Disk.usage()` and the real disk's statistics."""
+    """Add the metrics for `Disk.usage()` and the real disk's statistics."""
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
     page.gauge("disk_free_bytes", "Free space in the file system of the data directory", free)
@@ -291,7 +291,7 @@ def measure_disk(page: MetricsPage, usage: tuple[int, int], statistics: Mapping[
 
 
 def measure_disk_level(page: MetricsPage, level: str) -> None:
-    """How full the disk is, see `dfs.base.disk_limits`."""
+    """Add the fill level of the disk; see `dfs.base.disk_limits`."""
     for name in ("ok", "near", "backfill", "full"):
         page.gauge(
             "disk_level",

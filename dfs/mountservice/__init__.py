@@ -1,1 +1,1 @@
-"""The mount service of a machine: it owns the mounts that container engines ask for."""
+"""The mount service, a daemon that owns the mounts of a machine's containers."""

@@ -1,12 +1,12 @@
-"""Asking the mount service of this machine, from trio: what a CSI driver does.
+"""The trio client of the mount service, as used by the CSI driver.
 
     service = MountService("/run/dfs/mounts.sock")
-    await service.attach(Mount("photos", "/mnt/photos"), wait=30)
+    await service.attach(MountRequest("photos", "/mnt/photos"), wait=30)
     for mount in await service.mounts():
-        print(mount.target, mount.problem or "answers")
+        print(mount.target, mount.problem or "healthy")
     await service.detach("/mnt/photos")
 
-Nothing is kept here: any number of processes may ask, one after the other or at once.
+The client has no state, so any number of processes may use the service concurrently.
 """
 
 from pathlib import Path
@@ -21,40 +21,40 @@ from dfs.mountservice.mount import MountRequest, MountStatus
 __all__ = ["SOCKET", "MountRequest", "MountService", "MountStatus"]
 
 SOCKET = "/run/dfs/mounts.sock"
-WAIT = 30.0  # seconds: a machine that died keeps others out for 15
-GRACE = 5.0  # seconds that the service has to say that the time is up
+WAIT = 30.0  # seconds; the session of a dead machine blocks others for 15
+GRACE = 5.0  # additional seconds for the service to report a timeout
 
 
 class MountService:
-    """The service behind a socket.
+    """A client of the mount service that listens at one socket.
 
-    All methods raise `Unreachable` if it does not run, and else what went wrong as the `DfsError`
-    that it is: `VolumeNotFound`, `InUse`, `Forbidden`, `NoQuorum`, `ConfigError` ...
+    All methods raise `Unreachable` if the service is not running.  They raise the service's other
+    errors with their own classes, such as `VolumeNotFound`, `InUse` or `NoQuorum`.
     """
 
     def __init__(self, socket: str | Path = SOCKET) -> None:
-        """Connects to nobody yet."""
+        """Each request opens its own connection."""
         self._socket = Path(socket)
 
     async def attach(self, mount: MountRequest, *, wait: float = WAIT) -> None:
-        """Have a volume mounted; returns once the mount answers.
+        """Mount a volume, and return when the mount responds.
 
-        The same again returns as soon as it answers, and brings it back if it died.  Somebody who
-        has the volume for himself, or died with it, is waited for.  Raises `AlreadyExists` if
-        another mount is at the target, and `DeadlineExceeded` after `wait` seconds; after any error
-        nothing is mounted there that was not before.
+        Repeating a request is safe, and restores the mount if it has died.  The service waits for
+        an exclusive session elsewhere to end or expire.  Raises `AlreadyExists` if the target has a
+        different mount, and `DeadlineExceeded` after `wait` seconds.  A failed request leaves no
+        new mount behind.
         """
         await self._ask("POST", "/attach", {**mount.to_json(), "wait": wait}, wait)
 
     async def detach(self, target: str, *, wait: float = 60.0) -> None:
-        """End a mount; returns once everything that was written there is in the cluster.
+        """Unmount a target, and return when all its writes are committed.
 
-        Nothing is said if there is none.  Raises `InUse` with whoever uses it.
+        Does nothing if the target has no mount.  Raises `InUse`, which names the mount's users.
         """
         await self._ask("POST", "/detach", {"target": target, "wait": wait}, wait)
 
     async def mounts(self) -> list[MountStatus]:
-        """All mounts of the service, by target; does not wait for any of them."""
+        """List the service's mounts, sorted by target, without waiting for any of them."""
         return [
             MountStatus.from_json(one) for one in await self._ask("GET", "/mounts", None, GRACE)
         ]

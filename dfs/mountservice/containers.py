@@ -1,7 +1,7 @@
-"""The copies that containers have of the service's mounts, and replacing those that died.
+"""Replaces dead dfs mounts in the mount namespaces of containers.
 
-Everything here blocks, and is called in threads.  One lock orders it all, because two volumes of
-one container may be replaced at the same time, one inside the other.
+These functions block, so callers run them in threads.  One lock serializes them, because two
+volumes of one container may be replaced at the same time, and one may be nested in the other.
 """
 
 import logging
@@ -24,10 +24,10 @@ REPLACE_TIMEOUT = 30.0  # seconds for replacing the mounts of one namespace
 
 
 class ContainerMounts:
-    """The other mount namespaces of this machine."""
+    """The copies of the service's mounts in the machine's other mount namespaces."""
 
     def __init__(self, file: Path) -> None:
-        """`file` keeps the nested mounts for the next service; raises `ConfigError`."""
+        """`file` stores the nested mounts across restarts.  Raises `ConfigError`."""
         self._file = file
         self._lock = threading.RLock()
         self._live: dict[str, str] = {}  # target -> device of the mount that we made there
@@ -55,7 +55,7 @@ class ContainerMounts:
             self._record = record
 
     def forget(self, target: str) -> None:
-        """The mount at a target has ended for good."""
+        """Forget a target that has been detached."""
         with self._lock:
             self._live.pop(target, None)
             self._waiting.pop(target, None)
@@ -80,8 +80,8 @@ class ContainerMounts:
                 self.survey()
 
     def _replace(self, dead: MountEntry, target: str) -> bool:
-        """Whether no container is left with a dead mount."""
-        if dead.device in self._live.values():  # numbers are used again once they are free
+        """Replace the copies of a dead mount; returns whether none is left."""
+        if dead.device in self._live.values():  # the kernel has reused the device number
             return True
         if [mount.device for mount in mounts_at(target)[-1:]] != [self._live[target]]:
             return False  # the target is being mounted again

@@ -37,27 +37,27 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 WAIT = 50.0  # seconds; the engine waits for 60
-ENGINE_START_DELAY = 15.0  # seconds in which an engine that starts has said what it goes on with
+ENGINE_START_DELAY = 15.0  # seconds for a starting engine to restore its containers
 
 
 @dataclass(slots=True)
 class DockerVolumeRecord:
-    """A volume of `docker volume ls`: its options, and the ids that it is mounted for."""
+    """A volume in `docker volume ls`, with its options and its active mount IDs."""
 
     options: dict[str, str]
-    created: str  # as RFC 3339 has it
+    created: str  # RFC 3339
     ids: list[str] = field(default_factory=list)
 
 
 class DockerVolumeList(dict[str, DockerVolumeRecord]):
-    """The volumes, by name, as they are in a file.
+    """Docker's volumes by name, stored in a file.
 
-    `receipts` has the names that own their volume in the cluster (`dockervolume.create`).  The file
-    keeps them apart from the volumes, because 0.2 refuses unknown fields in a volume.
+    `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).  The
+    file stores receipts apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
-        """Read them; ids of another boot are over.  Raises `ConfigError`."""
+        """Read the file, and drop the mount IDs of an earlier boot.  Raises `ConfigError`."""
         super().__init__()
         self.receipts: dict[str, str] = {}
         self._path = path
@@ -84,7 +84,7 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
                 known.ids.clear()
 
     def write(self) -> None:
-        """Keep what was changed; raises `DiskFull`, `DfsError`."""
+        """Save the list; raises `DiskFull` or `DfsError`."""
         volumes = {name: asdict(known) for name, known in self.items()}
         value = {"format": FORMAT, "boot": self._boot, "volumes": volumes}
         value["receipts"] = self.receipts
@@ -97,39 +97,39 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
 
 @dataclass(frozen=True, slots=True)
 class DockerBackend:
-    """What the plugin needs besides mounts; tests have their own."""
+    """The plugin's access to the cluster and to containers, which tests replace."""
 
     create: Callable[[DockerVolumeSpec], Awaitable[str]]  # see `dfs.mountservice.dockervolume`
     delete: Callable[[DockerVolumeSpec, str], Awaitable[None]]  # likewise
-    seen: Callable[[str], Awaitable[bool]]  # whether any container has what is mounted there
+    seen: Callable[[str], Awaitable[bool]]  # whether a container uses the mount at a target
 
 
 class DockerPlugin:
-    """The calls.  Whatever changes a volume happens in its turn, one after the other."""
+    """The handlers of the protocol.  Calls that change a volume hold that volume's lock."""
 
     def __init__(
         self,
-        keeper: MountManager,
+        manager: MountManager,
         volumes: DockerVolumeList,
         root: Path,
-        around: DockerBackend,
+        backend: DockerBackend,
         clock: Clock,
     ) -> None:
-        """Mount below `root`."""
-        self._keeper = keeper
+        """Volumes are mounted in subdirectories of `root`."""
+        self._manager = manager
         self._volumes = volumes
         self._root = root
-        self._around = around
+        self._backend = backend
         self._clock = clock
-        self._turns: dict[str, trio.Lock] = {}
-        self._started = trio.Event()  # an engine has
-        there = {mounted.target for mounted in keeper.mounts()}
+        self._locks: dict[str, trio.Lock] = {}
+        self._started = trio.Event()  # set when an engine activates the plugin
+        there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():
-            if self._target(name) not in there:  # killed in between: nothing was mounted, or is
+            if self._target(name) not in there:  # the service died during a mount or unmount
                 known.ids.clear()
 
     def routes(self) -> Routes:
-        """Who answers what."""
+        """Return the handler of each request."""
         calls = {
             "Create": self.create,
             "Remove": self.remove,
@@ -140,18 +140,21 @@ class DockerPlugin:
             "List": self.list,
             "Capabilities": self.capabilities,
         }
-        routes = {("POST", f"/VolumeDriver.{name}"): _told(call) for name, call in calls.items()}
+        routes = {
+            ("POST", f"/VolumeDriver.{name}"): _with_error_field(call)
+            for name, call in calls.items()
+        }
         return {("POST", "/Plugin.Activate"): self.activate, **routes}
 
     # ------------------------------------------------------------------------------ engines
 
     async def activate(self, _: Any) -> Any:
-        """An engine has started, or has a use for us for the first time."""
+        """Called when an engine starts, or first uses the plugin."""
         self._started.set()
         return {"Implements": ["VolumeDriver"]}
 
     async def run(self) -> None:
-        """Unmount what an engine that was killed has left, until cancelled."""
+        """After each start of an engine, unmount what a killed engine has left behind."""
         while True:
             await self._started.wait()
             self._started = trio.Event()
@@ -159,7 +162,7 @@ class DockerPlugin:
             await trio.sleep(ENGINE_START_DELAY)
             for name, ids in before.items():
                 with contextlib.suppress(DfsError):  # it was removed meanwhile
-                    if not await self._around.seen(self._target(name)):
+                    if not await self._backend.seen(self._target(name)):
                         for mount_id in ids:
                             await self.unmount({"Name": name, "ID": mount_id})
 
@@ -170,17 +173,19 @@ class DockerPlugin:
     # ------------------------------------------------------------------------------ volumes
 
     async def create(self, value: Any) -> Any:
-        """See to a volume in the cluster, and remember its options."""
+        """Create the volume in the cluster if necessary, and store its options."""
         name, options = _name(value), value.get("Opts") or {}
         wanted = parse(name, options)
-        async with self._turn(name):
+        async with self._locked(name):
             known = self._volumes.get(name)
             if known is not None:
                 if known.options != options:
-                    raise AlreadyExists(f"volume {name} was created with {_shown(known.options)}")
+                    raise AlreadyExists(
+                        f"volume {name} was created with {_format_options(known.options)}"
+                    )
                 return {}
             wanted.check()
-            if receipt := await self._around.create(wanted):
+            if receipt := await self._backend.create(wanted):
                 self._volumes.receipts[name] = receipt
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()
             self._volumes[name] = DockerVolumeRecord(options, created)
@@ -190,13 +195,13 @@ class DockerPlugin:
     async def remove(self, value: Any) -> Any:
         """Forget a name; a volume that was created here is deleted with its last name here."""
         name = _name(value)
-        async with self._turn(name):
-            known = self._there(name)
+        async with self._locked(name):
+            known = self._record(name)
             if known.ids:
-                if await self._around.seen(self._target(name)):
+                if await self._backend.seen(self._target(name)):
                     raise InUse(f"volume {name} is in use by a container here")
                 # Containers ended while this service was down for longer than the engine waits.
-                await self._keeper.detach(self._target(name), WAIT)
+                await self._manager.detach(self._target(name), WAIT)
                 known.ids.clear()
             wanted, receipts = parse(name, known.options), self._volumes.receipts
             if name not in receipts:
@@ -209,11 +214,11 @@ class DockerPlugin:
                 log.info("volume %s stays in the cluster until %s is removed", wanted.name, other)
                 receipts[other] = receipts[name]
             else:
-                await self._around.delete(wanted, receipts[name])
+                await self._backend.delete(wanted, receipts[name])
             receipts.pop(name, None)
             del self._volumes[name]
             self._volumes.write()
-            _tidy(self._target(name))
+            _remove_mount_point(self._target(name))
             return {}
 
     def _other_name(self, name: str, wanted: DockerVolumeSpec) -> str | None:
@@ -225,23 +230,23 @@ class DockerPlugin:
         return None
 
     async def path(self, value: Any) -> Any:
-        """Where it is mounted, if it is."""
+        """Return the mount point of a volume, or "" if it is not mounted."""
         return {"Mountpoint": self._mountpoint(_name(value))}
 
     async def get(self, value: Any) -> Any:
-        """One volume."""
-        return {"Volume": self._described(_name(value))}
+        """Describe one volume."""
+        return {"Volume": self._describe(_name(value))}
 
     async def list(self, _: Any) -> Any:
-        """All volumes."""
-        return {"Volumes": [self._described(name) for name in sorted(self._volumes)]}
+        """Describe all volumes."""
+        return {"Volumes": [self._describe(name) for name in sorted(self._volumes)]}
 
-    def _described(self, name: str) -> dict[str, Any]:
-        known = self._there(name)
+    def _describe(self, name: str) -> dict[str, Any]:
+        known = self._record(name)
         wanted = parse(name, known.options)
         status: dict[str, Any] = {"volume": wanted.volume, "mode": wanted.mode}
         status["containers"] = len(known.ids)
-        for mounted in self._keeper.mounts() if known.ids else ():
+        for mounted in self._manager.mounts() if known.ids else ():
             if mounted.target == self._target(name) and mounted.problem:
                 status["problem"] = mounted.problem
         mountpoint = self._mountpoint(name)
@@ -252,17 +257,17 @@ class DockerPlugin:
     # ------------------------------------------------------------------------------ mounts
 
     async def mount(self, value: Any) -> Any:
-        """A container is about to use a volume."""
+        """Mount a volume for a container that is about to start."""
         name, mount_id = _name(value), str(value.get("ID", ""))
-        async with self._turn(name):
-            known = self._there(name)
+        async with self._locked(name):
+            known = self._record(name)
             new = mount_id not in known.ids
             target = self._target(name)
             try:
                 if new:
                     known.ids.append(mount_id)
                     self._volumes.write()
-                await self._keeper.attach(parse(name, known.options).mount(target), WAIT)
+                await self._manager.attach(parse(name, known.options).mount(target), WAIT)
             except DfsError:
                 if new:
                     known.ids.remove(mount_id)
@@ -271,20 +276,20 @@ class DockerPlugin:
             return {"Mountpoint": target}
 
     async def unmount(self, value: Any) -> Any:
-        """A container uses it no more; the engine says so once, whatever comes of it."""
+        """Release a container's mount.  The engine does not retry, even after an error."""
         name, mount_id = _name(value), str(value.get("ID", ""))
-        async with self._turn(name):
-            known = self._there(name)
+        async with self._locked(name):
+            known = self._record(name)
             if mount_id not in known.ids:
                 return {}
             try:
                 if known.ids == [mount_id]:
-                    await self._keeper.detach(self._target(name), WAIT)
+                    await self._manager.detach(self._target(name), WAIT)
             except InUse as e:
                 log.warning("%s; it will be unmounted when it is no longer in use", e)
-                await self._keeper.detach_when_possible(self._target(name))
+                await self._manager.detach_when_possible(self._target(name))
             except DfsError:
-                await self._keeper.detach_when_possible(self._target(name))
+                await self._manager.detach_when_possible(self._target(name))
                 raise
             finally:
                 known.ids.remove(mount_id)
@@ -297,23 +302,23 @@ class DockerPlugin:
         return str(self._root / name)
 
     def _mountpoint(self, name: str) -> str:
-        return self._target(name) if self._there(name).ids else ""
+        return self._target(name) if self._record(name).ids else ""
 
-    def _there(self, name: str) -> DockerVolumeRecord:
+    def _record(self, name: str) -> DockerVolumeRecord:
         known = self._volumes.get(name)
         if known is None:
             raise NoSuchVolume(f"there is no volume {name}: `docker volume create -d dfs {name}`")
         return known
 
     @asynccontextmanager
-    async def _turn(self, name: str) -> AsyncIterator[None]:
-        async with self._turns.setdefault(name, trio.Lock()):
+    async def _locked(self, name: str) -> AsyncIterator[None]:
+        async with self._locks.setdefault(name, trio.Lock()):
             yield
 
 
-def _tidy(target: str) -> None:
-    """Remove a directory that nothing is mounted on any more."""
-    with contextlib.suppress(OSError):  # nothing was ever, or somebody has put files there
+def _remove_mount_point(target: str) -> None:
+    """Remove a former mount point."""
+    with contextlib.suppress(OSError):  # it was never created, or it contains files
         Path(target).rmdir()
 
 
@@ -324,12 +329,12 @@ def _name(value: Any) -> str:
     return name
 
 
-def _shown(options: dict[str, str]) -> str:
+def _format_options(options: dict[str, str]) -> str:
     return " ".join(f"-o {key}={value}" for key, value in options.items()) or "no options"
 
 
-def _told(call: JsonHandler) -> JsonHandler:
-    """A call whose errors are answered as the engine expects them."""
+def _with_error_field(call: JsonHandler) -> JsonHandler:
+    """Wrap a handler so that it returns errors in the field `Err`, as the engine expects."""
 
     async def answer(value: Any) -> Any:
         try:

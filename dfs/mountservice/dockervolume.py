@@ -1,4 +1,4 @@
-"""What `docker volume create -d dfs -o ...` means: a volume of the cluster, and how to mount it."""
+"""The options of `docker volume create -d dfs`, and creating and deleting such volumes."""
 
 import hashlib
 import os
@@ -12,22 +12,20 @@ from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
 
-MAX_NAME_LENGTH = (
-    63  # characters of a volume's name; a container's volume without one has 64 in Docker
-)
+MAX_NAME_LENGTH = 63  # of a dfs volume; Docker's anonymous volumes have names of 64 characters
 MODES = ("shared", "exclusive", "read-only")
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")  # as Docker has it
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")  # Docker's rule for names
 _FLAG = {"": True, "true": True, "false": False}
 
 
 class DockerVolumeSpec(NamedTuple):
-    """One volume of Docker, by its options."""
+    """The parsed options of a Docker volume."""
 
-    volume: str  # of the cluster, perhaps with a folder: NAME:/FOLDER
-    params: dict[str, int]  # of the volume, if it is to be made
+    volume: str  # NAME or NAME:/FOLDER in the cluster
+    params: dict[str, int]  # used if the volume must be created
     mode: str  # one of `MODES`
     options: tuple[str, ...]  # of the mount, as in /etc/fstab
-    cluster: str | None  # another cluster file than that of the service
+    cluster: str | None  # a cluster file to use instead of the service's
 
     @property
     def name(self) -> str:
@@ -39,7 +37,7 @@ class DockerVolumeSpec(NamedTuple):
         check_conflicts([*self.options, *({self.mode} - {"shared"})])
 
     def mount(self, target: str) -> MountRequest:
-        """What the mount service is asked for."""
+        """Return the request that mounts this volume at `target`."""
         return MountRequest(
             self.volume,
             target,
@@ -51,7 +49,7 @@ class DockerVolumeSpec(NamedTuple):
 
 
 def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
-    """Raises `InvalidArgument` that says what there is."""
+    """Parse a volume's name and options; raises `InvalidArgument`."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(f"{name!r} is not a valid volume name")
     left = dict(options)
@@ -94,8 +92,8 @@ def _receipt(volume_id: bytes) -> str:
 async def create(file: Path, wanted: DockerVolumeSpec) -> str:
     """Create the volume unless it exists; returns a receipt for `delete`, or "" if it existed.
 
-    One that is there already is taken as it is; raises `AlreadyExists` if it was made with other
-    limits than are asked for, and `VolumeNotFound` if a folder of it is, and it is not there.
+    An existing volume is used unchanged.  Raises `AlreadyExists` if its limits differ from the
+    requested ones, and `VolumeNotFound` if the request names a folder of a missing volume.
     """
     from dfs.client.data.replication import validate_copies
     from dfs.client.diagnosis import reached
@@ -111,7 +109,7 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
                 async with registry(cluster) as volumes:
                     return _receipt((await volumes.create(name, params)).volume_id)
         except (AlreadyExists, Forbidden):
-            pass  # a user may use what he was granted
+            pass  # a user who may not create volumes may still have a grant for this one
         info, _ = await find_volume(cluster, name)
         other = [key for key, value in params.items() if info.params.get(key) != value]
         if other and info.params:

@@ -1,4 +1,4 @@
-"""One HTTP request to a unix socket, with JSON on both ways; for clients under trio."""
+"""A minimal trio client for HTTP with JSON bodies over a Unix socket."""
 
 import json
 from pathlib import Path
@@ -10,11 +10,11 @@ import trio
 from dfs.errors import RemoteProtocolError, Unreachable
 
 PART = 1 << 16  # bytes that are read at once
-MAX_RESPONSE_BYTES = 16 << 20  # bytes of an answer
+MAX_RESPONSE_BYTES = 16 << 20
 
 
 async def request_json(socket: Path, method: str, path: str, value: Any = None) -> tuple[int, Any]:
-    """(status, what was answered); raises `Unreachable` and `RemoteProtocolError`."""
+    """Return the status and the decoded body; raises `Unreachable` or `RemoteProtocolError`."""
     body = b"" if value is None else json.dumps(value).encode()
     headers = [("Host", "dfs"), ("Connection", "close"), ("Content-Length", str(len(body)))]
     if body:

@@ -1,7 +1,7 @@
-"""What the kernel and the processes of this machine say of mounts, and making and ending them.
+"""Starts, probes and stops the mount processes of this machine.
 
-Only a process of its own ever looks at a mount: who waits for the answer of a FUSE file system
-cannot be killed.
+The service accesses a mount only through a child process, because a process that waits for a FUSE
+reply cannot be killed.
 """
 
 import contextlib
@@ -36,22 +36,20 @@ from dfs.system.usertext import split_pem, with_cluster
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-CREDENTIAL, KEY = ".dfs", ".key"  # how files with secrets end
-DEVICE = ".device"  # and one with the number of the file system that was mounted last
+CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
+DEVICE = ".device"  # suffix of the file with the device number of the last mount
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
-PROBE_TIMEOUT = 5.0  # seconds in which a mount is to say how full it is
-EXIT_TIMEOUT = 60.0  # seconds in which a mount is to commit what it has
+PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
+EXIT_TIMEOUT = 60.0  # seconds for a mount process to commit and exit
 THREADS = 64  # mounts that start or end at once
-MAX_ENCRYPTED_STARTS = (
-    8  # mounts with a key that start at once: each process needs 32 MiB more for scrypt
-)
+MAX_ENCRYPTED_STARTS = 8  # at once, because each process needs 32 MiB more for scrypt
 GONE = "nothing is mounted there"
 DEAD = "its process has ended"
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
 
 
 class ProcessHandle(Protocol):
-    """The process of a mount."""
+    """A running mount process, as the manager sees it."""
 
     @property
     def age(self) -> float:
@@ -64,28 +62,28 @@ class ProcessHandle(Protocol):
 
 
 class MountProcess:
-    """One that runs, ours or one that a service before us has started."""
+    """A mount process that this service or an earlier one has started, held by a pidfd."""
 
     def __init__(self, pid: int) -> None:
         """Raises `OSError` if it has ended."""
         self.pid = pid
-        self._began = _began(pid)
+        self._start_time = _start_time(pid)
         self._descriptor = linux.pidfd_open(pid)
 
     @property
     def age(self) -> float:
         """See `ProcessHandle`."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME) - self._began
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - self._start_time
 
     async def wait_ended(self) -> None:
         """See `ProcessHandle`."""
         await trio.lowlevel.wait_readable(self._descriptor)
 
     def end(self) -> None:
-        """Have it commit and end, if it goes on after it was unmounted.
+        """Make the process commit and exit if it still runs after the unmount; raises `DfsError`.
 
-        Whoever has a copy of the machine's mounts, as containers that are shown its whole tree do,
-        would keep it, and an exclusive one from being used elsewhere.  Raises `DfsError`.
+        A container with a copy of the machine's mount table would otherwise keep the process alive,
+        and an exclusive mount would then block the volume on all other machines.
         """
         with contextlib.suppress(ProcessLookupError):
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
@@ -93,7 +91,7 @@ class MountProcess:
             raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
 
     def __del__(self) -> None:
-        """Let go of it."""
+        """Close the pidfd."""
         if hasattr(self, "_descriptor"):
             os.close(self._descriptor)
 
@@ -106,25 +104,25 @@ def _newest(target: str) -> MountProcess | None:
     return min(found, key=lambda process: process.age, default=None)
 
 
-def _began(pid: int) -> float:
-    """When a process was started, in seconds since the machine was."""
+def _start_time(pid: int) -> float:
+    """Return the start time of a process, in seconds since boot."""
     after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
     return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")
 
 
 class LocalMountBackend:
-    """This machine; a `target` is absolute and without symbolic links."""
+    """The real `MountBackend`.  Each `target` is absolute and has no symbolic links."""
 
     def __init__(self, state: Path, secrets: Path, cluster: Path | None) -> None:
-        """`state`: for pid files and logs; `secrets`: on a tmpfs; `cluster`: of most mounts."""
-        self._place = ClusterDir(state)
+        """`state` holds pid files and logs, `secrets` is on a tmpfs, `cluster` is the default."""
+        self._runtime_dir = ClusterDir(state)
         self._secrets = secrets
         self._cluster = cluster
-        self._visitors: dict[str, subprocess.Popen[bytes]] = {}  # that got no answer yet
-        self._dead: dict[str, list[MountedThere]] = {}  # what containers may have instead
+        self._probes: dict[str, subprocess.Popen[bytes]] = {}  # still waiting for a reply
+        self._dead: dict[str, list[MountedThere]] = {}  # containers may still have these
         self._containers = ContainerMounts(state / "nested.json")
         self._limiter = trio.CapacityLimiter(THREADS)
-        self._keyed = trio.Semaphore(MAX_ENCRYPTED_STARTS)
+        self._encrypted_starts = trio.Semaphore(MAX_ENCRYPTED_STARTS)
 
     async def watch_containers(self) -> None:
         """Keep the record of nested mounts current, until cancelled."""
@@ -141,47 +139,44 @@ class LocalMountBackend:
             self._containers.survey()
 
     async def canonical(self, target: str) -> str:
-        """A target without symbolic links."""
+        """Resolve the symbolic links in a target."""
         return str(await self._run(canonical, Path(target)))
 
     async def find(self, target: str) -> ProcessHandle | None:
-        """The process of the mount at a target.
-
-        Of several the newest: others were detached, and serve who uses them still.
-        """
+        """Return the newest mount process of a target.  Older ones serve detached mounts."""
 
         return await self._run(_newest, target)
 
     async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle:
-        """Mount, and return when it serves; raises why not, and leaves nothing then."""
+        """Mount a volume and return when it is served.  After an error, nothing is left mounted."""
 
         def run() -> ProcessHandle:
             where = Path(target)
-            self._clear(where)  # or it could not even be looked at
+            self._clear(where)  # any access to a dead mount would fail
             where.mkdir(parents=True, exist_ok=True)
             check_mount_point(where)
-            forget_dead(self._place)
-            file, volume, arguments = self._call(target, mount)
+            forget_dead(self._runtime_dir)
+            file, volume, arguments = self._command_line(target, mount)
             try:
                 pid = start_mount(
                     file,
                     volume,
                     where,
                     arguments,
-                    place=self._place,
+                    place=self._runtime_dir,
                     timeout=timeout,
                     variables=self._key(target),
                 )
             except BaseException:
                 self._clear(where)
                 raise
-            self._show_containers(target)
+            self._replace_in_containers(target)
             return MountProcess(pid)
 
         if not self._secret(target, KEY).exists():
             return await self._run(run)
         with trio.move_on_after(timeout) as waiting:
-            await self._keyed.acquire()
+            await self._encrypted_starts.acquire()
         if waiting.cancelled_caught:
             raise DeadlineExceeded(
                 f"{mount.volume} is waiting for {MAX_ENCRYPTED_STARTS} other encrypted volumes to"
@@ -190,12 +185,13 @@ class LocalMountBackend:
         try:
             return await self._run(run)
         finally:
-            self._keyed.release()
+            self._encrypted_starts.release()
 
-    def _show_containers(self, target: str) -> None:
-        """Put a new mount where containers have those that were there before.
+    def _replace_in_containers(self, target: str) -> None:
+        """Replace the target's earlier mounts in containers with the new one.
 
-        Those that died, and the last one: who ended it may have been our own container's end.
+        These are the mounts that died, and also the last one, which may have been unmounted when
+        the service's own container stopped.
         """
         new = mounts_at(target)[-1]
         before = {mount.device: mount for mount in self._dead.pop(target, [])}
@@ -206,8 +202,8 @@ class LocalMountBackend:
         self._containers.replace_dead(new, before.values())
         replace_file(last, new.device.encode(), secret=True)
 
-    def _call(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
-        """(cluster file, volume, arguments) for the mount's program."""
+    def _command_line(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
+        """Return the cluster file, the volume name and the flags for the mount process."""
         volume, _, folder = mount.volume.partition(":")
         arguments = program_arguments(["survive", *mount.all_options])
         arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
@@ -215,14 +211,14 @@ class LocalMountBackend:
         return own if own.exists() else self.cluster_file(mount.cluster), volume, arguments
 
     def _key(self, target: str) -> dict[str, str]:
-        """Where the mount's program finds the key of its volume, if it was given one."""
+        """Return the environment variables that give the mount process its key, if it has one."""
         from dfs.client import encryption  # most mounts need none of the client
 
         key = self._secret(target, KEY)
         return {encryption.FILE: str(key), encryption.COMMAND: ""} if key.exists() else {}
 
     def cluster_file(self, chosen: str | None) -> Path:
-        """The one that a request has chosen, or the service's; raises `ConfigError`."""
+        """Return the `chosen` cluster file, or else the service's; raises `ConfigError`."""
         file = Path(chosen) if chosen else self._cluster
         if file is None:
             raise ConfigError(
@@ -232,58 +228,58 @@ class LocalMountBackend:
         return file
 
     def _clear(self, where: Path) -> None:
-        """Take away mounts whose processes have ended; containers have them still."""
-        while self._look(str(where)) == DEAD:
+        """Unmount the dead mounts at a path, and remember them for replacement in containers."""
+        while self._probe(str(where)) == DEAD:
             self._containers.survey()  # while the dead mount still shows where its copies came from
             self._dead.setdefault(str(where), []).append(mounts_at(where)[-1])
             unmount(where, lazy=True)
 
-    async def look(self, target: str) -> str:
-        """What is wrong with a mount, "" if it answers."""
-        return await self._run(self._look, target)
+    async def probe(self, target: str) -> str:
+        """Probe a mount; returns its problem, or "" if it responds."""
+        return await self._run(self._probe, target)
 
-    def _look(self, target: str) -> str:
+    def _probe(self, target: str) -> str:
         mounted = mounts_at(target)
         if not mounted or mounted[-1].kind != KIND:
             return GONE
-        visitor = self._visitors.pop(target, None) or subprocess.Popen(  # noqa: S603 - likewise
+        child = self._probes.pop(target, None) or subprocess.Popen(  # noqa: S603 - likewise
             ["stat", "--file-system", "--", target],  # noqa: S607 - the system's
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
-            env={**os.environ, "LC_ALL": "C"},  # its words are looked at
+            env={**os.environ, "LC_ALL": "C"},  # the error message is parsed below
         )
         try:
-            _, answer = visitor.communicate(timeout=PROBE_TIMEOUT)
+            _, answer = child.communicate(timeout=PROBE_TIMEOUT)
         except subprocess.TimeoutExpired:
-            self._visitors[target] = visitor
-            return f"it does not answer; see its log, {self._place.log}"
-        said = answer.decode(errors="replace").strip()
-        return DEAD if any(text in said for text in _DEAD) else said
+            self._probes[target] = child
+            return f"it does not answer; see its log, {self._runtime_dir.log}"
+        message = answer.decode(errors="replace").strip()
+        return DEAD if any(text in message for text in _DEAD) else message
 
     async def end(self, target: str, *, lazy: bool = False) -> None:
-        """Unmount, and return when all is in the cluster; raises `InUse` and what was lost.
+        """Unmount, and return when all writes are committed; raises `InUse` or the write error.
 
-        `lazy`: whoever uses it still keeps it until he ends.
+        With `lazy`, programs that still use the mount keep it until they exit.
         """
 
         def run() -> None:
             self._dead.pop(target, None)
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
-                unmount(Path(target), lazy=lazy or self._look(target) == DEAD)
+                unmount(Path(target), lazy=lazy or self._probe(target) == DEAD)
             self._containers.forget(target)
             if serves is not None and not lazy:
                 serves.end()
-            forget_dead(self._place)
+            forget_dead(self._runtime_dir)
 
         await self._run(run)
 
     async def is_in_container(self, target: str) -> bool:
-        """Whether another mount namespace has what is mounted there at another place.
+        """Whether another mount namespace has the target's mount at a different path.
 
-        Containers have.  One that has it at the same place is a copy of ours, as systemd and
-        unshare(1) make them, and uses nothing of it.
+        A namespace that has it at the same path is an unused copy, as made by systemd or
+        unshare(1).
         """
 
         def run() -> bool:
@@ -294,7 +290,7 @@ class LocalMountBackend:
         return await self._run(run)
 
     def keep_secret(self, target: str, mount: MountRequest) -> None:
-        """Have a mount use its own credential and key, from now on, and when it is made again."""
+        """Store a mount's own credential and key for this start and for later restarts."""
         try:
             if mount.key is not None:
                 replace_file(self._secret(target, KEY), mount.key, secret=True)
@@ -302,14 +298,14 @@ class LocalMountBackend:
                 return
             cluster, pem = split_pem(mount.credential, "the mount's credential")
             text = cluster + b"\n" + pem
-            if not cluster:  # it does not say where the cluster is
+            if not cluster:  # the credential lacks the cluster's addresses
                 text = with_cluster(pem, self.cluster_file(mount.cluster))
             replace_file(self._secret(target), text, secret=True)
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be saved: {e}") from e
 
     def forget_secret(self, target: str) -> None:
-        """The mount is over."""
+        """Delete the files that the service keeps for a target in the secrets directory."""
         for kind in (CREDENTIAL, KEY, DEVICE):
             self._secret(target, kind).unlink(missing_ok=True)
 
@@ -317,7 +313,7 @@ class LocalMountBackend:
         return self._secrets / f"{hashlib.sha256(os.fsencode(target)).hexdigest()[:32]}{kind}"
 
     async def _run(self, function: Callable[..., T], *args: object) -> T:
-        """In a thread: a service that ends does not wait for it, and the next one finds out."""
+        """Run in a thread that shutdown abandons; the next service discovers the outcome."""
         try:
             return await trio.to_thread.run_sync(
                 function, *args, abandon_on_cancel=True, limiter=self._limiter

@@ -1,4 +1,4 @@
-"""What the mount service is asked for, and what it says of it; both travel as JSON."""
+"""The request for a mount and the status of a mount, with their JSON forms."""
 
 from dataclasses import dataclass, fields, replace
 from pathlib import PurePath
@@ -8,30 +8,23 @@ from dfs.admin.mount_options import find_conflict
 from dfs.base.idmap import LAST
 from dfs.errors import InvalidArgument
 
-SECRETS = ("credential", "key")  # fields that nobody else may see
+SECRETS = ("credential", "key")  # fields that must not appear in logs or in the mount list
 
 
 @dataclass(frozen=True, slots=True)
 class MountRequest:
-    """One mount that somebody wants; two that are equal are the same mount.
+    """A request for one mount.  Equal requests describe the same mount."""
 
-    `volume`: NAME, or NAME:/FOLDER for a part of it.  `target`: an absolute path of an empty
-    directory, which is made if it is not there.  `options`: as in /etc/fstab, say `noexec` or
-    `map-uid=1000:2000`.  `cluster`: the cluster file; None: the service's own.  `credential`: who
-    the mount is to the cluster, the content of a `credential.pem` or of a user's file (`dfs user
-    add`), which needs no `cluster`.  `key`: of an encrypted volume.  `group`: who is shown as the
-    group of all files, with the rights of their owners.
-    """
-
-    volume: str
-    target: str
+    volume: str  # NAME, or NAME:/FOLDER
+    target: str  # absolute path of an empty directory, which is created if necessary
     exclusive: bool = False
     read_only: bool = False
-    options: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()  # as in /etc/fstab, such as `noexec` or `map-uid=1000:2000`
+    # The content of a `credential.pem`, or of a user's file, which makes `cluster` unnecessary.
     credential: bytes | None = None
-    key: bytes | None = None
-    cluster: str | None = None
-    group: int | None = None
+    key: bytes | None = None  # of an encrypted volume
+    cluster: str | None = None  # a cluster file to use instead of the service's
+    group: int | None = None  # see `dfs mount --gid`
 
     def __post_init__(self) -> None:
         """Raises `InvalidArgument`."""
@@ -50,7 +43,7 @@ class MountRequest:
             raise InvalidArgument(f"{self.group} is not a valid group ID")
 
     def __repr__(self) -> str:
-        """Without secrets: this is what logs show."""
+        """Omits the secrets, because logs show this text."""
         shown = {name: value for name, value in self._given().items() if name not in SECRETS}
         return f"Mount({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
 
@@ -66,11 +59,11 @@ class MountRequest:
         return {f.name: value for f, value in values if value != f.default}
 
     def without_secret(self) -> "MountRequest":
-        """The same for everybody to see."""
+        """Return a copy that is safe to store and to show."""
         return replace(self, credential=None, key=None)
 
     def to_json(self) -> dict[str, Any]:
-        """What is not as usual; secrets as text, which they mostly are."""
+        """Return the fields that differ from their defaults, with secrets as Latin-1 text."""
         return {
             name: value.decode("latin-1") if name in SECRETS else value
             for name, value in self._given().items()
@@ -78,7 +71,7 @@ class MountRequest:
 
     @classmethod
     def from_json(cls, value: Any) -> "MountRequest":
-        """Raises `InvalidArgument` that names what is wrong."""
+        """Validate and decode a request; raises `InvalidArgument`."""
         kinds = {
             "volume": str,
             "target": str,
@@ -111,29 +104,25 @@ class MountRequest:
 
 @dataclass(frozen=True, slots=True)
 class MountStatus:
-    """One mount of the service: `problem` says what is wrong with it, "" if it answers.
-
-    `since`: when it was asked for, seconds since 1970.  `options`: those of fstab, `exclusive` and
-    `ro` among them.
-    """
+    """The status of one mount of the service."""
 
     volume: str
     target: str
-    options: tuple[str, ...]
-    problem: str
-    since: float
+    options: tuple[str, ...]  # see `MountRequest.all_options`
+    problem: str  # "" if the mount responds
+    since: float  # Unix time of the request
 
     @property
     def healthy(self) -> bool:
-        """Whether it answers."""
+        """Whether the mount responds."""
         return not self.problem
 
     def to_json(self) -> dict[str, Any]:
-        """All of it."""
+        """Return all fields, and `healthy`."""
         return {f.name: getattr(self, f.name) for f in fields(self)} | {"healthy": self.healthy}
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> "MountStatus":
-        """Passes over what newer services say."""
+        """Decode a status, ignoring the fields that newer services add."""
         known = {f.name: value[f.name] for f in fields(cls)}
         return cls(**{**known, "options": tuple(value["options"])})

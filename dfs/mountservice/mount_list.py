@@ -1,7 +1,7 @@
-"""The list of mounts that are wanted, on disk: what the next service goes on with.
+"""The list of requested mounts, stored on disk so that a restarted service can adopt them.
 
-A mount is written here before its process starts, and struck off after it has ended.  The list is
-of one boot of the machine: after the next one nothing is mounted, and who needs a mount asks again.
+A mount is added before its process starts, and removed after the process has exited.  The list is
+valid for one boot, because Kubernetes and Docker request their mounts again after a reboot.
 """
 
 import errno
@@ -18,22 +18,22 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class MountListEntry(NamedTuple):
-    """A mount, and since when it is wanted (seconds since 1970)."""
+    """A requested mount and its state."""
 
     mount: MountRequest  # without its credential
-    since: float
+    since: float  # Unix time of the request
     secret: bool = False  # it has a credential of its own
-    leaving: bool = False  # it is to end
+    leaving: bool = False  # it is being unmounted
 
 
 class MountList:
-    """The file; each change is on disk when the method returns."""
+    """The file with the list.  Each change is durable when its method returns."""
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
-        """Read it, if it is of this `boot`; raises `ConfigError` if it is unreadable."""
+        """Read the file, unless it is from another `boot`.  Raises `ConfigError`."""
         self._path = path
         self._boot = BOOT_ID.read_text().strip() if boot is None else boot
-        self.entries: dict[str, MountListEntry] = {}  # by the target, without links
+        self.entries: dict[str, MountListEntry] = {}  # by canonical target
         try:
             value = json.loads(path.read_bytes())
             written = value["format"], value["boot"]
@@ -56,11 +56,11 @@ class MountList:
             )
 
     def put(self, target: str, entry: MountListEntry) -> None:
-        """Write down, or change, what is wanted at a target; raises `DiskFull`, `DfsError`."""
+        """Add or replace the entry of a target; raises `DiskFull` or `DfsError`."""
         self._write({**self.entries, target: entry._replace(mount=entry.mount.without_secret())})
 
     def remove(self, target: str) -> None:
-        """Nothing is wanted there any more; raises as `put`."""
+        """Remove the entry of a target; raises like `put`."""
         self._write({key: entry for key, entry in self.entries.items() if key != target})
 
     def _write(self, entries: dict[str, MountListEntry]) -> None:

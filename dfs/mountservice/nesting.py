@@ -1,4 +1,4 @@
-"""Which mounts containers have inside their dfs mounts, such as /data/wal inside /data.
+"""Records the mounts that containers nest inside dfs mounts, such as /data/wal inside /data.
 
 When a dead mount is replaced, these nested mounts must be attached to the new one.  Otherwise
 programs would read and write the directory under them, which is on the wrong volume.

@@ -1,15 +1,15 @@
-"""Puts a mount of this machine into another mount namespace, in place of one that has died.
+"""A helper program that replaces a dead mount in another mount namespace.
 
     python -m dfs.mountservice.replacing PID DEVICE TARGET [RECORD]
 
-A container has mounts of its own: it keeps the dead one when the machine has a new one at TARGET.
-For each mount of DEVICE, the dead file system, in the namespace of process PID, this program copies
-the same directory of the new mount with the same restrictions.  It attaches to the copy whatever
-was mounted inside the dead mount (`dfs.mountservice.nesting`, which also writes RECORD), and then
-exchanges the two in one step.  If a part cannot be restored, that mount stays dead: errors are
-better than writes to the wrong volume.
+A container keeps its dead mount even after the machine has a new one at TARGET. For each mount of
+DEVICE, the dead file system, in the namespace of process PID, this program copies the same
+directory of the new mount with the same restrictions.  It attaches to the copy whatever was mounted
+inside the dead mount (`dfs.mountservice.nesting`, which also writes RECORD), and then exchanges the
+two in one step.  If a part cannot be restored, that mount stays dead, because errors are better
+than writes to the wrong volume.
 
-It is a process of its own since only one without threads may change its namespace.
+This is a separate process because only a single-threaded process may change its mount namespace.
 """
 
 import contextlib
@@ -134,7 +134,7 @@ def _same_files(now: MountEntry, origin: MountEntry) -> bool:
 
 
 def main(pid: str, device: str, target: str, record: str | None = None) -> str | None:
-    """See above; returns what went wrong."""
+    """Run the program; returns an error message, or None on success."""
     try:
         known = nesting.read(Path(record)) if record else {}
         return "; ".join(MountReplacer(int(pid), device, target, known).run()) or None

@@ -1,4 +1,4 @@
-"""HTTP with JSON on unix sockets: one request a connection, which does for their few clients."""
+"""The mount service's Unix sockets, and the dispatch of HTTP requests to JSON handlers."""
 
 import json
 import logging
@@ -17,21 +17,19 @@ from dfs.system.http_server import HttpRequest, HttpServer
 log = logging.getLogger(__name__)
 
 MAX_HEAD_BYTES = 1 << 16
-MAX_REQUEST_BYTES = 1 << 20  # bytes of a request
+MAX_REQUEST_BYTES = 1 << 20
 REQUEST_TIMEOUT = 10.0  # seconds for a request to arrive
-BACKLOG = 64  # connections that the kernel keeps for us
+BACKLOG = 64
 STATUS = ((InvalidArgument, 400), (NotFound, 404))
 
-JsonHandler = Callable[
-    [Any], Awaitable[Any]
-]  # from what was sent to what is answered, as JSON has it
-Routes = Mapping[tuple[str, str], JsonHandler]  # (method, path) -> who answers
+JsonHandler = Callable[[Any], Awaitable[Any]]  # takes and returns decoded JSON
+Routes = Mapping[tuple[str, str], JsonHandler]  # by method and path
 
 
 def listen(path: Path) -> socket.socket:
-    """Listen at a path, for our own user and root only.
+    """Listen at a path that only the service's user and root can connect to.
 
-    Whoever has listened there is replaced in one step: there is no moment without a socket.
+    An earlier socket at the path is replaced atomically, so clients always find a socket.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     new = path.with_name(f".{path.name}.new")
@@ -53,7 +51,7 @@ async def serve(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Answer until cancelled."""
+    """Serve requests until cancelled."""
     server = HttpServer(
         partial(_answer, routes), MAX_HEAD_BYTES, MAX_REQUEST_BYTES, REQUEST_TIMEOUT
     )

@@ -1,4 +1,4 @@
-"""The mount service as a program: its parts put together."""
+"""The mount service as a program: its HTTP API, its start-up and its shutdown."""
 
 import logging
 import signal
@@ -23,19 +23,19 @@ from dfs.system.systemd import READY, notify
 log = logging.getLogger(__name__)
 
 SECRETS = Path("/run/dfs/mounts")  # on a tmpfs
-LOCK_TIMEOUT = 10.0  # seconds for the service before this one to end
-MAX_WAIT = 600.0  # seconds that anybody may wait
+LOCK_TIMEOUT = 10.0  # seconds for the previous service to exit
+MAX_WAIT = 600.0  # upper limit of a request's `wait`, in seconds
 
 
 class MountApi:
-    """What clients may ask (`dfs.mountservice.client`)."""
+    """The handlers of the requests that `dfs.mountservice.client` sends."""
 
-    def __init__(self, keeper: MountManager) -> None:
-        """Ask this keeper."""
-        self._keeper = keeper
+    def __init__(self, manager: MountManager) -> None:
+        """The handlers delegate to `manager`."""
+        self._manager = manager
 
     def routes(self) -> Routes:
-        """Who answers what."""
+        """Return the handler of each request."""
         return {
             ("GET", "/mounts"): self.mounts,
             ("POST", "/attach"): self.attach,
@@ -44,33 +44,33 @@ class MountApi:
         }
 
     async def mounts(self, _: Any) -> Any:
-        """All mounts."""
-        return [mounted.to_json() for mounted in self._keeper.mounts()]
+        """List all mounts."""
+        return [mounted.to_json() for mounted in self._manager.mounts()]
 
     async def attach(self, value: Any) -> Any:
-        """Have something mounted."""
+        """Mount a volume."""
         wait = _wait(value, 30.0)
-        await self._keeper.attach(MountRequest.from_json(value), wait)
+        await self._manager.attach(MountRequest.from_json(value), wait)
         return {}
 
     async def detach(self, value: Any) -> Any:
-        """End a mount."""
+        """Unmount a target."""
         wait = _wait(value, 60.0)
         if set(value) != {"target"} or not isinstance(value["target"], str):
             raise InvalidArgument(
                 "the request must contain only the `target` of the mount to detach"
             )
-        await self._keeper.detach(value["target"], wait)
+        await self._manager.detach(value["target"], wait)
         return {}
 
     async def health(self, _: Any) -> Any:
-        """That we answer; and which mounts do not."""
-        return {m.target: m.problem for m in self._keeper.mounts() if m.problem}
+        """Return the problem of each mount that has one."""
+        return {m.target: m.problem for m in self._manager.mounts() if m.problem}
 
 
-def _wait(value: Any, usual: float) -> float:
-    """Take out how many seconds somebody waits; raises `InvalidArgument`."""
-    wait = value.pop("wait", usual) if isinstance(value, dict) else usual
+def _wait(value: Any, default: float) -> float:
+    """Remove the timeout from a request and return it; raises `InvalidArgument`."""
+    wait = value.pop("wait", default) if isinstance(value, dict) else default
     if isinstance(wait, bool) or not isinstance(wait, int | float) or not 0 < wait <= MAX_WAIT:
         raise InvalidArgument(f"`wait` must be more than 0 and at most {MAX_WAIT:g} seconds")
     return float(wait)
@@ -79,50 +79,50 @@ def _wait(value: Any, usual: float) -> float:
 def run(
     sockets: Sequence[Path], state: Path, secrets: Path = SECRETS, cluster: Path | None = None
 ) -> None:
-    """Serve until SIGTERM or SIGINT, which leave all mounts as they are; raises `ConfigError`."""
+    """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`."""
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked(state, LOCK_TIMEOUT, "mount service"):
         machine, clock = LocalMountBackend(state, secrets, cluster), SystemClock()
-        keeper = MountManager(machine, MountList(state / "mounts.json"), clock)
+        manager = MountManager(machine, MountList(state / "mounts.json"), clock)
         volumes = DockerVolumeList(state / "docker.json")
-        around = DockerBackend(
+        docker_backend = DockerBackend(
             lambda wanted: create(machine.cluster_file(wanted.cluster), wanted),
             lambda wanted, receipt: delete(machine.cluster_file(wanted.cluster), wanted, receipt),
             machine.is_in_container,
         )
-        plugin = DockerPlugin(keeper, volumes, state / "docker", around, clock)
-        trio.run(_run, sockets, machine, keeper, plugin)
+        plugin = DockerPlugin(manager, volumes, state / "docker", docker_backend, clock)
+        trio.run(_run, sockets, machine, manager, plugin)
 
 
 def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
-    """End all mounts of a service that does not run; who uses one still is told of an end.
+    """Lazily unmount all mounts of a stopped service.
 
-    Raises `ConfigError` if the service runs, and what was lost.
+    Raises `ConfigError` if the service is running, and the error of any write that was lost.
     """
     with locked(state, LOCK_TIMEOUT, "mount service"):
-        book = MountList(state / "mounts.json")
-        trio.run(_end_all, LocalMountBackend(state, secrets, None), book)
+        mount_list = MountList(state / "mounts.json")
+        trio.run(_end_all, LocalMountBackend(state, secrets, None), mount_list)
 
 
-async def _end_all(machine: LocalMountBackend, book: MountList) -> None:
+async def _end_all(machine: LocalMountBackend, mount_list: MountList) -> None:
     async def end(target: str) -> None:
         await machine.end(target, lazy=True)
-        book.remove(target)
+        mount_list.remove(target)
         machine.forget_secret(target)
 
     async with trio.open_nursery() as nursery:
-        for target in book.entries:
+        for target in mount_list.entries:
             nursery.start_soon(end, target)
 
 
 async def _run(
-    sockets: Sequence[Path], machine: LocalMountBackend, keeper: MountManager, plugin: DockerPlugin
+    sockets: Sequence[Path], machine: LocalMountBackend, manager: MountManager, plugin: DockerPlugin
 ) -> None:
-    routes = {**MountApi(keeper).routes(), **plugin.routes()}
+    routes = {**MountApi(manager).routes(), **plugin.routes()}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
-            await nursery.start(keeper.run)
+            await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(machine.watch_containers)
             for path in sockets:
@@ -137,5 +137,5 @@ async def _run(
 async def serve_at(
     path: Path, routes: Routes, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Answer at one socket.  Its file stays when we end: who knocks then tries again."""
+    """Serve one socket.  Its file remains after shutdown, so that clients keep retrying."""
     await serve(listen(path), routes, task_status=task_status)

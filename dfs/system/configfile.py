@@ -1,15 +1,16 @@
-"""`dfs.toml`: what daemons and mounts of a machine do unless they are told otherwise.
+"""Reads `dfs.toml`, which sets default options for the daemons and mounts of a machine.
 
-It lies beside `cluster.json` and `map`; `DFS_CONFIG` names another file, and "" none.  A table says
-for whom its options are.  Of two that say something about the same option the special one counts:
+The file is next to `cluster.json` and `map`.  `DFS_CONFIG` names another file, or none if it is
+empty.  A specific table overrides the general one:
 
-    [daemon]                    for both daemons of all nodes here
-    [metadata], [chunkserver]   for one of them
-    [mount]                     for all mounts
-    [volume.NAME]               for mounts of one volume
+    [daemon]                    both daemons of all nodes on the machine
+    [metadata], [chunkserver]   one of the daemons
+    [mount]                     all mounts
+    [volume.NAME]               the mounts of one volume
 
-Options have the names of the command line, without dashes.  That, and the environment, win over
-the file.  What an option may be is known where it is used: this module only reads, and says where.
+Options are named like their flags, without the leading dashes.  The command line and the
+environment override the file.  `dfs.daemon.arguments` and `dfs.cli.mount_config` validate the
+values; this module parses the file and finds the line numbers for error messages.
 """
 
 import difflib
@@ -29,17 +30,17 @@ DAEMON, MOUNT, VOLUME = "daemon", "mount", "volume"
 TABLES = (DAEMON, "metadata", "chunkserver", MOUNT, VOLUME)
 SHOWN = 60  # characters of a value in a message
 
-Check = Callable[[Any], str]  # the word of a command line that says so; raises `ConfigError`
+Check = Callable[[Any], str]  # translates a value into a command line flag; raises `ConfigError`
 
 _TABLE = re.compile(r"\s*\[\s*([^\[\]]+?)\s*\]\s*(#.*)?$")
 _KEY = re.compile(r"""\s*("[^"]+"|'[^']+'|[\w-]+)\s*=""")
 
 
 class ConfigFile:
-    """The content of one file."""
+    """A parsed configuration file."""
 
     def __init__(self, path: Path, text: str) -> None:
-        """Raises `ConfigError` for what is no TOML, with the line."""
+        """Raises `ConfigError` if the text is not valid TOML."""
         self.path = path
         try:
             self.content = tomllib.loads(text)
@@ -55,58 +56,58 @@ class ConfigFile:
                 self._lines.setdefault((table, _plain(found[1])), number)
 
     def table(self, name: str, volume: str = "") -> dict[str, Any]:
-        """The options of a table; of one volume, if that is named."""
+        """Return the options of a table, or of its subtable for `volume`."""
         table = self.content.get(name, {})
         return dict(table.get(volume, {}) if volume else table)
 
     def location(self, table: str, key: str = "") -> str:
-        """FILE, line N: [table] key; without the line, if the key is written in another way."""
+        """Return `FILE, line N: [table] key`, without the line if it cannot be determined."""
         line = self._lines.get((table, key)) or self._lines.get((table, ""))
         at = f"{self.path}, line {line}" if line else str(self.path)
         return f"{at}: " + (f"[{table}] {key}" if table and key else key or f"[{table}]")
 
     def table_problems(self) -> list[str]:
-        """What is wrong with the tables themselves, whatever their options may be."""
-        wrong = []
+        """Return an error message for each unknown or malformed table."""
+        problems = []
         for name, value in self.content.items():
             if name not in TABLES:
                 what = "table" if isinstance(value, dict) else "option outside of a table"
                 where = self.location(name) if isinstance(value, dict) else self.location("", name)
-                wrong.append(f"{where}: unknown {what}{suggestion(name, TABLES)}")
+                problems.append(f"{where}: unknown {what}{suggestion(name, TABLES)}")
             elif not isinstance(value, dict):
-                wrong.append(
+                problems.append(
                     f"{self.location('', name)} is a table: write [{name}] above its options"
                 )
             elif name == VOLUME:
-                wrong += [
+                problems += [
                     f"{self.location(VOLUME, volume)}: write [volume.NAME] above the options of a"
                     " volume"
                     for volume, options in value.items()
                     if not isinstance(options, dict)
                 ]
-        return wrong
+        return problems
 
     def as_arguments(
         self, table: str, known: Mapping[str, Check], volume: str = ""
     ) -> tuple[dict[str, str], list[str]]:
-        """(by option the word of a command line that says the same, what is wrong)."""
+        """Translate a table into command line flags; returns them by option, and the errors."""
         title = f"{table}.{volume}" if volume else table
         words: dict[str, str] = {}
-        wrong = []
+        problems = []
         for key, value in self.table(table, volume).items():
             where = self.location(title, key)
             if key not in known:
-                wrong.append(f"{where}: there is no such option{suggestion(key, known)}")
+                problems.append(f"{where}: there is no such option{suggestion(key, known)}")
                 continue
             try:
                 words[key] = known[key](value)
             except ConfigError as e:
-                wrong.append(f"{where}: {e}")
-        return words, wrong
+                problems.append(f"{where}: {e}")
+        return words, problems
 
 
 def read(path: Path) -> ConfigFile:
-    """A file that must be there; raises `ConfigError`."""
+    """Read a file that must exist; raises `ConfigError`."""
     try:
         return ConfigFile(path, read_text(path))
     except OSError as e:
@@ -114,9 +115,9 @@ def read(path: Path) -> ConfigFile:
 
 
 def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:
-    """The file `named`, or by `DFS_CONFIG`, or `beside` another one if it is there.
+    """Read the file `named`, or else that of `DFS_CONFIG`, or else the one `beside` a path.
 
-    Raises `ConfigError` if its tables are not what they should be.
+    Returns None if there is no file.  Raises `ConfigError` if its tables are invalid.
     """
     chosen = os.environ.get(VARIABLE) if named is None else named
     if chosen is not None:
@@ -129,14 +130,14 @@ def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:
     return file
 
 
-def raise_problems(wrong: list[str]) -> None:
-    """Raise `ConfigError` if there is something wrong."""
-    if wrong:
-        raise ConfigError("; ".join(wrong))
+def raise_problems(problems: list[str]) -> None:
+    """Raise one `ConfigError` for all the messages, if there are any."""
+    if problems:
+        raise ConfigError("; ".join(problems))
 
 
 def suggestion(word: str, known: Iterable[str]) -> str:
-    """What may have been meant, to be added to a message; all that there is if nothing is near."""
+    """Return the end of an error message: the closest known name, or else all of them."""
     names = sorted(known)
     plain = word.lower().replace("_", "-")
     found = difflib.get_close_matches(plain, names, 1, 0.6)
@@ -147,7 +148,7 @@ def suggestion(word: str, known: Iterable[str]) -> str:
 
 
 def switch(name: str) -> Check:
-    """true or false."""
+    """Return the check for a boolean option."""
 
     def check(value: Any) -> str:
         if not isinstance(value, bool):
@@ -157,8 +158,8 @@ def switch(name: str) -> Check:
     return check
 
 
-def text(name: str, judge: Callable[[str], object], *, many: str = "") -> Check:
-    """Text or a number that `judge` accepts; a list, if `many` says what joins its parts."""
+def text(name: str, validate: Callable[[str], object], *, many: str = "") -> Check:
+    """Return the check for a string or number; with the separator `many`, also for a list."""
 
     def check(value: Any) -> str:
         parts = value if many and isinstance(value, list) else [value]
@@ -167,32 +168,32 @@ def text(name: str, judge: Callable[[str], object], *, many: str = "") -> Check:
                 kinds = "a string or a list of strings" if many else "text"
                 raise ConfigError(f"must be {kinds}, not {format_value(value)}")
         joined = many.join(map(str, parts))
-        judge(joined)
+        validate(joined)
         return f"--{name}={joined}"
 
     return check
 
 
 def one_of(*choices: str) -> Callable[[str], object]:
-    """A judge of text that knows all there is."""
+    """Return a validator that accepts only `choices`."""
 
-    def judge(text: str) -> None:
+    def validate(text: str) -> None:
         if text not in choices:
             raise ConfigError(
                 f"{format_value(text)} is not a valid value{suggestion(text, choices)}"
             )
 
-    return judge
+    return validate
 
 
 def check_absolute_path(text: str) -> None:
-    """A judge: whoever reads the file may work anywhere."""
+    """Refuse a relative path, because the file's readers have different working directories."""
     if not text.startswith("/"):
         raise ConfigError(f"must be an absolute path, not {format_value(text)}")
 
 
 def format_value(value: Any) -> str:
-    """A value as the file has it, more or less."""
+    """Format a value for an error message, roughly as TOML writes it."""
     shown = str(value).lower() if isinstance(value, bool) else repr(value)
     return shown if len(shown) <= SHOWN else f"{shown[:SHOWN]}..."
 

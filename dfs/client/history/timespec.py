@@ -1,10 +1,10 @@
-"""Times as people type them: `2 hours ago`, `yesterday 14:00`, `2026-12-23 14:30`.
+"""The parser of times that users type: `2 hours ago`, `yesterday 14:00`, `2026-12-23 14:30`.
 
-Pure: what time it is now and where are arguments.  A time of day is the last one that clocks showed
-there, since only the past can be meant.  Days, weeks, months and years are steps in the calendar,
-hours and less are time that went by; where clocks are put back, an hour that comes twice is the
-first one, unless a zone is given.  What is said to the second includes all of that second, so a
-time that was printed names the state that it was printed for.
+The functions are pure: the current time and the time zone are arguments.  Only the past can be
+meant, so a bare time of day is its most recent occurrence.  Days and larger units follow the
+calendar, while hours and smaller units are elapsed time.  If clocks were put back, a repeated hour
+means its first occurrence unless a zone is given.  A time without a fraction includes its whole
+second, so a printed time selects the restore point that it was printed for.
 """
 
 import re
@@ -26,10 +26,10 @@ _EPOCH = re.compile(r"@(\d{1,11})(?:\.(\d{1,9}))?")
 
 
 def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
-    """The moment that a text means, as its last nanosecond since 1970; None if it is no time.
+    """Return the last nanosecond of the time in `text`, or None if the text is not a time.
 
-    `now` in nanoseconds; `zone`: where people are, by default where this machine is.  Raises
-    `AmbiguousDuration` for `6M ago`.
+    `now` and the result are nanoseconds since 1970.  `zone` defaults to the local time zone.
+    Raises `AmbiguousDuration` for `6M ago`.
     """
     typed = " ".join(text.split())
     text = typed.lower()
@@ -48,22 +48,22 @@ def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
 
 
 def utc_name(moment: int) -> str:
-    """A name for a state of that time, which `parse` understands: `2026-12-23T13:30:05Z`."""
+    """Format a time as a name that `parse` accepts, such as `2026-12-23T13:30:05Z`."""
     return datetime.fromtimestamp(moment // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _fraction(digits: str | None) -> int:
-    """Nanoseconds behind a decimal point; all of the second if there is none."""
+    """Return the nanoseconds for the digits after the point; without any, the second's last."""
     return SECOND - 1 if digits is None else int(digits.ljust(9, "0"))
 
 
 def _local(moment: int, zone: tzinfo | None) -> datetime:
-    """What calendar and clocks show."""
+    """Convert nanoseconds since 1970 to the date and time in a zone."""
     return datetime.fromtimestamp(moment // SECOND, zone)
 
 
 def _moment(day: date, clock: time, zone: tzinfo | None) -> int:
-    """When they show that, to the second."""
+    """Convert a date and time in a zone to nanoseconds since 1970, to the second."""
     return int(datetime.combine(day, clock, zone).timestamp()) * SECOND
 
 
@@ -87,9 +87,9 @@ def _ago(text: str, now: int, zone: tzinfo | None) -> int | None:
 
 
 def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
-    """`[DAY] [CLOCK [ZONE]]`, a day being a date or a word."""
+    """Parse `[DAY] [CLOCK [ZONE]]`, where DAY is a date or a word."""
     today = _local(now, zone).date()
-    latest = 0  # days between two times that the text may mean; 0: there is only one
+    latest = 0  # days between the occurrences of a recurring time; 0 if it is unique
     match = _DATE.match(text)
     if match is not None:
         day, rest = date(*map(int, match.groups())), text[match.end() :]
@@ -104,7 +104,7 @@ def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
             day = today - timedelta(int(word == "yesterday"))
         else:
             day, rest, latest = today, text, 1
-    if not rest:  # as date(1) has it: a day begins at midnight, and yesterday is a day ago
+    if not rest:  # as in date(1), a day begins at midnight, and yesterday is a day ago
         return _ago("1 day", now, zone) if text == "yesterday" else _moment(day, time(), zone)
     match = _CLOCK.match(rest)
     if match is None:
@@ -112,7 +112,7 @@ def _dated(text: str, now: int, zone: tzinfo | None) -> int | None:
     clock = time(int(match[1]), int(match[2]), int(match[3] or 0))
     if rest[match.end() :]:
         offset = _ZONE.fullmatch(rest, match.end())
-        if offset is None or not _DATE.match(text):  # whose yesterday?
+        if offset is None or not _DATE.match(text):  # a zone needs a full date
             return None
         return _moment(day, clock, _offset(offset)) + _fraction(match[4])
     found = _moment(day, clock, zone)

@@ -44,7 +44,7 @@ class FakeMachine:
         await trio.lowlevel.checkpoint()
         return self.processes.get(target)
 
-    async def look(self, target):
+    async def probe(self, target):
         await trio.sleep(0.01)
         return self.there.get(target, GONE)
 
