@@ -1,14 +1,15 @@
 """The option `--at`, and other options that select a snapshot or a point in time."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import click
+
+from dfs.cli.context import F
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-F = TypeVar("F", bound=Callable[..., Any])
 _HELP = "Read the volume as it was at TIME."
 TIME_SYNTAX = (
     'TIME is a snapshot name, a relative time ("2 hours ago", "yesterday 14:00", "monday"), a date'

@@ -11,8 +11,7 @@ import click
 from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import TIME_SYNTAX
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
 from dfs.cli.suggestions import files
 from dfs.cli.units import limit_of_bytes
 
@@ -213,11 +212,10 @@ def receive(
       dfs send photos --resume "$(ssh backup dfs receive --token photos)" |
         ssh backup dfs receive photos
     """
-    from dfs.cli.client import registry, session_name
+    from dfs.cli.client import connect_registry, session_name
     from dfs.cli.progress import ProgressMeter
     from dfs.cli.streams import BackupInput
     from dfs.client.backup import target
-    from dfs.client.diagnosis import reached
     from dfs.client.registry import check_name
 
     if check:
@@ -228,19 +226,19 @@ def receive(
     check_name(volume)
 
     async def where() -> str:
-        async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
             return await target.token(volumes, volume)
 
     async def work() -> "tuple[ReceiveResult, bool]":
         with BackupInput(None if source == "-" else Path(source)) as stream:
-            async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
+            async with connect_registry(cluster_file(cluster_path)) as volumes:
                 with ProgressMeter("receive") as meter:
                     received = await target.receive(
                         volumes,
                         volume,
                         stream.reader(),
-                        partial(_chunks, cluster),
-                        by=session_name(cluster),
+                        partial(_chunks, volumes.cluster),
+                        by=session_name(volumes.cluster),
                         force=force,
                         expect=meter.expect,
                         progress=meter.done,

@@ -12,8 +12,7 @@ import click
 
 from dfs.base.formatting import printable
 from dfs.cli.completion import volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option, run_async
 from dfs.errors import DfsError, leaves
 
 

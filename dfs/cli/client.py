@@ -12,6 +12,7 @@ from dfs.cli.context import interruptible, quorum_timeout, warn
 from dfs.client import opening
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.connect import Cluster
+from dfs.client.diagnosis import reached
 from dfs.client.filesystem import FileSystem
 from dfs.client.registry import Registry
 from dfs.client.session.naming import make_session_name
@@ -33,6 +34,13 @@ async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Regis
     async with opening.registry(cluster, mode=mode, timeout=quorum_timeout()) as opened:
         with interruptible():
             yield opened
+
+
+@contextlib.asynccontextmanager
+async def connect_registry(file: Path, *, mode: str = "rw") -> AsyncIterator[Registry]:
+    """Connect to the cluster of a cluster file, and open its volume registry."""
+    async with reached(file) as cluster, registry(cluster, mode=mode) as volumes:
+        yield volumes
 
 
 @contextlib.asynccontextmanager

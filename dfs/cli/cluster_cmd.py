@@ -10,8 +10,14 @@ from click.core import ParameterSource
 from dfs.base.durations import format_duration
 from dfs.base.formatting import count
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, quorum_timeout
-from dfs.cli.context import run as run_async
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    run_async,
+)
 from dfs.cli.member_cmd import node
 from dfs.cli.recover_cmd import recover
 from dfs.cli.units import duration
@@ -152,10 +158,8 @@ def init(
     least = min(counts, key=lambda role: counts[role])
     if new.n < 3 <= max(counts.values()):
         click.echo(
-            (
-                f"WARNING: the cluster has only {count(counts[least], f'{least} node')}, so "
-                f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}"
-            ),
+            f"WARNING: the cluster has only {count(counts[least], f'{least} node')}, so "
+            f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}",
             err=True,
         )
     if warning := sharing_warning(avoidable_sharing(new)):

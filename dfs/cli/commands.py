@@ -12,105 +12,56 @@ from typing import Any
 import click
 
 SECTIONS = {
-    # heading in --help: {name: (module, attribute, one line for --help)}
+    # heading in --help: {name: (module in dfs.cli, one line for --help)}
     "Cluster commands": {
-        "cluster": (
-            "dfs.cli.cluster_cmd",
-            "cluster",
-            "Create, start, stop, inspect and change a cluster.",
-        ),
-        "node": (
-            "dfs.cli.node_cmd",
-            "node",
-            "Set up a node on this machine, and inspect running nodes.",
-        ),
-        "user": (
-            "dfs.cli.user_cmd",
-            "user",
-            "Manage users, their credentials and their access rights.",
-        ),
-        "config": (
-            "dfs.cli.config_cmd",
-            "config",
-            "Check the configuration file dfs.toml, or print a template.",
-        ),
+        "cluster": ("cluster_cmd", "Create, start, stop, inspect and change a cluster."),
+        "node": ("node_cmd", "Set up a node on this machine, and inspect running nodes."),
+        "user": ("user_cmd", "Manage users, their credentials and their access rights."),
+        "config": ("config_cmd", "Check the configuration file dfs.toml, or print a template."),
     },
     "Volume commands": {
-        "volume": (
-            "dfs.cli.volume_cmd",
-            "volume",
-            "Create, clone, configure, list and delete volumes.",
-        ),
-        "mount": ("dfs.cli.mount_cmd", "mount", "Mount a volume on a directory."),
-        "umount": ("dfs.cli.mount_cmd", "umount", "Unmount a volume."),
+        "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),
+        "mount": ("mount_cmd", "Mount a volume on a directory."),
+        "umount": ("mount_cmd", "Unmount a volume."),
     },
     "File commands": {
-        "put": ("dfs.cli.transfer_cmd", "put", "Copy local files into a volume."),
-        "get": (
-            "dfs.cli.transfer_cmd",
-            "get",
-            "Copy files from a volume to the local file system.",
-        ),
-        "ls": ("dfs.cli.file_cmd", "ls", "List a directory of a volume."),
-        "cat": ("dfs.cli.file_cmd", "cat", "Write files of a volume to standard output."),
-        "stat": ("dfs.cli.file_cmd", "stat", "Show the attributes of a file in a volume."),
-        "mkdir": ("dfs.cli.file_cmd", "mkdir", "Create directories in a volume."),
-        "mv": ("dfs.cli.file_cmd", "mv", "Rename or move a file within a volume."),
-        "rm": ("dfs.cli.file_cmd", "rm", "Remove files or directories from a volume."),
-        "du": ("dfs.cli.file_cmd", "du", "Show the total size of the files under a path."),
+        "put": ("transfer_cmd", "Copy local files into a volume."),
+        "get": ("transfer_cmd", "Copy files from a volume to the local file system."),
+        "ls": ("file_cmd", "List a directory of a volume."),
+        "cat": ("file_cmd", "Write files of a volume to standard output."),
+        "stat": ("file_cmd", "Show the attributes of a file in a volume."),
+        "mkdir": ("file_cmd", "Create directories in a volume."),
+        "mv": ("file_cmd", "Rename or move a file within a volume."),
+        "rm": ("file_cmd", "Remove files or directories from a volume."),
+        "du": ("file_cmd", "Show the total size of the files under a path."),
     },
     "Snapshot and backup commands": {
-        "snapshot": (
-            "dfs.cli.snapshot_cmd",
-            "snapshot",
-            "Create, list, roll back to and delete snapshots.",
-        ),
-        "history": (
-            "dfs.cli.history_cmd",
-            "history",
-            "List or purge the automatic restore points of a volume.",
-        ),
-        "log": ("dfs.cli.restore_cmd", "log", "List the versions of a file or directory."),
-        "diff": (
-            "dfs.cli.restore_cmd",
-            "diff",
-            "List the paths that differ between two versions of a volume.",
-        ),
+        "snapshot": ("snapshot_cmd", "Create, list, roll back to and delete snapshots."),
+        "history": ("history_cmd", "List or purge the automatic restore points of a volume."),
+        "log": ("restore_cmd", "List the versions of a file or directory."),
+        "diff": ("restore_cmd", "List the paths that differ between two versions of a volume."),
         "restore": (
-            "dfs.cli.restore_cmd",
-            "restore",
+            "restore_cmd",
             "Restore a file or directory from a snapshot or a point in time.",
         ),
-        "send": ("dfs.cli.backup_cmd", "send", "Write a volume as a backup stream."),
-        "receive": (
-            "dfs.cli.backup_cmd",
-            "receive",
-            "Create or update a volume from a backup stream.",
-        ),
+        "send": ("backup_cmd", "Write a volume as a backup stream."),
+        "receive": ("backup_cmd", "Create or update a volume from a backup stream."),
     },
     "Key-value commands": {
-        "kv": ("dfs.cli.kv_cmd", "kv", "Read and write the cluster's key-value store."),
+        "kv": ("kv_cmd", "Read and write the cluster's key-value store."),
     },
     "Maintenance commands": {
-        "fsck": ("dfs.cli.check_cmd", "fsck", "Check the consistency of a volume, or repair it."),
-        "gc": ("dfs.cli.gc_cmd", "gc", "Inspect and control garbage collection."),
-        "hints": (
-            "dfs.cli.hints_cmd",
-            "hints",
-            "List or drop the writes stored for unreachable nodes.",
-        ),
+        "fsck": ("check_cmd", "Check the consistency of a volume, or repair it."),
+        "gc": ("gc_cmd", "Inspect and control garbage collection."),
+        "hints": ("hints_cmd", "List or drop the writes stored for unreachable nodes."),
     },
     "Container commands": {
-        "mount-service": (
-            "dfs.cli.mount_service_cmd",
-            "mount_service",
-            "Run the mount service for Docker and Kubernetes.",
-        ),
-        "csi": ("dfs.cli.csi_cmd", "csi", "Run the CSI driver for Kubernetes."),
+        "mount-service": ("mount_service_cmd", "Run the mount service for Docker and Kubernetes."),
+        "csi": ("csi_cmd", "Run the CSI driver for Kubernetes."),
     },
     "Other commands": {
-        "sim": ("dfs.cli.check_cmd", "sim", "Run the deterministic simulator of the protocols."),
-        "version": ("dfs.cli.commands", "version", "Show the release number and the commit."),
+        "sim": ("check_cmd", "Run the deterministic simulator of the protocols."),
+        "version": ("commands", "Show the release number and the commit."),
     },
 }
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
@@ -139,7 +90,8 @@ class LazyGroup(click.Group):
         entry = COMMANDS.get(cmd_name)
         if entry is None:
             return None
-        command: click.Command = getattr(importlib.import_module(entry[0]), entry[1])
+        module = importlib.import_module(f"dfs.cli.{entry[0]}")
+        command: click.Command = getattr(module, cmd_name.replace("-", "_"))
         return command
 
     def make_context(self, *args: Any, **extra: Any) -> click.Context:
@@ -161,7 +113,7 @@ class LazyGroup(click.Group):
         for heading, section in SECTIONS.items():
             with formatter.section(heading):
                 formatter.write_dl(
-                    [(name.ljust(width), text) for name, (_, _, text) in section.items()]
+                    [(name.ljust(width), text) for name, (_, text) in section.items()]
                 )
 
 

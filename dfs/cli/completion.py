@@ -8,14 +8,15 @@ import contextlib
 import io
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
-from dfs.cli.context import cluster_file
-from dfs.cli.context import run as run_async
+from dfs.base.formatting import local_time
+from dfs.cli.context import cluster_file, run_async
 from dfs.cli.suggestions import files, local_names, suggest
 from dfs.errors import DfsError, leaves
 
@@ -37,11 +38,10 @@ def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "
         return []
 
     async def ask(file: Path) -> list[str]:
-        from dfs.cli.client import registry
-        from dfs.client.diagnosis import reached
+        from dfs.cli.client import connect_registry
         from dfs.client.snapshots import list_snapshots
 
-        async with reached(file) as cluster, registry(cluster, mode="ro") as volumes:
+        async with connect_registry(file, mode="ro") as volumes:
             return [state.name for state in await list_snapshots(volumes, volume)]
 
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
@@ -165,14 +165,11 @@ def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "It
         return []
 
     async def ask(file: Path) -> list[str]:
-        from functools import partial
 
-        from dfs.base.formatting import local_time
-        from dfs.cli.client import registry
-        from dfs.client.diagnosis import reached
+        from dfs.cli.client import connect_registry
         from dfs.client.history.restore_points import read_restore_points
 
-        async with reached(file) as cluster, registry(cluster, mode="ro") as found:
+        async with connect_registry(file, mode="ro") as found:
             past = await found.read(partial(read_restore_points, info=await found.find(volume)))
         times = [local_time(state.time).replace(" ", "T") for state in past.history]
         return [*(state.name for state in past.snapshots), *times]

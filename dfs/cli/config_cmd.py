@@ -1,5 +1,6 @@
 """`dfs config`, which checks `dfs.toml` and prints its template."""
 
+import os
 from pathlib import Path
 
 import click
@@ -58,7 +59,6 @@ def example() -> None:
 
 
 def _used(cluster_path: str | None) -> Path:
-    import os
 
     from dfs.system.configfile import FILE, VARIABLE
 

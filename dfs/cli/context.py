@@ -19,6 +19,8 @@ from dfs.errors import ConfigError, DfsError, leaves
 if TYPE_CHECKING:
     import trio
 
+    from dfs.cluster.map import ClusterMap
+
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 MACHINE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
@@ -81,6 +83,15 @@ def cluster_file(choice: str | None) -> Path:
     )
 
 
+def metadata_addresses(cluster: "ClusterMap", name: str | None) -> dict[str, str]:
+    """Return the address of the named metadata node, or of all, by name; raises `ConfigError`."""
+    addresses = {node.name: node.metadata_addr for node in cluster.nodes if node.metadata_addr}
+    if name is not None and name not in addresses:
+        names = ", ".join(addresses)
+        raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
+    return addresses if name is None else {name: addresses[name]}
+
+
 def quorum_timeout() -> float:
     """Seconds to wait for a quorum: `dfs --timeout`."""
     ctx = click.get_current_context(silent=True)
@@ -88,7 +99,7 @@ def quorum_timeout() -> float:
     return float(chosen) if chosen else DEFAULT_TIMEOUT
 
 
-def run(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
+def run_async(fn: Callable[..., Awaitable[T]], *args: Any) -> T:
     """Run an async function to completion; a group with one error is raised as that error.
 
     SIGINT and SIGTERM cancel the innermost `interruptible` block.  The command then cleans up and

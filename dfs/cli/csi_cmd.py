@@ -6,8 +6,7 @@ from pathlib import Path
 
 import click
 
-from dfs.cli.context import Interrupted, cluster_file, cluster_option
-from dfs.cli.context import run as run_async
+from dfs.cli.context import Interrupted, cluster_file, cluster_option, run_async
 from dfs.errors import ConfigError
 
 

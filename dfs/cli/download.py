@@ -9,11 +9,10 @@ from typing import Any
 
 import trio
 
-from dfs.base.formatting import printable
 from dfs.cli.context import warn
 from dfs.cli.location import VolumeLocation
 from dfs.cli.lookup import prefix_errors, stat_location
-from dfs.cli.output import PIECE, OutputStream
+from dfs.cli.output import PIECE, OutputStream, shown_path, write_all
 from dfs.cli.preserve import SET_ID, apply_locally
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
@@ -77,10 +76,10 @@ class GetTransfer:
         with self._meter:
             into = os.path.isdir(target)
             if not into and (len(sources) > 1 or target.endswith(b"/")):
-                raise InvalidArgument(f"{_shown(target)} is not a directory")
+                raise InvalidArgument(f"{shown_path(target)} is not a directory")
             above = os.path.dirname(target.rstrip(b"/")) or b"."
             if not into and not os.path.isdir(above):
-                raise InvalidArgument(f"{_shown(above)} is not a directory: create it first")
+                raise InvalidArgument(f"{shown_path(above)} is not a directory: create it first")
             if self._force and os.path.isfile(target):
                 target = os.path.realpath(target)  # write to the link's target, not the link
             try:
@@ -169,10 +168,10 @@ class GetTransfer:
     async def _fetch(self, attr: Attr, local: bytes) -> None:
         """Write under a temporary name, so that an incomplete file never has the final name."""
         if not self._force and os.path.lexists(local):
-            raise AlreadyExists(f"{_shown(local)} exists already: -f replaces it")
+            raise AlreadyExists(f"{shown_path(local)} exists already: -f replaces it")
         if _is_special(local):
             raise AlreadyExists(
-                f"{_shown(local)} is a device, pipe or socket, which dfs get -r does not replace"
+                f"{shown_path(local)} is a device, pipe or socket, which dfs get -r does not replace"
             )
         directory, _ = os.path.split(local)
         part = os.path.join(directory, b".dfs-get-" + secrets.token_hex(8).encode())
@@ -205,9 +204,9 @@ class GetTransfer:
         try:
             while data := await self._fs.read(handle, at, PIECE):
                 if len(data) < SMALL:
-                    _write_all(out, data)
+                    write_all(out.write, data)
                 else:
-                    await trio.to_thread.run_sync(_write_all, out, data)
+                    await trio.to_thread.run_sync(write_all, out.write, data)
                 at += len(data)
                 self._meter.done(len(data))
         except BaseException:
@@ -238,20 +237,9 @@ def _make_directory(path: bytes, attr: Attr) -> int:
     return mode
 
 
-def _shown(path: bytes) -> str:
-    return printable(os.fsdecode(path))
-
-
 def _is_special(path: bytes) -> bool:
     """Whether the path is a device, pipe or socket, which a file must not replace."""
     if not os.path.lexists(path):
         return False
     mode = os.lstat(path).st_mode
     return not (stat.S_ISREG(mode) or stat.S_ISLNK(mode) or stat.S_ISDIR(mode))
-
-
-def _write_all(out: Any, data: Any) -> None:
-    """Write everything to an unbuffered file, which may take less at a time."""
-    view = memoryview(data)
-    while view:
-        view = view[out.write(view) :]

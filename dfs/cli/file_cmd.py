@@ -1,5 +1,6 @@
 """The commands that work on a volume's files without a mount: ls, cat, stat, mkdir, mv, rm, du."""
 
+import errno
 import os
 import stat as stat_bits
 import sys
@@ -11,9 +12,9 @@ import click
 
 from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import at_option
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async
 from dfs.cli.location import LOCATION, VolumeLocation
+from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -109,11 +110,9 @@ def ls(
       dfs ls -l photos:/docs
       dfs ls --at "2 hours ago" photos:/docs
     """
-    import errno
 
     from dfs.cli.lookup import lstat_location, prefix_errors, stat_location
     from dfs.client.paths import list_directory
-    from dfs.errors import FsError
 
     async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
         with prefix_errors(place):
@@ -223,7 +222,6 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
     """
     from dfs.cli.preserve import caller
     from dfs.client.paths import make_directories, resolve_parent
-    from dfs.errors import AlreadyExists
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         if parents:
@@ -252,7 +250,6 @@ def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation)
     """
     from dfs.cli.lookup import final_target, lstat_location, prefix_errors
     from dfs.client.paths import resolve_parent
-    from dfs.errors import InvalidArgument
 
     if source.volume != target.volume:
         raise click.UsageError(
@@ -291,12 +288,10 @@ def rm(
     Example:
       dfs rm -r photos:/docs photos:/old.txt
     """
-    import errno
 
     from dfs.cli.lookup import lstat_location
     from dfs.client.paths import resolve_parent
     from dfs.client.treeremoval import remove_tree
-    from dfs.errors import FsError, InvalidArgument
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         if place.path == b"/":

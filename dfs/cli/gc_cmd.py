@@ -1,5 +1,6 @@
 """`dfs gc`, which inspects and controls garbage collection."""
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -8,14 +9,15 @@ import click
 
 from dfs.base.formatting import count, human_size, local_time
 from dfs.cli.context import (
+    T,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
     quorum_timeout,
+    run_async,
     warn,
 )
-from dfs.cli.context import run as run_async
 from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.errors import InvalidArgument, NotFound
 
@@ -54,7 +56,9 @@ def gc() -> None:
 @json_option
 def status(cluster_path: str | None, as_json: bool) -> None:
     """Show the result of the last GC cycle and the next start."""
-    found = run_async(_status, cluster_file(cluster_path))
+    from dfs.admin import garbage_collection
+
+    found = run_async(_call, cluster_file(cluster_path), garbage_collection.status)
     if as_json:
         echo_json(found)
         return
@@ -124,7 +128,9 @@ def run(cluster_path: str | None, dry_run: bool) -> None:
     a minute, and `dfs gc status` shows its progress. The command is refused while garbage
     collection is paused.
     """
-    run_async(_run, cluster_file(cluster_path), dry_run)
+    from dfs.admin import garbage_collection
+
+    run_async(_call, cluster_file(cluster_path), partial(garbage_collection.run, dry=dry_run))
     click.echo("garbage collection has started; `dfs gc status` shows its progress")
 
 
@@ -170,8 +176,9 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
 
 
 def _control(cluster_path: str | None, action: str, done: str) -> None:
-    unresponsive = run_async(_control_all, cluster_file(cluster_path), action)
-    for name in unresponsive:
+    from dfs.admin.garbage_collection import pause_or_resume
+
+    for name in run_async(_call, cluster_file(cluster_path), pause_or_resume, action):
         click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
     click.echo(done)
 
@@ -231,36 +238,18 @@ def _prefix(digits: str) -> bytes:
     return prefix
 
 
-async def _status(file: Path) -> dict[str, Any]:
-    from dfs.admin import garbage_collection
+async def _call(file: Path, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+    """Connect to the cluster, and call `function` with it."""
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
-        return await garbage_collection.status(cluster)
-
-
-async def _run(file: Path, dry: bool) -> None:
-    from dfs.admin import garbage_collection
-    from dfs.admin.nodes import reach
-
-    async with reach(file) as cluster:
-        await garbage_collection.run(cluster, dry=dry)
-
-
-async def _control_all(file: Path, action: str) -> list[str]:
-    from dfs.admin import garbage_collection
-    from dfs.admin.nodes import reach
-
-    async with reach(file) as cluster:
-        return await garbage_collection.pause_or_resume(cluster, action)
+        return await function(cluster, *args)
 
 
 async def _why(file: Path, prefixes: list[bytes]) -> list[dict[str, Any]]:
-    from dfs.admin import garbage_collection
-    from dfs.admin.nodes import reach
+    from dfs.admin.garbage_collection import explain
 
-    async with reach(file) as cluster:
-        return await garbage_collection.explain(cluster, prefixes)
+    return await _call(file, explain, prefixes)
 
 
 async def _why_of(file: Path, place: VolumeLocation) -> list[dict[str, Any]]:

@@ -7,13 +7,12 @@ import click
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.base.formatting import human_size
-from dfs.cli.context import echo_json
-from dfs.cli.context import run as run_async
+from dfs.cli.context import echo_json, metadata_addresses, run_async
 from dfs.cli.status import print_table
 from dfs.client.diagnosis import grouped, reason
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.datadir import PROGRAMS
-from dfs.errors import ConfigError, DfsError, Forbidden, Unreachable
+from dfs.errors import DfsError, Forbidden, Unreachable
 from dfs.rpc.hedging import first_answer
 
 
@@ -30,20 +29,8 @@ def show_members(file: Path, name: str | None, *, as_json: bool) -> None:
         )
         return
     click.echo(f"as {witness} sees it:")
-    table = [
-        [
-            "node",
-            "role",
-            "status",
-            "for",
-            "boot",
-            "incarnation",
-            "heartbeat",
-            "epoch",
-            "load",
-            "disk free",
-        ]
-    ]
+    counters = ["boot", "incarnation", "heartbeat", "epoch"]
+    table = [["node", "role", "status", "for", *counters, "load", "disk free"]]
     for row in rows:
         free = human_size(row["disk_free"]) if "disk_free" in row else "-"
         table.append(
@@ -65,11 +52,7 @@ async def _ask(file: Path, name: str | None) -> tuple[ClusterMap, str, tuple[dic
     failures: dict[str, DfsError] = {}
     async with reach(file) as cluster:
         known = cluster.get_map()
-        nodes = [n for n in known.nodes if n.metadata_addr and name in (None, n.name)]
-        if not nodes:
-            names = ", ".join(n.name for n in known.nodes if n.metadata_addr)
-            raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
-        addresses = {node.name: node.metadata_addr for node in nodes}
+        addresses = metadata_addresses(known, name)
 
         async def ask(node: str) -> Any:
             (rows,), _ = await cluster.rpc.call(

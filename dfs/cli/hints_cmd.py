@@ -7,9 +7,15 @@ import click
 
 from dfs.base.formatting import count, human_size
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
-from dfs.cli.context import run as run_async
-from dfs.errors import ConfigError, DfsError, InvalidArgument, NotFound
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    metadata_addresses,
+    run_async,
+)
+from dfs.errors import DfsError, InvalidArgument, NotFound
 
 TIMEOUT = 5.0  # seconds for a node to respond
 
@@ -85,11 +91,7 @@ async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[st
 
     async with reached(file) as cluster:
         members = cluster.get_map().nodes
-        holders = [n for n in members if n.metadata_addr and name in ("", n.name)]
-        if not holders:
-            known = ", ".join(n.name for n in members if n.metadata_addr)
-            raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {known}")
-        addresses = {n.name: n.metadata_addr for n in holders}
+        addresses = metadata_addresses(cluster.get_map(), name or None)
 
         async def ask(holder: str) -> Any:
             (kept,), _ = await cluster.rpc.call(addresses[holder], "hints.list", timeout=TIMEOUT)

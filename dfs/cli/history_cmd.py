@@ -6,9 +6,9 @@ import click
 
 from dfs.base.formatting import count, local_time, printable
 from dfs.cli.completion import volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
 from dfs.cli.location import LOCATION, VolumeLocation
+from dfs.errors import DfsError
 
 if TYPE_CHECKING:
     from dfs.client.history.purge import PurgeResult
@@ -75,16 +75,14 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
       dfs rm photos:/secret.pdf
       dfs history purge photos:/secret.pdf
     """
-    from dfs.cli.client import registry
-    from dfs.client.diagnosis import reached
+    from dfs.cli.client import connect_registry
     from dfs.client.history.purge import purge as purge_path
-    from dfs.errors import DfsError
 
     if not place.name:
         raise click.UsageError(f"{place} is the root of the volume, which cannot be purged")
 
     async def work() -> "PurgeResult":
-        async with reached(cluster_file(cluster_path)) as cluster, registry(cluster) as volumes:
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
             info = await volumes.find(place.volume)
             try:
                 return await purge_path(volumes, info, place.path)

@@ -7,28 +7,28 @@ import os
 import shlex
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dfs.base.formatting import count, human_size
 from dfs.cli.completion import node_names
 from dfs.cli.context import (
+    F,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
     quorum_timeout,
+    run_async,
     standard_stream,
     writing_stdout,
 )
-from dfs.cli.context import run as run_async
 from dfs.errors import InvalidArgument, NotFound
 
 if TYPE_CHECKING:
     from dfs.client.kv import KV, Entry
 
-F = TypeVar("F", bound=Callable[..., Any])
 _CHECKSUM_SIZE = 6  # bytes in front of a context
 _NUMBERS = {
     "n": "Number of replicas that take part (N).",

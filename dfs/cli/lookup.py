@@ -22,37 +22,33 @@ _REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
 
 async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
     """Return the attributes at a location; a trailing slash requires a directory (ENOTDIR)."""
-    attr = await _resolve(fs, place, follow=follow or place.directory)
-    if place.directory and not attr.is_dir:
-        raise fs_error(errno.ENOTDIR)
-    return attr
+    return await _resolve(fs, place, follow=follow or place.directory)
 
 
 async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> Attr:
     try:
-        return await resolve(fs, place.path, follow=follow)
+        attr = await resolve(fs, place.path, follow=follow)
     except FsError as e:
         from dfs.client.history.browsing import NAME as PAST  # slow to import
 
         then = time_of(fs)
         if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
             raise FsError(
-                (
-                    f"{place}: the .snapshots directory exists only in mounts; list restore points "
-                    f"with `dfs history list {place.volume}` or "
-                    f"`dfs snapshot list {place.volume}`, and read them with --at"
-                ),
+                f"{place}: the .snapshots directory exists only in mounts; list restore points "
+                f"with `dfs history list {place.volume}` or "
+                f"`dfs snapshot list {place.volume}`, and read them with --at",
                 e.errno,
             ) from e
         if e.errno != errno.ENOENT or not then:
             raise
         raise FsError(
-            (
-                f"{place} does not exist in the restore point of {local_time(then)}: `dfs log "
-                f"{shlex.quote(str(place))}` shows when it existed"
-            ),
+            f"{place} does not exist in the restore point of {local_time(then)}: `dfs log "
+            f"{shlex.quote(str(place))}` shows when it existed",
             e.errno,
         ) from e
+    if place.directory and not attr.is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return attr
 
 
 def time_of(fs: FileSystem) -> int:
@@ -62,10 +58,7 @@ def time_of(fs: FileSystem) -> int:
 
 async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
     """Like `stat_location`, but never follow a final link, as moving and removing require."""
-    attr = await _resolve(fs, place, follow=False)
-    if place.directory and not attr.is_dir:
-        raise fs_error(errno.ENOTDIR)
-    return attr
+    return await _resolve(fs, place, follow=False)
 
 
 async def final_target(

@@ -6,11 +6,9 @@ from typing import Any
 import click
 
 from dfs.base.formatting import count, human_size
-from dfs.cli.context import echo_json
-from dfs.cli.context import run as run_async
+from dfs.cli.context import echo_json, metadata_addresses, run_async
 from dfs.client.diagnosis import reached
-from dfs.cluster.map import ClusterMap, ClusterNode
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import DfsError
 from dfs.rpc.hedging import all_answers
 
 TIMEOUT = 5.0  # seconds for a node to respond
@@ -21,7 +19,7 @@ def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
 
     async def work() -> list[tuple[str, Any]]:
         async with reached(file) as cluster:
-            addresses = {n.name: n.metadata_addr for n in _chosen(cluster.get_map(), name)}
+            addresses = metadata_addresses(cluster.get_map(), name or None)
 
             async def ask(node: str) -> Any:
                 (state,), _ = await cluster.rpc.call(addresses[node], "node.lsm", timeout=TIMEOUT)
@@ -45,17 +43,6 @@ def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
             click.echo(f"{node}: {state}")
         else:
             _print(node, state)
-
-
-def _chosen(cluster: ClusterMap, name: str) -> list[ClusterNode]:
-    nodes = [node for node in cluster.nodes if node.metadata_addr]
-    if not name:
-        return nodes
-    found = [node for node in nodes if node.name == name]
-    if not found:
-        names = ", ".join(node.name for node in nodes)
-        raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
-    return found
 
 
 def _print(node: str, state: dict[str, Any]) -> None:

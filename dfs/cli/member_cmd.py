@@ -1,20 +1,17 @@
 """`dfs cluster node`, which stages changes to the members of a cluster."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
-from dfs.cli.context import run as run_async
+from dfs.cli.context import F, cluster_file, cluster_option, quorum_timeout, run_async
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
     from dfs.cluster.edits import Edit
     from dfs.cluster.map import ClusterMap
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @click.group()

@@ -11,7 +11,7 @@ import trio
 from dfs.admin.members import describe_transition, membership, usage
 from dfs.admin.members import history as ask_history
 from dfs.admin.sharedfile import replace_file
-from dfs.base.formatting import human_size
+from dfs.base.formatting import human_size, local_time
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json, quorum_timeout
 from dfs.cluster.change_plan import ChangePlan
@@ -28,10 +28,8 @@ async def stage(file: Path, make: Any) -> None:
             before = await members.staged()
         except NoQuorum as e:
             raise NoQuorum(
-                (
-                    f"{e}. A membership change needs a majority of the metadata nodes: start "
-                    f"them, or see `dfs cluster recover` if they are permanently lost ({GUIDE})"
-                ),
+                f"{e}. A membership change needs a majority of the metadata nodes: start "
+                f"them, or see `dfs cluster recover` if they are permanently lost ({GUIDE})",
                 *e.details,
             ) from e
         edits = make(await members.newest(), before.edits)
@@ -171,7 +169,6 @@ def _is_special(path: Path) -> bool:
 
 
 def _print_history(entries: Any, *, as_json: bool) -> None:
-    from dfs.base.formatting import local_time
 
     if as_json:
         echo_json([{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries])

@@ -11,10 +11,9 @@ import click
 
 from dfs.admin.mount_options import MOUNT_OPTIONS, MountOptionSpec, find_conflict, to_arguments
 from dfs.base.formatting import local_time, printable
-from dfs.cli.at import F, time_option
+from dfs.cli.at import time_option
 from dfs.cli.completion import volumes_and_locations
-from dfs.cli.context import cluster_file, cluster_option, quorum_timeout
-from dfs.cli.context import run as run_async
+from dfs.cli.context import F, cluster_file, cluster_option, quorum_timeout, run_async
 from dfs.cli.location import LOCATION, is_location
 from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
 from dfs.cli.suggestions import directories

@@ -1,12 +1,13 @@
 """`dfs node`, which sets up a node on this machine and inspects running nodes."""
 
 import os
+from functools import partial
 from pathlib import Path
 
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, json_option
+from dfs.cli.context import cluster_file, cluster_option, json_option, run_async
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
 
@@ -108,7 +109,6 @@ def format_(
     from dfs.admin.nodes import endpoint, served_before
     from dfs.admin.self_join import JoiningNode, find_map
     from dfs.auth.authority import read
-    from dfs.cli.context import run
     from dfs.cluster.forks import GUIDE
     from dfs.cluster.map import METADATA
     from dfs.daemon.datadir import DIRECTORIES, MARKER, read_map
@@ -119,7 +119,7 @@ def format_(
         raise click.UsageError("--join applies to one daemon: select it with --role")
     else:
         who = JoiningNode(name, ROLE_OF[role], join, zone, host)
-        cluster = run(find_map, cluster_map, data, who)
+        cluster = run_async(find_map, cluster_map, data, who)
     member = next((n for n in cluster.nodes if n.name == name), None)
     if member is None:
         names = ", ".join(n.name for n in cluster.nodes)
@@ -156,10 +156,8 @@ def format_(
         click.echo(f"made {path}")
     if made and owner and os.geteuid() == 0:
         click.echo(
-            (
-                f"{data} is owned by root, but its parent directory is owned by user {owner}: "
-                f"if the node runs as that user, run chown -R {owner} {data}"
-            ),
+            f"{data} is owned by root, but its parent directory is owned by user {owner}: "
+            f"if the node runs as that user, run chown -R {owner} {data}",
             err=True,
         )
     if not made:
@@ -198,12 +196,12 @@ def join(
     to /var/lib/dfs/NAME, and systemd runs the daemons as the user dfs. The command creates the
     user, directories and units if they are missing. It is safe to repeat.
     """
-    from functools import partial
 
     from dfs.admin.join import join as join_cluster
-    from dfs.cli.context import run
 
-    run(partial(join_cluster, name, seeds, cluster_id=cluster_id, directory=directory, allow=allow))
+    run_async(
+        partial(join_cluster, name, seeds, cluster_id=cluster_id, directory=directory, allow=allow)
+    )
 
 
 @node.command()
@@ -214,12 +212,10 @@ def setup() -> None:
     you restart them. Overrides made with `systemctl edit` are kept. On a new machine, `dfs
     cluster init --machines` and `dfs node join` do this step for you.
     """
-    from functools import partial
 
     from dfs.admin.machine import prepare
-    from dfs.cli.context import run
 
-    run(partial(prepare, renew=True))
+    run_async(partial(prepare, renew=True))
     click.echo(
         "this machine is ready; running daemons switch to this version at `systemctl restart`"
     )

@@ -18,6 +18,19 @@ PIECE = 4 << 20  # bytes asked for at once
 Write = Callable[[memoryview], int]  # may write only a part; returns its size
 
 
+def write_all(write: Write, *buffers: Buffer) -> None:
+    """Write all the buffers to an unbuffered file, which may accept less in one call."""
+    for buffer in buffers:
+        view = memoryview(buffer)
+        while view:
+            view = view[write(view) :]
+
+
+def shown_path(path: bytes | str) -> str:
+    """Format a local path for a message."""
+    return printable(os.fsdecode(path))
+
+
 class OutputStream:
     """A destination for bytes whose reader may be arbitrarily slow."""
 
@@ -29,7 +42,7 @@ class OutputStream:
 
     def __str__(self) -> str:
         """The name with control characters escaped."""
-        return printable(os.fsdecode(self._name))
+        return shown_path(self._name)
 
     @property
     def is_stdout(self) -> bool:
@@ -53,19 +66,13 @@ class OutputStream:
 
     async def put(self, buffers: Sequence[Buffer]) -> None:
         """Write all the buffers."""
-        await trio.to_thread.run_sync(self._put_all, buffers, abandon_on_cancel=True)
+        await trio.to_thread.run_sync(self._put, *buffers, abandon_on_cancel=True)
 
-    def _put_all(self, buffers: Sequence[Buffer]) -> None:
-        for buffer in buffers:
-            self._put(buffer)
-
-    def _put(self, data: Buffer) -> None:
+    def _put(self, *buffers: Buffer) -> None:
         try:
             if self._write is None:
                 self._write = self._opened()
-            view = memoryview(data)
-            while view:
-                view = view[self._write(view) :]
+            write_all(self._write, *buffers)
         except OSError as e:
             raise OSError(e.errno, e.strerror, self._name) from e
 

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dfs.base.formatting import local_time, printable
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, confirm
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, confirm, run_async
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -94,7 +94,6 @@ def recover(
 
 
 def _report(plan: "RecoveryPlan") -> None:
-    from dfs.base.formatting import local_time, printable
     from dfs.base.hashing import PARTITIONS
     from dfs.base.ids import SYSTEM_VOLUME
     from dfs.cli.status import print_table

@@ -15,12 +15,13 @@ from dfs.cli.context import (
     echo_json,
     json_option,
     quorum_timeout,
+    run_async,
     warn,
 )
-from dfs.cli.context import run as run_async
 from dfs.cli.file_cmd import KINDS
 from dfs.cli.location import LOCATION, VolumeLocation
 from dfs.cli.oldcopies import warn_of_old_copies
+from dfs.errors import AlreadyExists, FsError, NotFound
 
 if TYPE_CHECKING:
     from dfs.client.connect import Cluster
@@ -67,7 +68,6 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
     from dfs.client.history.tree_paths import names_of
     from dfs.client.history.versions import history_of
     from dfs.client.session.naming import summarize_sessions
-    from dfs.errors import NotFound
 
     async def work() -> "tuple[PathHistory, State]":
         async with reached(cluster_file(cluster_path)) as cluster:
@@ -257,7 +257,6 @@ def restore(
     from dfs.client.data.replication import read_copies
     from dfs.client.history.restore import Restore, RestoreProgress
     from dfs.client.paths import real_path
-    from dfs.errors import AlreadyExists, FsError
 
     if not place.name and (target is None or not target.name):
         raise click.UsageError(

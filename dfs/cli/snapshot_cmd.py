@@ -8,9 +8,9 @@ import click
 from dfs.base.formatting import local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, warn
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
+from dfs.errors import InUse, NotFound
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -25,14 +25,10 @@ def _with_registry(
     cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
 ) -> T:
     """Run `work` with the volume registry open."""
-    from dfs.cli.client import registry
-    from dfs.client.diagnosis import reached
+    from dfs.cli.client import connect_registry
 
     async def run() -> T:
-        async with (
-            reached(cluster_file(cluster_path)) as cluster,
-            registry(cluster, mode=mode) as volumes,
-        ):
+        async with connect_registry(cluster_file(cluster_path), mode=mode) as volumes:
             return await work(volumes)
 
     return run_async(run)
@@ -165,7 +161,6 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
     from dfs.cli.client import session_name
     from dfs.client.rollback import roll_back
     from dfs.client.snapshots import find_snapshot
-    from dfs.errors import InUse
 
     async def work(volumes: "Registry") -> "State":
         by = session_name(volumes.cluster)
@@ -199,7 +194,6 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
     """
     from dfs.cli.problems import ErrorReporter
     from dfs.client.snapshots import delete_snapshot
-    from dfs.errors import NotFound
 
     async def work(volumes: "Registry") -> None:
         await volumes.find(volume)

@@ -10,8 +10,7 @@ from dfs.admin.status import collect
 from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_size
 from dfs.base.hashing import PARTITIONS
-from dfs.cli.context import echo_json
-from dfs.cli.context import run as run_async
+from dfs.cli.context import echo_json, run_async
 from dfs.cli.volumelist import copies_in_words
 from dfs.client.diagnosis import grouped
 from dfs.cluster.domains import sharing_warning

@@ -21,7 +21,7 @@ from click import UsageError
 
 from dfs.base.codec import Buffer
 from dfs.cli.context import standard_stream
-from dfs.cli.output import OutputStream
+from dfs.cli.output import OutputStream, write_all
 from dfs.client.backup.format import TAIL, Cut, PartEnd, StreamHead, StreamReader
 from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
@@ -70,7 +70,7 @@ class FileSink:
     async def write(self, buffers: Sequence[Buffer]) -> None:
         """See `StreamSink`."""
         with _errors_named(self._path):
-            await trio.to_thread.run_sync(_write, self._file, buffers)
+            await trio.to_thread.run_sync(write_all, self._file.write, *buffers)
 
     async def next_part(self, number: int) -> None:
         """All parts go to the same file."""
@@ -106,7 +106,7 @@ class DirectorySink:
     async def write(self, buffers: Sequence[Buffer]) -> None:
         """See `StreamSink`."""
         with _errors_named(self._file.name):
-            await trio.to_thread.run_sync(_write, self._file, buffers)
+            await trio.to_thread.run_sync(write_all, self._file.write, *buffers)
 
     async def next_part(self, number: int) -> None:
         """See `StreamSink`."""
@@ -140,13 +140,6 @@ def _errors_named(path: Path | str) -> Iterator[None]:
         yield
     except OSError as e:
         raise OSError(e.errno, e.strerror, str(path)) from e
-
-
-def _write(file: BinaryIO, buffers: Sequence[Buffer]) -> None:
-    for buffer in buffers:
-        view = memoryview(buffer)
-        while view:
-            view = view[file.write(view) :]
 
 
 @dataclass(slots=True)

@@ -9,8 +9,7 @@ import click
 from dfs.base.formatting import count, human_size
 from dfs.cli.at import at_option
 from dfs.cli.completion import sources_to_get, sources_to_put
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
-from dfs.cli.context import run as run_async
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async
 from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.cli.suggestions import files
 from dfs.errors import InvalidArgument

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import trio
 
-from dfs.base.formatting import printable
 from dfs.cli.context import standard_stream, warn
 from dfs.cli.location import VolumeLocation
 from dfs.cli.lookup import prefix_errors
+from dfs.cli.output import shown_path
 from dfs.cli.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
@@ -126,7 +126,7 @@ class PutTransfer:
                 found = os.stat(path, follow_symlinks=named)
                 if stat.S_ISDIR(found.st_mode):
                     if not self._recursive:
-                        raise InvalidArgument(f"{_shown(path)} is a directory: use -r")
+                        raise InvalidArgument(f"{shown_path(path)} is a directory: use -r")
                     await self._make_directory(to, copy_attributes(found, preserve=self._preserve))
                     names = sorted(os.listdir(path), reverse=True)
                     pending += [(os.path.join(path, name), to / name) for name in names]
@@ -134,10 +134,10 @@ class PutTransfer:
                     self._meter.expect(found.st_size)
                     await send.send((path, to, found))
                 elif not named:
-                    warn(f"{_shown(path)} is not a file or directory, skipped")
+                    warn(f"{shown_path(path)} is not a file or directory, skipped")
                 elif self._recursive:
                     raise InvalidArgument(
-                        f"{_shown(path)} is a device, pipe or socket: dfs put reads from it only "
+                        f"{shown_path(path)} is a device, pipe or socket: dfs put reads from it only "
                         "without -r"
                     )
                 else:
@@ -322,10 +322,6 @@ def _shielded() -> trio.CancelScope:
 
 def _exists(place: VolumeLocation) -> AlreadyExists:
     return AlreadyExists(f"{place} exists already: -f replaces it")
-
-
-def _shown(path: bytes) -> str:
-    return printable(os.fsdecode(path))
 
 
 def _name(source: bytes) -> bytes:

@@ -16,10 +16,11 @@ from dfs.cli.context import (
     echo_json,
     json_option,
     quorum_timeout,
+    run_async,
     warn,
 )
-from dfs.cli.context import run as run_async
 from dfs.cli.units import duration
+from dfs.errors import DfsError
 
 if TYPE_CHECKING:
     from dfs.auth.grants import Grants
@@ -99,7 +100,6 @@ def _write(path: Path, content: bytes) -> None:
 
 def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
     """The ids of granted volumes that have been deleted, as far as the registry answers."""
-    from dfs.errors import DfsError
 
     granted = {volume for grants in all_grants for volume in grants.volumes}
     try:

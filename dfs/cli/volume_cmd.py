@@ -19,9 +19,9 @@ from dfs.cli.context import (
     echo_json,
     json_option,
     quorum_timeout,
+    run_async,
     warn,
 )
-from dfs.cli.context import run as run_async
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.cli.volumelist import (
     copies_in_words,
@@ -32,6 +32,7 @@ from dfs.cli.volumelist import (
     usage_as_dict,
 )
 from dfs.cli.volumeoptions import copies_option, history_option, quota_options
+from dfs.errors import DfsError, InUse
 
 if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
@@ -97,9 +98,8 @@ def create(
       head -c 32 /dev/urandom | base64 > vault.key
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
-    from dfs.cli.client import registry
+    from dfs.cli.client import connect_registry
     from dfs.client.data.replication import validate_copies
-    from dfs.client.diagnosis import reached
     from dfs.client.registry import check_name
 
     check_name(name)
@@ -114,18 +114,15 @@ def create(
         params["history"] = history
 
     async def work() -> "VolumeInfo":
-        async with (
-            reached(cluster_file(cluster_path)) as cluster,
-            registry(cluster) as volumes,
-        ):
-            if copies and (asked := await validate_copies(cluster, copies)):
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            if copies and (asked := await validate_copies(volumes.cluster, copies)):
                 params["copies"] = asked
             if encrypt:
                 import trio
 
                 from dfs.client.encryption import check_servers, new_key
 
-                await check_servers(cluster)
+                await check_servers(volumes.cluster)
                 params["secret"] = await trio.to_thread.run_sync(new_key)
             return await volumes.create(name, params)
 
@@ -169,8 +166,7 @@ def clone(
       dfs volume clone --snapshot before-cleanup photos photos-then
       dfs volume clone --at "yesterday 14:00" photos photos-yesterday
     """
-    from dfs.cli.client import registry
-    from dfs.client.diagnosis import reached
+    from dfs.cli.client import connect_registry
     from dfs.client.history.restore_points import SNAPSHOT, read_restore_points
     from dfs.client.snapshots import clone_volume
 
@@ -179,20 +175,17 @@ def clone(
     when = SNAPSHOT + snapshot if snapshot else at
 
     async def work() -> "VolumeInfo":
-        async with (
-            reached(cluster_file(cluster_path)) as cluster,
-            registry(cluster) as volumes,
-        ):
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
             state = None
             if when:
                 past = await volumes.read(
                     partial(read_restore_points, info=await volumes.find(volume))
                 )
-                state = past.find(when, cluster.clock.time_ns())
+                state = past.find(when, volumes.cluster.clock.time_ns())
             then = state and await copies_in_state(volumes, volume, state)
             made = await clone_volume(volumes, volume, new, state)
             if then is not None:
-                warn_of_old_copies(cluster, new, then, made.params.get("copies", 0))
+                warn_of_old_copies(volumes.cluster, new, then, made.params.get("copies", 0))
             return made
 
     info = run_async(work)
@@ -215,7 +208,6 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
     from dfs.client.usage import survey
-    from dfs.errors import DfsError
 
     unknown: dict[str, str] = {}  # name -> why its size is not known
 
@@ -350,7 +342,6 @@ def set_(
     from dfs.client.diagnosis import reached
     from dfs.client.session.session import open_session
     from dfs.client.usage import change_limits
-    from dfs.errors import DfsError
 
     changes_quota = quota_bytes is not None or quota_files is not None
     if not changes_quota and history is None and copies is None:
@@ -458,22 +449,20 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
     Without --force, the command refuses to delete a volume that has snapshots, or that a mount
     or another program has open.
     """
-    from dfs.cli.client import registry, session_name
-    from dfs.client.diagnosis import reached
+    from dfs.cli.client import connect_registry, session_name
     from dfs.client.registry import check_name
-    from dfs.errors import InUse
 
     check_name(name)
     file = cluster_file(cluster_path)
 
     async def find() -> None:
-        async with reached(file) as cluster, registry(cluster, mode="ro") as volumes:
+        async with connect_registry(file, mode="ro") as volumes:
             await volumes.there(name)
 
     async def work() -> None:
-        async with reached(file) as cluster, registry(cluster) as volumes:
+        async with connect_registry(file) as volumes:
             try:
-                await volumes.delete(name, force=force, by=session_name(cluster))
+                await volumes.delete(name, force=force, by=session_name(volumes.cluster))
             except InUse as e:
                 raise InUse(f"{e}, or delete it with --force", *e.details) from e
 
@@ -497,9 +486,7 @@ async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
         done = await recopy(fs.session, fs.namespace, chunks, meter.done)
     if done.lost:
         click.echo(
-            (
-                f"{count(done.lost, 'chunk')} cannot be copied, since no server has an intact "
-                "replica: `dfs fsck --lost` lists the files"
-            ),
+            f"{count(done.lost, 'chunk')} cannot be copied, since no server has an intact "
+            "replica: `dfs fsck --lost` lists the files",
             err=True,
         )

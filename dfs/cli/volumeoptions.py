@@ -1,14 +1,10 @@
 """The options that `dfs volume create` and `dfs volume set` share."""
 
-from collections.abc import Callable
-from typing import Any, TypeVar
-
 import click
 
 from dfs.base.ids import MAX_COPIES
+from dfs.cli.context import F
 from dfs.cli.units import limit_of_bytes, limit_of_files, parse_value
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def quota_options(command: F) -> F:

@@ -8,8 +8,7 @@ import trio
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.base.formatting import human_size, printable
-from dfs.cli.context import echo_json
-from dfs.cli.context import run as run_async
+from dfs.cli.context import echo_json, run_async
 from dfs.cli.status import print_table
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS

@@ -12,7 +12,6 @@ Protocol: https://docs.docker.com/engine/extend/plugins_volume/
 """
 
 import contextlib
-import errno
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -24,13 +23,12 @@ from typing import Any
 
 import trio
 
-from dfs.admin.sharedfile import replace_file
 from dfs.base.clock import Clock
-from dfs.errors import AlreadyExists, ConfigError, DfsError, DiskFull, InUse, InvalidArgument
+from dfs.errors import AlreadyExists, ConfigError, DfsError, InUse, InvalidArgument
 from dfs.errors import NotFound as NoSuchVolume
 from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
 from dfs.mountservice.manager import MountManager
-from dfs.mountservice.mount_list import BOOT_ID
+from dfs.mountservice.mount_list import BOOT_ID, write_json
 from dfs.mountservice.server import JsonHandler, Routes
 
 log = logging.getLogger(__name__)
@@ -88,11 +86,7 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
         volumes = {name: asdict(known) for name, known in self.items()}
         value = {"format": FORMAT, "boot": self._boot, "volumes": volumes}
         value["receipts"] = self.receipts
-        try:
-            replace_file(self._path, json.dumps(value, indent=1).encode() + b"\n", secret=True)
-        except OSError as e:
-            kind = DiskFull if e.errno in (errno.ENOSPC, errno.EDQUOT) else DfsError
-            raise kind(f"the list of Docker's volumes cannot be written: {e}") from e
+        write_json(self._path, value, "the list of Docker's volumes")
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,7 +170,7 @@ class MountManager:
     async def _ensure_mounted_with_retries(
         self, target: str, mount: MountRequest, end: float
     ) -> None:
-        """Like `_ensure_mounted`, but retry while another session has the volume, since it may soon end."""
+        """Like `_ensure_mounted`, but retry while another session still has the volume."""
         backoff = FIRST_BACKOFF
         why: InUse | None = None
         while True:

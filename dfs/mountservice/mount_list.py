@@ -17,6 +17,15 @@ FORMAT = 1
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
+def write_json(path: Path, value: object, what: str) -> None:
+    """Replace a state file durably; raises `DiskFull` or `DfsError` with `what` in the message."""
+    try:
+        replace_file(path, json.dumps(value, indent=1).encode() + b"\n", secret=True)
+    except OSError as e:
+        kind = DiskFull if e.errno in (errno.ENOSPC, errno.EDQUOT) else DfsError
+        raise kind(f"{what} cannot be written: {e}") from e
+
+
 class MountListEntry(NamedTuple):
     """A requested mount and its state."""
 
@@ -69,9 +78,5 @@ class MountList:
             for target, entry in entries.items()
         }
         value = {"format": FORMAT, "boot": self._boot, "mounts": mounts}
-        try:
-            replace_file(self._path, json.dumps(value, indent=1).encode() + b"\n", secret=True)
-        except OSError as e:
-            kind = DiskFull if e.errno in (errno.ENOSPC, errno.EDQUOT) else DfsError
-            raise kind(f"the list of mounts cannot be written: {e}") from e
+        write_json(self._path, value, "the list of mounts")
         self.entries = entries

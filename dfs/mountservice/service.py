@@ -125,17 +125,10 @@ async def _run(
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(machine.watch_containers)
-            for path in sockets:
-                await nursery.start(serve_at, path, routes)
+            for path in sockets:  # the files remain after shutdown, so that clients keep retrying
+                await nursery.start(serve, listen(path), routes)
             notify(READY)
             log.info("the mount service is listening at %s", ", ".join(map(str, sockets)))
             async for _ in signals:
                 break
             nursery.cancel_scope.cancel()
-
-
-async def serve_at(
-    path: Path, routes: Routes, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-) -> None:
-    """Serve one socket.  Its file remains after shutdown, so that clients keep retrying."""
-    await serve(listen(path), routes, task_status=task_status)

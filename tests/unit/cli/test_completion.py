@@ -67,7 +67,7 @@ def test_what_is_suggested(complete, monkeypatch, line, told):
     nodes = ["node1", "node2"]
     monkeypatch.setattr(
         completion,
-        "_asked",
+        "_query",
         lambda *_: (
             nodes
             if any(word in line for word in ("down", "snapshot", "user"))
