@@ -56,28 +56,28 @@ TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other client
 
 @dataclass(frozen=True, slots=True)
 class MountOptions:
-    """How to mount: `mountpoint` without symbolic links, `volume` a name for /proc/mounts."""
+    """The settings of one mount, parsed from the options in `dfs.admin.mount_options`."""
 
-    mountpoint: str
+    mountpoint: str  # without symbolic links
     volume: str
-    folder: bytes = b"/"  # of the volume, which is the mount's root
+    folder: bytes = b"/"  # the directory of the volume that becomes the mount's root
     read_only: bool = False
-    exclusive: bool = False  # so is the session: the kernel keeps back what is written
+    exclusive: bool = False  # needs an exclusive session; enables the kernel's writeback cache
     xattrs: bool = False
-    acls: bool = False  # extended attributes too
+    acls: bool = False  # implies `xattrs`
     relatime: bool = False
     noexec: bool = False
-    source: str = ""  # the name for /proc/mounts, if it is to be another one
-    uids: IdMap = IDENTITY  # which users of the volume are others here
+    source: str = ""  # the name in /proc/mounts; the default is dfs:VOLUME
+    uids: IdMap = IDENTITY  # translates between local IDs and the volume's IDs
     gids: IdMap = IDENTITY
-    group: int | None = None  # that all files are shown to have, with their owners' rights
-    anonymous: Caller | None = None  # who root is taken for
+    group: int | None = None  # shown for all files, with the permissions of their owners
+    anonymous: Caller | None = None  # the user that root is squashed to
     allow_other: bool = True  # only has an effect for root
-    transport: str = field(default_factory=default_transport)  # one of `transport.NAMES`
-    metrics: tuple[str, int] | None = None  # where to serve its numbers
+    transport: str = field(default_factory=default_transport)  # "kernel" or "pyfuse3"
+    metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
 
     def fuse_options(self) -> set[str]:
-        """Options for libfuse.  Never `max_read`: libfuse refuses it in this combination."""
+        """Return the options for libfuse, which would refuse `max_read` in this combination."""
         source = f"dfs:{self.volume}"
         if self.source:
             source = self.source

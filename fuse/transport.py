@@ -13,7 +13,6 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.operations import Operations
 
 KERNEL, PYFUSE3 = "kernel", "pyfuse3"
-NAMES = (KERNEL, PYFUSE3)
 VARIABLE = "DFS_FUSE_TRANSPORT"  # the environment variable that changes the default
 
 

@@ -171,7 +171,8 @@ class GetTransfer:
             raise AlreadyExists(f"{shown_path(local)} exists already: -f replaces it")
         if _is_special(local):
             raise AlreadyExists(
-                f"{shown_path(local)} is a device, pipe or socket, which dfs get -r does not replace"
+                f"{shown_path(local)} is a device, pipe or socket, which dfs get -r does not"
+                " replace"
             )
         directory, _ = os.path.split(local)
         part = os.path.join(directory, b".dfs-get-" + secrets.token_hex(8).encode())

@@ -50,7 +50,7 @@ class OutputStream:
         return self._name == STANDARD_OUTPUT
 
     async def write_file(
-        self, fs: FileSystem, ino: int, done: Callable[[int], None] = lambda _: None
+        self, fs: FileSystem, ino: int, done: Callable[[int], None] | None = None
     ) -> None:
         """Write a whole file, and call `done` with the size of each piece."""
         handle = await fs.open(ino)
@@ -60,7 +60,8 @@ class OutputStream:
                 # An abandoned thread ends with the process.
                 await trio.to_thread.run_sync(self._put, data, abandon_on_cancel=True)
                 at += len(data)
-                done(len(data))
+                if done is not None:
+                    done(len(data))
         finally:
             await fs.release(handle)
 

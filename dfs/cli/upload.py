@@ -137,8 +137,8 @@ class PutTransfer:
                     warn(f"{shown_path(path)} is not a file or directory, skipped")
                 elif self._recursive:
                     raise InvalidArgument(
-                        f"{shown_path(path)} is a device, pipe or socket: dfs put reads from it only "
-                        "without -r"
+                        f"{shown_path(path)} is a device, pipe or socket: dfs put reads from it"
+                        " only without -r"
                     )
                 else:
                     await self._read_special(path, to)
