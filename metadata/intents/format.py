@@ -2,7 +2,7 @@
 
 Format 1, little-endian.  `intents.made` says that there is a ring, and which:
 
-    magic "dfsintn\n" | u16 format | u64 bytes of the ring | 16s salt | u32 crc of the above
+    magic "dfsintn\\n" | u16 format | u64 bytes of the ring | 16s salt | u32 crc of the above
 
 `intents.ring` holds frames, each from the beginning of a page on:
 

@@ -2,14 +2,12 @@
 
 Format 1, little-endian.  File `<12 digits>.log`:
 
-    header   magic "dfsjrnl\n" | u16 format | u64 segment number | u32 crc of the above
+    header   magic "dfsjrnl\\n" | u16 format | u64 segment number | u32 crc of the above
     record   u32 crc of the rest | u32 length of the body | u8 kind | 16s volume | body
     body     PROMISED  u64 round | u16 node
              ENTRY     u64 seq | u64 round | u16 node | u8 chosen | 32s prev_hash | payload
              BASE      msgpack (seq, hash, version, members, genesis, promised)
-             MARK      "dfsmark\n" | u64 segment number | u64 own offset | u64 synced
-
-The last segment may end in zeros, room for what comes.
+             MARK      "dfsmark\\n" | u64 segment number | u64 own offset | u64 synced
 
 The last segment may end in preallocated zeros.
 

@@ -15,7 +15,7 @@ Effects, in the order they have to happen (tuples, first field is the kind):
                               be this replica itself: its own vote counts only when durable
     (CHOSEN, seq, payload)    the next entry of the journal, in order, once
     (RESET, seq)              everything up to seq came as a snapshot; CHOSEN goes on after it
-    (OUTCOME, ticket, result) a verb ended: seq or None, or the `DfsError` to raise
+    (OUTCOME, ticket, result) an operation ended: seq or None, or the `DfsError` to raise
     (ALARM, text, peer)       that peer has chosen other entries; None: it has another genesis
 """
 

@@ -62,13 +62,9 @@ class LockService:
                 return None, table.number, core.seq, (), replica.number
             mark = core.batches_proposed
             outcomes = table.known_outcomes(sid, no)
-            if (
-                outcomes is None
-                and granting
-                and await self._resolve_blockers(term, sid, asks, deadline)
-            ):
-                continue
             if outcomes is None:
+                if granting and await self._resolve_blockers(term, sid, asks, deadline):
+                    continue
                 outcomes = (table.report if whole else table.apply)(sid, no, asks)
                 self._notify_change()
             break

@@ -1,6 +1,6 @@
 """The manifest, a small file that lists the tables and log segments of the store.
 
-    "dfs-man\0" | version u32 | crc32 of the payload u32 | payload
+    "dfs-man\\0" | version u32 | crc32 of the payload u32 | payload
 
 The payload is the MessagePack tuple of `Manifest`'s fields. Every flush and compaction replaces the
 file atomically, and unlisted files are garbage of an interrupted job. Version 1 is still read; it
