@@ -79,14 +79,14 @@ class MetadataNode:
         number: int,
         get_map: Callable[[], ClusterMap],
         *,
-        folder: TreeBuilder | None = None,
+        builder: TreeBuilder | None = None,
         collect: Collect | None = None,
         reserve: int = 0,
         ring: int = RING_SIZE,
     ) -> None:
         """Nothing is opened before `run`.
 
-        `folder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
+        `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log.
         """
         self._ring = ring
@@ -94,7 +94,7 @@ class MetadataNode:
         self._env = env
         self._number = number
         self._get_map = get_map
-        self._builder = folder
+        self._builder = builder
         self._collect = collect
         self._started = 0.0
         self._disk_watch = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)

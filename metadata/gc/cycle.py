@@ -145,7 +145,7 @@ class GcCycle:
         await self._count(roots)
         await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
-            await self._judge(ready, number)
+            await self._check_new_objects(ready, number)
         if not self._waits and not self._dry:
             await self._sweep(ready, number)
             report.swept = True
@@ -407,7 +407,7 @@ class GcCycle:
 
     # ------------------------------------------------------------------------- what goes
 
-    async def _judge(self, ready: set[GcServer], number: int) -> None:
+    async def _check_new_objects(self, ready: set[GcServer], number: int) -> None:
         """Check each server's new objects, up to two cycles ago, for references."""
         for server in sorted(ready):
             cursor = self._counts.cursor(*server)

@@ -114,7 +114,7 @@ class MapClusterHost(SimHost):
         cluster.observe_map(initial, self.number)
         folder = inline_builder(BlobClient(endpoint, keeper, cluster.clock))
         self.node = node = self.node_class(
-            env, self.number, keeper, folder=folder, collect=_collects_nothing, ring=RING
+            env, self.number, keeper, builder=folder, collect=_collects_nothing, ring=RING
         )
         observe = staticmethod(cluster.observe_entry)
         node.journals_class = type("_Host", (_WatchedHost,), {"watch": observe})

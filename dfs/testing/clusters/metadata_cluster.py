@@ -68,7 +68,7 @@ class SimMetadataNode(SimHost):
         cluster = self.cluster
         env, endpoint = self.make_env()
         folder = cluster.folder or inline_builder(BlobClient(endpoint, cluster.map, cluster.clock))
-        self.node = MetadataNode(env, self.number, cluster.map, folder=folder)
+        self.node = MetadataNode(env, self.number, cluster.map, builder=folder)
         await cluster.nursery.start(self._run, self.node, self._scope)
         self.served = self.node
         if cluster.hook is not None:

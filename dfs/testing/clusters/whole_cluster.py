@@ -74,7 +74,7 @@ class WholeClusterMachine:
             if role == METADATA:
                 blobs = BlobClient(endpoint, world.get_map, world.clock)
                 folder = world.wrap_folder(inline_builder(blobs))
-                service = MetadataNode(env, self.number, world.get_map, folder=folder, ring=RING)
+                service = MetadataNode(env, self.number, world.get_map, builder=folder, ring=RING)
             else:
                 options = ChunkStoreOptions(
                     segment_size=SEGMENT_SIZE, reserve=0, hint_every=1 << 16

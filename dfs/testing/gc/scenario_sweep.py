@@ -367,8 +367,8 @@ def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
         "no_recheck": [(ChunkHandlers, "_delete", _trusting(ChunkHandlers._delete))],
         "no_node_recheck": [(ArrivalLog, "old", lambda *_: True)],
         "untouched": [(segments, "resolve_write", _untouched(writes.resolve_write))],
-        "unjudged": [(GcCycle, "_judge", _doing_nothing)],
-        "for_ever": [(RootCounter, "unname", _doing_nothing)],
+        "unjudged": [(GcCycle, "_check_new_objects", _doing_nothing)],
+        "for_ever": [(RootCounter, "remove_root", _doing_nothing)],
     }
     return changes[mutant] if mutant else []
 
